@@ -35,6 +35,7 @@ from dida.timestamps import Timestamp
 from dida.wire import grammar
 from dida.wire.messages import Epoch
 from dida.worker.forks import Forks
+from dida.worker.interrupts import interrupts
 from dida.worker.isolation import Bounds, OperatorProcess, environment, task_of
 from dida.worker.loading import OperatorFolder
 from dida.worker.loops import AsyncioStorage, Loop, Loops
@@ -323,7 +324,7 @@ class Operators:
         elif loop is not None:
             work = self.loops.run(loop, call, limit, printed)
         elif asynchronous:
-            work = self._on_reactor(call, storage, limit, printed)
+            work = self._on_reactor(lambda: interrupts.execute(call), storage, limit, printed)
         else:
             work = self.threads.run(call_in_thread, limit, left)
         try:

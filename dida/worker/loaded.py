@@ -22,12 +22,12 @@ from types import CodeType, ModuleType
 from dida.worker.sources import Parts, Stamp, Text, Unreadable, compiled, neighbourly, stamp_of
 
 __path__: list[str] = []  # it is a package, whose modules the finder below finds
-_PREFIX = __name__ + "."
+PREFIX = __name__ + "."
 
 
 def name_of(folder: str, module: Parts = ()) -> str:
     """Return the name under which a module of the folder is imported; the folder's path is absolute."""
-    return _PREFIX + ".".join(part.replace("%", "%25").replace(".", "%2E") for part in (folder, *module))
+    return PREFIX + ".".join(part.replace("%", "%25").replace(".", "%2E") for part in (folder, *module))
 
 
 def forget_stale(folder: str) -> None:
@@ -124,9 +124,9 @@ class Finder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not fullname.startswith(_PREFIX):
+        if not fullname.startswith(PREFIX):
             return None
-        parts = [part.replace("%2E", ".").replace("%25", "%") for part in fullname.removeprefix(_PREFIX).split(".")]
+        parts = [part.replace("%2E", ".").replace("%25", "%") for part in fullname.removeprefix(PREFIX).split(".")]
         folder, module = parts[0], tuple(parts[1:])
         base = os.path.join(folder, *module)
         for file, package in ((os.path.join(base, "__init__.py"), True), (base + ".py", False)) if module else ():
