@@ -6,7 +6,8 @@ fail, for ever.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
 from twisted.logger import Logger
 
@@ -14,7 +15,7 @@ from dida.addresses import StorageAddress
 from dida.client.scheduler_client import RunResult
 from dida.client.storage_client import StorageClient
 from dida.console.style import ODD
-from dida.errors import DidaError, plain
+from dida.errors import LOST_UPDATE, DidaError, plain
 from dida.puppetmaster.cluster import Cluster
 from dida.puppetmaster.line_work import Output
 from dida.puppetmaster.nodes import Node
@@ -23,6 +24,17 @@ from dida.timestamps import Timestamp
 LOST_TIME = 2.0
 """Time-out for the storage to say what is lost, in seconds."""
 _log = Logger()
+_T = TypeVar("_T")
+
+
+async def going_on(call: Callable[[], Awaitable[_T]]) -> _T:
+    """Do a call, and again if it fails since what was seen before is lost: that is reported, and not needed."""
+    try:
+        return await call()
+    except DidaError as problem:
+        if problem.code != LOST_UPDATE:
+            raise
+    return await call()
 
 
 class ConsoleStorage:

@@ -11,7 +11,8 @@ from twisted.internet.defer import Deferred, DeferredList
 from dida.client.storage_client import StorageClient
 from dida.console.data_files import Row
 from dida.console.tables import numbered, printable
-from dida.errors import LOST_UPDATE, TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME, DidaError, UserError, plain
+from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME, DidaError, UserError, plain
+from dida.puppetmaster.console_storage import going_on
 
 AT_ONCE = 256
 """Records written at a time."""
@@ -62,13 +63,7 @@ class _Populate:
                     self.given_up = self.given_up or problem.code in OUT_OF_REACH
 
     async def _write(self, row: Row) -> None:
-        try:
-            await self.storage_client.write(row.key, row.value, "all")
-        except DidaError as problem:
-            if problem.code != LOST_UPDATE:
-                raise
-            # What was written before is lost with a crashed node, which is told once; this record needs none of it.
-            await self.storage_client.write(row.key, row.value, "all")
+        await going_on(lambda: self.storage_client.write(row.key, row.value, "all"))
 
 
 def _by_key(rows: Sequence[Row]) -> Iterator[list[Row]]:

@@ -394,6 +394,16 @@ async def test_what_is_lost_is_told_once_and_runs_go_on(scene: Scene) -> None:
 
 
 @pytest_twisted.ensureDeferred
+@pytest.mark.parametrize("line", ["read 13", "write 13 1", "updateif 13 1 2"])
+async def test_a_command_goes_on_without_what_is_lost(scene: Scene, line: str) -> None:
+    await scene.play(NODES + "populate many\n")
+    scene.storage.group.gone.add("1:1")
+    await scene.play(f"{line}\n")
+    assert len([line for line in scene.said if line.startswith("lost ")]) == 1
+    assert scene.failed == []
+
+
+@pytest_twisted.ensureDeferred
 async def test_half_of_it_is_lost(scene: Scene) -> None:
     """What living nodes have stays in what runs start from."""
     await scene.play(NODES + "populate many\n")

@@ -11,6 +11,7 @@ from dida.console.data_files import Row, parse_data
 from dida.console.tables import counted, printable
 from dida.errors import NO_SUCH_RECORD, DidaError
 from dida.puppetmaster.commands.base import Action
+from dida.puppetmaster.console_storage import going_on
 from dida.puppetmaster.context import Context
 from dida.puppetmaster.files import read_file
 from dida.puppetmaster.populate import populate
@@ -59,7 +60,8 @@ class Read(Action[ReadCommand]):
 
     async def run(self, context: Context) -> None:
         key, client = self.command.key, context.storage.client()
-        record = await client.read_as(client.seen, key, self.command.version, _seconds(context))
+        version, seconds = self.command.version, _seconds(context)
+        record = await going_on(lambda: client.read_as(client.seen, key, version, seconds))
         context.say(printable(f"read     {key} {record.version} -> {record.value}"))
 
 
@@ -71,7 +73,7 @@ class Write(Action[WriteCommand]):
 
     async def run(self, context: Context) -> None:
         key, value, client = self.command.key, self.command.value, context.storage.client()
-        version = await client.write_as(client.seen, key, value, _seconds(context))
+        version = await going_on(lambda: client.write_as(client.seen, key, value, _seconds(context)))
         context.say(printable(f"written  {key} {version} -> {value}"))
 
 
@@ -84,7 +86,8 @@ class UpdateIf(Action[UpdateIfCommand]):
     async def run(self, context: Context) -> None:
         command, client = self.command, context.storage.client()
         seconds = _seconds(context)
-        version = await client.swap_as(client.seen, seconds, UpdateIfRequest, command.key, command.old, command.new)
+        words = command.key, command.old, command.new
+        version = await going_on(lambda: client.swap_as(client.seen, seconds, UpdateIfRequest, *words))
         if version is None:
             found = await self._found(client, seconds)
             context.say(printable(f"refused  {found}: nothing was changed"))
