@@ -147,7 +147,7 @@ def _up(*options: str) -> Iterator[tuple[float, Client]]:
         taken = time.perf_counter() - begun
         try:
             system = json.loads(Path(name, ".dida/system.json").read_text())
-            with connect(system["url"], tls=f"{name}/.dida/tls/me.pem" if options else None) as client:
+            with connect(system["urls"][0], tls=f"{name}/.dida/tls/me.pem" if options else None) as client:
                 yield taken, client
         finally:
             run("down")

@@ -33,18 +33,22 @@ def asks(command: F) -> F:
     return url(form(command))
 
 
-def url_of(given: str | None) -> str:
-    """Return the URL to ask: the one that was given, or else that of the system nearby."""
+def urls_of(given: str | None) -> list[str]:
+    """Return the URLs to ask, one after the other: the one that was given, or else those of the system nearby."""
     if given:
-        return given
+        return [given]
     here = Path.cwd()
     for folder in (here, *here.parents):
         state = folder / FOLDER / STATE
         if state.is_file():
-            found = json.loads(state.read_text())
+            try:
+                found = json.loads(state.read_text())
+                urls = [str(url) for url in found["urls"]]
+            except (ValueError, TypeError, LookupError):
+                raise UserError(f"{state} is damaged: give --url, or end the system with dida down") from None
             if "tls" in found:
                 os.environ.setdefault("DIDA_TLS", found["tls"])
-            return str(found["url"])
+            return urls
     profile = PROFILE.expanduser()
     if profile.is_file():
         import tomllib
@@ -53,14 +57,14 @@ def url_of(given: str | None) -> str:
             told = tomllib.loads(profile.read_text()).get("url", DEFAULT)
         except (tomllib.TOMLDecodeError, UnicodeDecodeError) as problem:
             raise UserError(f"{profile} can't be read: {problem}") from None
-        return str(told)
-    return DEFAULT
+        return [str(told)]
+    return [DEFAULT]
 
 
 @contextmanager
-def system(url: str | None) -> Iterator[Client]:
-    """Connect to the system for one command."""
+def system(url: str | None, **options: Any) -> Iterator[Client]:
+    """Connect to the system for one command. `options`: those of `dida.connect`."""
     from dida.plain.blocking import connect
 
-    with connect(url_of(url)) as client:
+    with connect(*urls_of(url), **options) as client:
         yield client

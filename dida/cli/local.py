@@ -127,10 +127,11 @@ def up(
         _go_on_in_background(folder)
     print(os.getpid(), file=lock, flush=True)  # for dida down
     free = _Ports(ports)
-    lines = [f"storage s{number} localhost:{free.take('storage')} 0" for number in range(1, storage_nodes + 1)]
+    storage = [f"localhost:{free.take('storage')}" for _ in range(storage_nodes)]
+    lines = [f"storage s{number} {url} 0" for number, url in enumerate(storage, 1)]
     lines += [f"worker w{number} localhost:{free.take('worker')} 0" for number in range(1, worker_nodes + 1)]
-    scheduler = free.take("scheduler")
-    lines.append(f"scheduler sc1 localhost:{scheduler}")
+    scheduler = f"localhost:{free.take('scheduler')}"
+    lines.append(f"scheduler sc1 {scheduler}")
     if http and not _is_free(http):
         raise UserError(f"port {http} is in use, or may not be used: choose another --http")
     gateway = http or free.take("http")
@@ -140,31 +141,29 @@ def up(
     words = ["--stay", "--metrics", "0", "--logs", str(folder / "logs"), "--deadline", str(START)]
     words += ["--operators", operators] if operators else []
     words += ["--data", data] if data else []
+    words += [f"--first={line}" for line in lines]
     certificate = _certificates(folder / "tls", lines) if tls else None
     early: list[int] = []
     for number in ENDING:  # while the process is being made nobody could end it
         signal.signal(number, lambda number, frame: early.append(number))
     process = subprocess.Popen(  # noqa: S603
         [sys.executable, "-c", TWISTD, "-n", "puppetmaster", *words],
-        stdin=subprocess.PIPE,
+        stdin=script.open("rb") if script is not None else subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         start_new_session=True,  # Ctrl-C is for this process, which ends that one in order
         env={**os.environ, **({"DIDA_TLS": str(certificate.parent)} if certificate is not None else {})},
     )
-    assert process.stdin is not None
     assert process.stdout is not None
     try:
         for number in ENDING:
             signal.signal(number, signal.default_int_handler)
         if early:
             raise KeyboardInterrupt
-        process.stdin.write("\n".join(lines) + "\n" + (script.read_text() if script is not None else ""))
-        process.stdin.close()
-        _await_ready(process.stdout, len(lines))
+        pcs = _await_ready(process.stdout, len(lines))
         scheme = "https" if tls else "http"
-        state = {"pid": os.getpid(), "url": f"localhost:{scheduler}", "http": f"{scheme}://localhost:{gateway}"}
+        state = {"pid": os.getpid(), "urls": [scheduler, *storage, *pcs], "http": f"{scheme}://localhost:{gateway}"}
         if certificate is not None:
             state["tls"] = str(certificate)
         _say_next(operators, gateway, certificate)
@@ -173,6 +172,7 @@ def up(
             webbrowser.open(str(state["http"]))
         for line in process.stdout:
             click.echo(line, nl=False)
+        sys.exit(process.wait())  # the script has a line quit, or the puppetmaster was ended
     finally:
         _end(process, folder)
 
@@ -214,14 +214,19 @@ def _go_on_in_background(folder: Path) -> None:
     sys.exit(os.waitstatus_to_exitcode(status))
 
 
-def _await_ready(output: IO[str], nodes: int) -> None:
-    """Print what the puppetmaster prints, until all nodes are ready."""
+def _await_ready(output: IO[str], nodes: int) -> list[str]:
+    """Print what the puppetmaster prints, until all nodes are ready. Return the addresses of the PCS it has started."""
+    pcs: list[str] = []
     ready = 0
     for line in output:
         click.echo(line, nl=False)
+        if line.startswith("pcs "):
+            pcs.append(line.split()[-1])
         ready += line.startswith("ready ")
         if ready == nodes:
-            return
+            return pcs
+        if line.startswith("played "):
+            break
     raise DidaError("unavailable", "the system did not start; the lines above say why")
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from dida.cli.connection import url_of
+from dida.cli.connection import urls_of
 from dida.cli.output import FORMS, emit
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission
@@ -180,4 +180,4 @@ def shell(node: str | None) -> None:
     """
     from dida.plain.shell import talk
 
-    talk(url_of(node))
+    talk(urls_of(node)[0])

@@ -12,7 +12,7 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.output import emit
-from dida.errors import NO_SUCH_RUN, TIMED_OUT, DidaError, UserError
+from dida.errors import NO_SUCH_RUN, TIMED_OUT, UNAVAILABLE, DidaError, UserError
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 FAILED = 1
 """Exit status when a run has failed."""
+STARTING = 10.0
+"""Longest time for a run to be accepted, in seconds."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -89,7 +91,7 @@ def run(
     INPUT `-` is the standard input, `@FILE` a file.
     """
     chain, application = _chain(operators, app)
-    with system(url) as d:
+    with system(url, deadline=min(STARTING, max(1.0, timeout))) as d:
         started = d.run(_text(input), chain, key, application)
         if detach:
             emit(form, {"run": started.id}, lambda page: [started.id], [started.id])
@@ -97,9 +99,9 @@ def run(
         try:
             outcome = started.outcome(timeout)
         except DidaError as problem:
-            if problem.code == TIMED_OUT:
-                raise DidaError(TIMED_OUT, f"{problem.words[0]}: dida show {started.id}") from None
-            raise
+            if problem.code not in (TIMED_OUT, UNAVAILABLE):
+                raise
+            raise DidaError(problem.code, f"{problem.words[0]}: dida show {started.id}") from None
         except KeyboardInterrupt:
             click.echo(f"\nrun {started.id} goes on: dida cancel {started.id} ends it", err=True, nl=False)
             raise
@@ -132,12 +134,16 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
     begun = monotonic()
     with system(url) as d:
         outcomes = d.map([input for _, input in lines], chain, at_once)
-        for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
-            if outcome.reason:
-                failed.append((number, input, outcome.reason))
-            text = outcome.output if not outcome.reason else f"failed: {outcome.reason}"
-            members = {"line": number, "input": input, **outcome.shown}
-            emit(form if form != "json" else "ndjson", members, lambda page: [text], [outcome.output])  # noqa: B023
+        try:
+            for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
+                if outcome.reason:
+                    failed.append((number, input, outcome.reason))
+                text = outcome.output if not outcome.reason else f"failed: {outcome.reason}"
+                members = {"line": number, "input": input, **outcome.shown}
+                emit(form if form != "json" else "ndjson", members, lambda page: [text], [outcome.output])  # noqa: B023
+        except KeyboardInterrupt:
+            click.echo("\nruns that have begun go on: dida runs lists them, dida cancel ends them", err=True, nl=False)
+            raise
     took = monotonic() - begun
     summary = f"{counted(len(lines), 'run')}, {len(lines) - len(failed)} done, {len(failed) or 'none'} failed"
     click.echo(f"{summary}, {took:.1f} s, {len(lines) / max(took, 0.001):.0f}/s", err=True)

@@ -141,9 +141,7 @@ class Conversation:
         asked: set[Address] = set()
         problem = DidaError(errors.UNAVAILABLE, "no node is known")
         schedulers: dict[Address, None] = {}
-        while todo and (
-            everywhere or not (schedulers and len(self.nodes.replicas) and asked.issuperset(self.nodes.urls))
-        ):
+        while todo and (everywhere or not (schedulers and len(self.nodes.replicas))):
             address = todo.pop(0)
             if address in asked:
                 continue
@@ -253,8 +251,10 @@ class Conversation:
         `wait`."""
         ends = self._now() + self.deadline
         while True:
+            left = max(AGAIN, ends - self._now())
+            asked = request if left + AGAIN > request.deadline else replace(request, deadline=left)
             try:
-                reply = yield from self._ask_scheduler(request, ends + request.wait)
+                reply = yield from self._ask_scheduler(asked, ends + request.wait)
             except DidaError as problem:
                 lost = may_have_begun(problem)
                 if lost and not request.retry:
@@ -271,7 +271,8 @@ class Conversation:
             return Started(reply.words[0], request, reply.object.get("repeated", False))
 
     def result(self, run: Started, timeout: float) -> Call[Outcome]:
-        """Wait for the end of a run; timed-out if it has not ended after `timeout` seconds.
+        """Wait for the end of a run. Raises timed-out if it has not ended after `timeout` seconds, unavailable if no
+        scheduler has replied by then.
 
         A scheduler that has lost the run is given it again: the updates that it has made count once.
         """
@@ -288,6 +289,8 @@ class Conversation:
                 elif problem.code not in (errors.TIMED_OUT, errors.UNAVAILABLE):
                     raise
                 elif self._now() >= ends:
+                    if "state" not in problem.object:
+                        raise Unavailable(f"no scheduler replies about run {run.id}: ask for it later") from None
                     text = f"run {run.id} has not ended after {timeout:g} s: ask for it again, or cancel it"
                     raise DidaError(errors.TIMED_OUT, text, object=problem.object) from None
         return run.outcome
@@ -299,8 +302,6 @@ class Conversation:
         except DidaError as problem:
             if problem.code != errors.TIMED_OUT:
                 raise
-            if "state" not in problem.object:
-                raise Unavailable(f"no scheduler replies about run {run}") from None
             members = {name: value for name, value in problem.object.items() if name != "after"}
             return {"run": run, **members}
 

@@ -277,7 +277,8 @@ class Session(ConsoleListener):
 
     async def _play_script(self, data: bytes) -> None:
         try:
-            lines = in_order(parse_script(data, script_name()))
+            given = parse_script("\n".join(self.options["first"]).encode(), "--first")
+            lines = in_order(given + parse_script(data, script_name()))
         except UserError as problem:
             self.console.say(str(problem))
             self._end(failed=True)
@@ -305,7 +306,7 @@ class Session(ConsoleListener):
         finally:
             tone = BAD if self.runner.work.counts.failed else GOOD
             self.console.say(paint.word(tone, f"played   {self.runner.work.summary()}"))
-        if not self.options["stay"] or self.runner.work.counts.failed:
+        if not self.options["stay"]:
             self._end(failed=bool(self.runner.work.counts.failed))
 
     def _check(self, lines: Sequence[Line]) -> None:

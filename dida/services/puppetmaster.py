@@ -58,6 +58,7 @@ class Options(CommonOptions):
         self["pcs"] = []
         self["attach"] = []
         self["files"] = []
+        self["first"] = []
 
     def opt_pcs(self, url: str) -> None:
         """URL of a PCS, http://HOST:PORT; repeatable, one per machine. [default: http://localhost:10000]"""
@@ -75,6 +76,10 @@ class Options(CommonOptions):
         if not os.path.isdir(folder):
             raise UserError(f"--files {folder}: no such folder")
         self["files"].append(folder)
+
+    def opt_first(self, line: str) -> None:
+        """Line to play before the script; repeatable."""
+        self["first"].append(line)
 
 
 class PuppetMasterService(Service):

@@ -53,7 +53,7 @@ def test_a_run_that_failed() -> None:
     reason = "AddOperator at position 0 on w1 failed: no-such-record: " + "nobody " * 20
     lines = run_report("failed", reason, Outcome(run="r2-x", input="x" * 5000 + "\x1b[2J"), 80)
     assert lines[0] == "run      r2-x  failed, 0.0 ms"
-    assert lines[-1] == "  no step was executed"
+    assert lines[-1] == "  no step has succeeded"
     assert any(line.startswith("  reason    AddOperator at position 0") for line in lines)
     assert all(len(line) <= 80 and "\x1b" not in line for line in lines)
     assert len(lines) < 40, "a text is cut at 2,000 characters"

@@ -43,7 +43,7 @@ class System:
         assert up.returncode == 0, up.stdout + up.stderr
         self.state: dict[str, Any] = json.loads((folder / ".dida/system.json").read_text())
         self.url: str = self.state["http"]
-        self.client: Client = connect(self.state["url"])
+        self.client: Client = connect(*self.state["urls"])
 
     def dida(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "dida.cli.main", *words]
@@ -238,7 +238,7 @@ def test_a_worker_that_dies_is_seen(system: System, page: Page) -> None:
     pid = int(subprocess.run(["pgrep", "-f", f"dida-http .*:{port}"], capture_output=True, text=True).stdout.split()[0])
     os.kill(pid, signal.SIGKILL)
     page.get_by_text("no connection").wait_for()
-    words = ("--id=g2", f"--url=localhost:{port}", f"--scheduler={system.state['url']}")
+    words = ("--id=g2", f"--url=localhost:{port}", f"--scheduler={system.state['urls'][0]}")
     again = NodeProcess("dida-http", *words, folder=system.folder)
     try:
         until("it listens", lambda: f"starting on {port}" in again.output)

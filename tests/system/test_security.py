@@ -381,7 +381,7 @@ def test_up_with_tls(tmp_path: Path) -> None:
         assert http(gateway, "GET", "/v1/records", viewer) == 200
         assert http(gateway, "PUT", "/v1/records/13", viewer, {"value": "2"}) == 403
         assert http(gateway, "PUT", "/v1/records/13", runner, {"value": "2"}) == 200
-        relayed = {"node": system["url"], "line": "run 13 IncrementOperator"}
+        relayed = {"node": system["urls"][0], "line": "run 13 IncrementOperator"}
         assert [http(gateway, "POST", "/v1/lines", token, relayed) for token in ("", viewer, runner)] == [401, 403, 200]
         with connect(gateway, tls=str(tmp_path / ".dida/tls"), token=runner) as client:
             assert client.storage.read("13").value == "3"

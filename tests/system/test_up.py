@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import os
+import signal
 import socket
 import subprocess
 import sys
@@ -40,3 +43,26 @@ def test_a_port_that_is_taken(tmp_path: Path) -> None:
         port = other.getsockname()[1]
         status, text = dida(tmp_path, "up", "--http", str(port))
     assert (status, text) == (2, f"dida: port {port} is in use, or may not be used: choose another --http\n")
+
+
+def test_a_system_goes_on(tmp_path: Path) -> None:
+    """After a line of its script has failed; and what needs no scheduler works without one."""
+    (tmp_path / "script").write_text("write 13 1\n\nclient 14 three_increments\nread 13\n")
+    words = "--detach", "--storage-nodes", "1", "--worker-nodes", "1", "--ports", str(free_port())
+    status, text = dida(tmp_path, "up", "script", *words)
+    assert status == 0, text
+    log = tmp_path / ".dida/up.log"
+    try:
+        until("the script has ended", lambda: "\nplayed " in log.read_text())
+        assert "\nscript line 3: client 14 three_increments: run r1-" in log.read_text()
+        nodes = {node["role"]: node for node in json.loads(dida(tmp_path, "status", "-o", "json")[1])["nodes"]}
+        assert set(nodes) == {"storage", "worker", "scheduler", "pcs", "http"}
+        os.kill(nodes["scheduler"]["pid"], signal.SIGKILL)
+        assert dida(tmp_path, "get", "13") == (0, "1\n")
+        assert dida(tmp_path, "run", "13", "IncrementOperator", "--timeout", "1")[0] == 3
+        state = tmp_path / ".dida/system.json"
+        state.write_text("[]")
+        damaged = f"dida: {state} is damaged: give --url, or end the system with dida down\n"
+        assert dida(tmp_path, "get", "13") == (2, damaged)
+    finally:
+        assert dida(tmp_path, "down") == (0, "stopped\n")
