@@ -142,7 +142,9 @@ class Watches:
         watch = _Watch(token, request.key, after, deadline)
         if not self._waiting:
             self._looked = self.recent.count
-        if self.recent.is_gap(watch.after, self._lives):
+        if request.after is None and not request.deadline:  # it asks where to begin
+            self._answer(watch, synced, {"changes": []}, mark=0)
+        elif self.recent.is_gap(watch.after, self._lives):
             self._tell_newest(watch, applied)
         elif not covers(watch.after, self.recent.seen(applied)) and (
             found := self._matching(watch, self.recent.since(watch.after))
@@ -203,11 +205,17 @@ class Watches:
         reply = Ok((), {**members, "after": merged(seen, self.recent.seen(applied))})
         self.context.answer(watch.token, reply, mark, watch.deadline)
 
-    def tick(self, now: float, synced: Timestamp) -> None:
-        """Answer those whose deadline is over: there was no change, and so nothing for which the reply must wait."""
+    def tick(self, now: float, synced: Timestamp | None) -> None:
+        """Answer those whose deadline is over: there was no change, and so nothing for which the reply must wait.
+
+        `synced` is None if the newest changes were not looked at: a client has then seen no more than before.
+        """
         for watch in [watch for watch in self._waiting.values() if now >= watch.deadline]:
             del self._waiting[watch.token]
-            self._answer(watch, synced, {"changes": []}, mark=0)
+            if synced is None:
+                self.context.answer(watch.token, Ok((), {"changes": [], "after": watch.after}), 0, watch.deadline)
+            else:
+                self._answer(watch, synced, {"changes": []}, mark=0)
 
     def give_up(self, tokens: Set[Any]) -> None:
         """Forget the clients under these tokens: they are gone."""

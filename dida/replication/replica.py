@@ -194,7 +194,7 @@ class Replica:
         if serves:
             self._follow_state()
             self.watches.look(self.state.value_ts)
-        self.watches.tick(now, self.state.told_ts if serves else {})
+        self.watches.tick(now, self.state.told_ts if serves else None)
 
     def give_up(self, tokens: Set[Any], now: float) -> list[Output]:
         """Forget the clients under these tokens, which are gone. What waits for them ends with the next tick."""

@@ -19,7 +19,7 @@ from dida.replication.replica import Replica
 from dida.timestamps import covers
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Epoch, Error, Fence, Fenced, Journal, No, Ok, Read, Reply, UpdateIf, Write
+from dida.wire.messages import Epoch, Error, Fence, Fenced, Journal, No, Ok, Read, Reply, UpdateIf, WatchKey, Write
 from tests.support.simnet import Hand, Letter
 
 KEY_AT = 2
@@ -1940,3 +1940,21 @@ def test_a_message_of_the_view_before_changes_no_count() -> None:
     hand.ask(2, update(key, "c", "d"))
     hand.pass_on()
     assert hand.stored(1, key) == ["d", "c", "b", "a"]
+
+
+@pytest.mark.parametrize("at", [1, 3])
+def test_a_watch_gets_what_a_new_view_commits(at: int) -> None:
+    """Though its deadline is over between the beginning of the view and the first lease in it."""
+    hand, key = cluster()
+    begun = hand.answer(at, WatchKey(key, deadline=0.0)).object["after"]
+    watch = hand.ask(at, WatchKey(key, after=begun, deadline=0.2))
+    hand.ask(2, update(key, "a", "b"))
+    one_round(hand)
+    hand.crash(2)
+    while watch not in hand.replies:
+        hand.pass_on("flush", "level", "install", "fetch")
+        hand.tick()
+    hand.run(1)
+    assert hand.replies[watch].object["changes"] == []
+    following = hand.answer(at, WatchKey(key, after=hand.replies[watch].object["after"], deadline=1.0))
+    assert following.object["changes"] == [[key, "2.2", "b"]]

@@ -17,7 +17,7 @@ from dida.replication.outputs import Persist
 from dida.replication.recovery import replay
 from dida.simulate.network import Cluster, Network, digest
 from dida.simulate.node import Node
-from dida.wire.messages import Error, No, Ok, Read, UpdateIf, Write
+from dida.wire.messages import Error, No, Ok, Read, UpdateIf, WatchKey, Write
 
 
 class Disks:
@@ -791,3 +791,22 @@ def test_what_a_disk_syncs_at_once() -> None:
     disks.cluster.ask(one.url, Write("key", "held", concern="all"), "held")
     disks.run(0.2)
     assert {name for name, now, count in soon if now and count} == {"s1", "s2", "s3"}
+
+
+def test_a_watch_begins_without_waiting_for_the_disk() -> None:
+    """What is not synced yet is its first change."""
+    disks = Disks(1)
+    (node,) = disks.nodes
+    disks.write(node, "k")
+    node.sync_at = disks.cluster.now + 0.15
+    disks.cluster.ask(node.url, Write("k", "new"), "write")
+    disks.run(0.01)
+    disks.cluster.ask(node.url, WatchKey("k", deadline=0.0), "begin")
+    disks.run(1)
+    begun = disks.replies["begin"]
+    assert isinstance(begun, Ok)
+    disks.cluster.ask(node.url, WatchKey("k", after=begun.object["after"]), "next")
+    disks.run(1)
+    following = disks.replies["next"]
+    assert isinstance(following, Ok)
+    assert following.object["changes"] == [["k", "2.1", "new"]]
