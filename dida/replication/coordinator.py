@@ -759,4 +759,5 @@ def _is_below(txn: _Transaction, run: str, epoch: Epoch) -> bool:
 def _bytes(item: Wanted | Ended) -> int:
     if isinstance(item, Wanted) and item.record is not None:
         return 100 + bytes_of(item.record)
-    return 100 + len(item.key) + len(item.id or "")
+    answer = item.answer if isinstance(item, Ended) else None
+    return 100 + len(item.key) + len(item.id or "") + sum(map(len, answer or ()))

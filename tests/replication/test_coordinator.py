@@ -1958,3 +1958,14 @@ def test_a_watch_gets_what_a_new_view_commits(at: int) -> None:
     assert hand.replies[watch].object["changes"] == []
     following = hand.answer(at, WatchKey(key, after=hand.replies[watch].object["after"], deadline=1.0))
     assert following.object["changes"] == [[key, "2.2", "b"]]
+
+
+def test_the_answers_of_a_crowd_are_sent_in_bounded_messages() -> None:
+    hand, key = cluster()
+    hand.gathering = True
+    hand.ask(2, update(key, "a", "b" * 1000, id="first:1"))
+    for number in range(900):
+        hand.ask(2, update(key, "a", f"v{number}"))
+    hand.flush()
+    one_round(hand)
+    assert max(len(grammar.encode(each.send.message)) for each in hand.under_way("release")) < 2**19
