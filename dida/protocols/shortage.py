@@ -14,6 +14,8 @@ from dida.errors import Unavailable
 
 RESERVE = 32
 """Descriptors in reserve; a quarter of a limit below 128."""
+WANTED = 65_536
+"""Descriptors that a node asks for."""
 LACKS = {
     errno.EMFILE: "file descriptors (ulimit -n)",
     errno.ENFILE: "file descriptors (of the machine)",
@@ -40,6 +42,14 @@ def lack_of(problem: BaseException) -> str:
     if isinstance(problem, RuntimeError) and "can't start new thread" in str(problem):
         return "threads (ulimit -u)"
     return LACKS.get(problem.errno or 0, "") if isinstance(problem, OSError) else ""
+
+
+def raise_descriptor_limit() -> None:
+    """Raise the soft limit, which is mostly 1,024, as far as the hard one allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = WANTED if hard == resource.RLIM_INFINITY else min(WANTED, hard)
+    if 0 <= soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def lack_of_descriptors() -> str:

@@ -11,6 +11,7 @@ import select
 import socket
 from contextlib import suppress
 from functools import cache
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -36,6 +37,13 @@ if TYPE_CHECKING:
     from dida.security.credentials import Credentials
     from dida.security.tokens import Tokens
 
+INSECURE = "DIDA_INSECURE_NETWORK"
+"""The variable that stands for --insecure-network."""
+EXPOSED = (
+    "would be open to the network, where whoever reaches it may do all: "
+    "make certificates (dida ca init) and give their folder by --tls, "
+    "or listen on this machine alone (127.0.0.1), or say --insecure-network"
+)
 GREETING = 5.0
 """Time for the first record of a connection to come, in seconds."""
 MAX_SILENT = 1000
@@ -77,6 +85,11 @@ def mine() -> Credentials | None:
         path = Path(where)
         use(Credentials(path, None) if path.is_dir() else Credentials(path.parent, path.stem))
     return _mine[0] if _mine else None
+
+
+def is_exposed(address: str) -> bool:
+    """Return True if a port at this IP address would be open to the network, unprotected, and not on purpose."""
+    return not (ip_address(address.partition("%")[0]).is_loopback or mine() is not None or os.environ.get(INSECURE))
 
 
 def is_secured(transport: Any) -> bool:

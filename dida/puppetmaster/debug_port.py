@@ -14,7 +14,7 @@ from dida.chains.messages import Output
 from dida.console.tables import printable
 from dida.errors import UserError
 from dida.protocols.lines import Answer, LineServerFactory, NodeCommands, ok
-from dida.protocols.tls import secured
+from dida.protocols.tls import EXPOSED, is_exposed, secured
 from dida.wire.messages import Ok, Request, Status, System, vocabulary
 from dida.wire.whole import whole
 
@@ -74,6 +74,8 @@ class DebugPorts:
         """Open the wanted port, or a free one if that is taken, mostly by another puppetmaster."""
         factory = secured(self.reactor, LineServerFactory(DebugCommands(self._say, known), self.reactor))
         interface = "127.0.0.1" if address.host == HERE else address.host
+        if is_exposed(interface):
+            raise UserError(f"the port for debug output, {address}, {EXPOSED}")
         try:
             return self.reactor.listenTCP(address.port, factory, interface=interface)
         except CannotListenError as problem:

@@ -90,6 +90,7 @@ class _Port(Service):
             self._socket.fileno(), self._socket.family, secured(self._reactor, self._site)
         )
         bound_accepts(self._port)
+        security.warn_if_insecure()
         self._socket.close()
         if self._process is not None:
             self._process.on_begun()

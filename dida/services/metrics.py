@@ -34,7 +34,10 @@ def metrics_address(text: str) -> Address:
     host, _, port = text.rpartition(":")
     if not (port.isascii() and port.isdigit() and int(port) < 65_536):
         raise UserError(f"invalid [HOST:]PORT {text!r}: write a port, as in 9100")
-    return Address(host or "127.0.0.1", int(port))
+    try:
+        return Address(socket.gethostbyname(host or "127.0.0.1"), int(port))
+    except (OSError, UnicodeError):
+        raise UserError(f"cannot find the host {host}: write a name or an IPv4 address of this machine") from None
 
 
 class _Scrape(Protocol):

@@ -250,6 +250,7 @@ class Listening(Service):
         factory = secured(self._reactor, self.factory)
         self._port = self._reactor.adoptStreamPort(self._socket.fileno(), self._socket.family, factory)
         bound_accepts(self._port)
+        security.warn_if_insecure()
         self._socket.close()
         if self._process is not None:
             self._process.connections = self._descriptors

@@ -17,6 +17,7 @@ from twisted.logger import ILogObserver
 
 from dida.errors import UserError
 from dida.protocols.clock import steady
+from dida.protocols.shortage import raise_descriptor_limit
 from dida.services.forks import leave_nothing_to_children
 from dida.services.logs import NodeLog, observer
 from dida.services.pid_file import PidFile
@@ -75,6 +76,7 @@ class OwnProcess:
     def begin(self) -> Any:
         """Become the node's process; the reactor, which is installed now. UserError when that can't be."""
         outlive_signals()
+        raise_descriptor_limit()
         if self._in_background:
             seconds = BEGIN_TIME if self.wait is None else self.wait
             self._waiter = fork_and_wait(self.command, self.name, seconds, self.log_path)

@@ -8,23 +8,26 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
-from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
+
+from twisted.logger import Logger
 
 from dida.errors import UserError
 from dida.protocols import tls
+from dida.protocols.tls import INSECURE
 
 UNPROTECTED = 78
 """Exit status of a node that would be open to the network without protection (EX_CONFIG of sysexits.h)."""
 TLS = "DIDA_TLS"
 TOKENS = "DIDA_TOKENS"
-INSECURE = "DIDA_INSECURE_NETWORK"
 PARAMETERS = [
     ["tls", None, None, "folder with ca.pem, and ID.pem and ID.key of this node (dida ca): TLS on all connections"],
     ["tokens", None, None, "file of the tokens of people and programs (dida token); needs --tls"],
 ]
 FLAGS = [["insecure-network", None, "ports may be open to the network without TLS: whoever reaches them may do all"]]
+
+_log = Logger()
 
 
 def protect(options: Mapping[str, Any], name: str) -> None:
@@ -63,15 +66,12 @@ def status() -> dict[str, object]:
 
 def check_exposed(command: str, host: str, what: str) -> None:
     """End the process if a port at this address would be open to the network without protection."""
-    if ip_address(host.partition("%")[0]).is_loopback or tls.mine() is not None or os.environ.get(INSECURE):
-        return
-    _refuse(
-        f"twistd {command}: {what} would be open to the network, where whoever reaches it may do all: "
-        "make certificates (dida ca init) and give their folder by --tls, "
-        "or listen on this machine alone (127.0.0.1), or say --insecure-network"
-    )
+    if tls.is_exposed(host):
+        sys.stderr.write(f"twistd {command}: {what} {tls.EXPOSED}\n")
+        raise SystemExit(UNPROTECTED)
 
 
-def _refuse(text: str) -> NoReturn:
-    sys.stderr.write(f"{text}\n")
-    raise SystemExit(UNPROTECTED)
+def warn_if_insecure() -> None:
+    """Repeat --insecure-network in the log."""
+    if "insecure_network" in status():
+        _log.warn("--insecure-network: whoever reaches a port of this node may do all")

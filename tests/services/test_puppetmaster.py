@@ -157,9 +157,12 @@ async def test_debug_port_taken() -> None:
     await ports.close()
 
 
-def test_debug_port_that_can_t_be() -> None:
-    """A port that can't be opened for another reason is one line."""
+def test_debug_port_that_can_t_be(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A port that must not be opened, or can't for another reason, is one line."""
     ports = DebugPorts(the_reactor(), 10_001, print)
+    with pytest.raises(UserError, match="would be open to the network"):
+        ports.url("192.0.2.1")
+    monkeypatch.setenv("DIDA_INSECURE_NETWORK", "yes")
     with pytest.raises(UserError) as caught:
         ports.url("192.0.2.1")
     assert str(caught.value) == ("cannot listen on 192.0.2.1:10001 for debug output: cannot assign requested address")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import resource
 import socket
 import ssl
 import subprocess
@@ -337,6 +338,22 @@ def test_open_to_the_network_on_purpose(tmp_path: Path) -> None:
     node = NodeProcess("dida-pcs", *words, folder=tmp_path, port=port)
     try:
         assert node.wait_ready().status()["insecure_network"] is True
+        assert "--insecure-network: whoever reaches" in node.output
+    finally:
+        node.end()
+
+
+def test_a_node_has_descriptors_and_finds_the_host_of_its_metrics(tmp_path: Path) -> None:
+    port, limits = free_port(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))
+    try:
+        words = ["--id=p", f"--url=localhost:{port}", "--metrics=localhost:0"]
+        node = NodeProcess("dida-pcs", *words, folder=tmp_path, port=port)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    try:
+        assert node.wait_ready().status()["metrics"].startswith("127.0.0.1:")
+        assert resource.prlimit(node.pid, resource.RLIMIT_NOFILE)[0] > 1000
     finally:
         node.end()
 
