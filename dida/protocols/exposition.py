@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.task import LoopingCall
 
 from dida import __version__
-from dida.metrics import BOUNDS, Durations, Metric
+from dida.metrics import BOUNDS, Durations, Metric, gauge
+from dida.protocols import tls
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family
@@ -110,4 +111,8 @@ class Exposition:
     def text(self) -> bytes:
         """Return the metrics in Prometheus' text format."""
         late = Metric("reactor_turn_seconds", "How late the reactor makes its calls.", [({}, self._late)])
-        return _exposed([*self._read(), late])
+        metrics = [*self._read(), late]
+        if (mine := tls.mine()) is not None:
+            about = "When the node's certificate ends."
+            metrics.append(gauge("certificate_expiry_timestamp_seconds", about, mine.ends.timestamp()))
+        return _exposed(metrics)

@@ -47,6 +47,7 @@ from dida.protocols.introductions import PeerIdentity
 from dida.protocols.links import FEW
 from dida.protocols.links import LineClient as LineClient
 from dida.protocols.links import ReconnectingClient as ReconnectingClient
+from dida.protocols.refusals import LOG_INTERVAL, Refusals
 from dida.protocols.shortage import lack_of_descriptors
 from dida.protocols.tls import is_secured
 from dida.protocols.tuning import has_ended, tune
@@ -92,10 +93,6 @@ UNREAD = 60.0
 """Time for a client to receive the remaining replies when its connection is closed, in seconds."""
 HOLD = 0.2
 """Time to wait for the line after a request line of HTTP, in seconds."""
-LOG_INTERVAL = 60.0
-"""Shortest interval between two log lines about one address that speaks another protocol, in seconds."""
-MAX_LOGGED = 1000
-"""The most addresses that the log names in that time."""
 GRACE = 1.0
 """Time past a request's deadline after which the connection itself replies, in seconds."""
 
@@ -299,7 +296,9 @@ class LineServer(TwistedProtocol):
     def _cut(self) -> None:
         """Ignore whatever follows: this is another protocol."""
         self._closing = True
-        self.factory.log_foreign(cast(Any, self.transport).getPeer())
+        self.factory.refusals.log(
+            cast(Any, self.transport).getPeer(), "it speaks another protocol, such as HTTP or TLS"
+        )
         self._give_up()
 
     def _serve(self) -> None:
@@ -417,6 +416,9 @@ class LineServer(TwistedProtocol):
         if isinstance(answer, Deferred | LateReply):
             self._await(tag, request, answer, ignored)
         elif answer is not None:
+            if self.visit is not None and isinstance(answer, Error) and answer.code == errors.FORBIDDEN:
+                why = f"forbidden for {self.visit.identity or 'a client without a certificate'}"
+                self.factory.refusals.log(cast(Any, self.transport).getPeer(), why, f"refused {verb_of(type(request))}")
             self.factory.count(type(request), answer)
             self._answer(_encoded(grammar.with_ignored(answer, ignored), tag))
 
@@ -634,8 +636,7 @@ class LineServerFactory(Factory):
         """Of the requests whose replies did not come at once."""
         self._looking: IDelayedCall | None = None
         self._lack_logged = float("-inf")
-        self._logged_at: dict[str, float] = {}
-        """Addresses that speak other protocols, with the time of the last log line about each."""
+        self.refusals = Refusals(clock)
 
     def count(self, kind: type[Request], reply: Reply, since: float | None = None) -> None:
         """Count a reply; `since`: when its request came, if it did not come at once."""
@@ -689,17 +690,6 @@ class LineServerFactory(Factory):
         if self._looking is not None and not self.connections:
             self._looking.cancel()
             self._looking = None
-
-    def log_foreign(self, peer: Any) -> None:
-        """Log that an address speaks another protocol, but not again and again."""
-        host, now = str(getattr(peer, "host", peer)), self.clock.seconds()
-        if now - self._logged_at.get(host, -LOG_INTERVAL) < LOG_INTERVAL:
-            return
-        if len(self._logged_at) >= MAX_LOGGED:
-            self._logged_at = {each: when for each, when in self._logged_at.items() if now - when < LOG_INTERVAL}
-        if len(self._logged_at) < MAX_LOGGED:
-            self._logged_at[host] = now
-            _log.warn("closed a connection from {host}: it speaks another protocol, such as HTTP or TLS", host=host)
 
     def buildProtocol(self, addr: object) -> Any:
         """Return a connection, or None, which closes it, if only the reserve of descriptors is left."""

@@ -30,6 +30,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida.errors import Unreachable, UserError
+from dida.protocols.refusals import Refusals
 from dida.wire import grammar
 from dida.wire.messages import Auth
 
@@ -116,6 +117,7 @@ def secured(reactor: Any, factory: Any) -> Any:
 @cache
 def _server_side() -> Any:
     """Return the factory's class: it needs OpenSSL, which not everybody has installed."""
+    from OpenSSL import SSL
     from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 
     class ServerSide(TLSMemoryBIOProtocol):
@@ -127,6 +129,13 @@ def _server_side() -> Any:
                 cast(Any, self).dataReceived = super().dataReceived
                 cast(Any, self.transport).getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
+        def connectionLost(self, reason: Failure = connectionDone) -> None:
+            side: Any = self
+            if not self._handshakeDone and side._reason is not None and side._reason.type is SSL.Error:
+                why = ", ".join(each[-1] for each in side._reason.value.args[0])
+                side.factory.refusals.log(side.getPeer(), f"the TLS handshake has failed: {why}")
+            super().connectionLost(reason)
+
     class ServerSides(TLSMemoryBIOFactory):
         noisy = False
         protocol = ServerSide
@@ -137,6 +146,7 @@ def _server_side() -> Any:
             self.silent: dict[_Greeting, None] = {}
             """Connections on which no whole hello has come, the oldest first."""
             self.turns = Turns(reactor)
+            self.refusals = Refusals(reactor)
 
         def buildProtocol(self, addr: Any) -> Any:
             return _Greeting(self, addr)
@@ -170,6 +180,7 @@ class _Greeting(Protocol):
         self._received += data
         transport: Any = self.transport
         if self._received[:1] != HELLO:
+            self._sides.refusals.log(self._addr, "it does not speak TLS")
             transport.write(HTTP_REFUSAL if b" HTTP/1." in data else REFUSAL)
             transport.loseConnection()
         elif len(self._received) >= 5 + int.from_bytes(self._received[3:5] or b"\xff\xff", "big"):

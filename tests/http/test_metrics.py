@@ -134,14 +134,14 @@ def test_monitoring_asks_for_metrics_that_exist(targets: dict[str, str]) -> None
         for family in text_string_to_metric_families(get(where)[1])
         for sample in family.samples
     }
-    with_data = {"dida_disk_full", "dida_unsynced_entries"}
+    by_options = {"dida_disk_full", "dida_unsynced_entries", "dida_certificate_expiry_timestamp_seconds"}
     for name in ("alerts.yml", "dashboard.json"):
         asked = set(re.findall(r"\b(?:dida|process)_\w+", (MONITORING / name).read_text()))
         assert len(asked) > 5
-        assert asked <= there | with_data
+        assert asked <= there | by_options
     named = set(re.findall(r"`(dida_\w+)`", (ROOT / "docs" / "reference" / "metrics.md").read_text()))
     parts = re.compile("_(bucket|sum|count)$")
-    assert named == {parts.sub("", name) for name in there if name.startswith("dida_")} | with_data
+    assert named == {parts.sub("", name) for name in there if name.startswith("dida_")} | by_options
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool: it comes with Prometheus")

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublisher
 from zope.interface import implementer
 
-from dida.protocols import lines
+from dida.protocols import lines, refusals
 from dida.protocols.lines import LineServer, LineServerFactory
 from tests.support.desk import Desk, Wire
 
@@ -179,9 +179,9 @@ def said() -> Iterator[list[str]]:
 
 def test_the_log_tells_of_each_address_once_a_minute(said: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """One line for each address and minute, and for so many addresses: a page that tries all ports fills no log."""
-    monkeypatch.setattr(lines, "MAX_LOGGED", 2)
-    clock, factory = Clock(), LineServerFactory(Desk(), Clock())
-    factory.clock = clock
+    monkeypatch.setattr(refusals, "MAX_LOGGED", 2)
+    clock = Clock()
+    factory = LineServerFactory(Desk(), clock)
 
     def attack(host: str) -> None:
         server = Server(clock, factory)
@@ -196,7 +196,7 @@ def test_the_log_tells_of_each_address_once_a_minute(said: list[str], monkeypatc
     for host in ("192.0.2.1", "192.0.2.1", "192.0.2.2", "192.0.2.1", "192.0.2.3"):
         attack(host)
     assert told() == ["192.0.2.1", "192.0.2.2"]
-    clock.advance(lines.LOG_INTERVAL - 3)
+    clock.advance(refusals.LOG_INTERVAL - 3)
     attack("192.0.2.1")
     assert told() == []
     clock.advance(10)

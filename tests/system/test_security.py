@@ -219,6 +219,16 @@ def test_strangers_are_refused_in_the_handshake(protected: Protected, tmp_path: 
             with connection.socket:
                 connection.ask("ping")
     assert protected.ready()
+    node = protected.nodes["s1"]
+    until("the log says why", lambda: "handshake has failed: unsupported protocol" in node.output)
+    assert node.output.count("handshake has failed: certificate verify failed") == 1
+
+
+def test_a_refusal_is_logged_once(protected: Protected) -> None:
+    for _ in range(3):
+        assert protected.ask("delete k", "viewer").startswith("error forbidden")
+    line = "refused delete from 127.0.0.1: forbidden for dida://dida/viewer/viewer"
+    assert protected.nodes["s1"].output.count(line) == 1
 
 
 def test_clear_text_is_refused(protected: Protected) -> None:
