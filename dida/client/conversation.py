@@ -67,6 +67,8 @@ class Ask(Struct, frozen=True):
     address: Address
     request: Request
     timeout: float
+    token: str = ""
+    """Of a gateway's client, for which the request is sent."""
 
 
 Call = Generator[Ask | Pause, Reply, T]

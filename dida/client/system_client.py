@@ -17,12 +17,12 @@ from twisted.internet.task import deferLater
 
 from dida.addresses import Address
 from dida.client.awaited import Client
-from dida.client.conversation import Call, Conversation
+from dida.client.conversation import Ask, Call, Conversation
 from dida.client.operations import Pause
 from dida.errors import DidaError
 from dida.protocols.clock import steady
 from dida.protocols.links import ReconnectingClient
-from dida.wire.messages import DEFAULT_DEADLINE
+from dida.wire.messages import DEFAULT_DEADLINE, Auth, Reply
 
 T = TypeVar("T")
 
@@ -53,11 +53,21 @@ class Connections:
                     await deferLater(self._reactor, step.seconds)
                     continue
                 try:
-                    given = await self._link(step.address).ask(step.request, step.timeout)
+                    given = await self._ask(step)
                 except DidaError as caught:
                     problem = caught
         finally:
             call.close()
+
+    async def _ask(self, step: Ask) -> Reply:
+        if not step.token:
+            return await self._link(step.address).ask(step.request, step.timeout)
+        # a token counts for the whole connection, so nobody else may use it
+        link = ReconnectingClient(self._reactor, step.address.host, step.address.port, greeting=Auth(step.token))
+        try:
+            return await link.ask(step.request, step.timeout)
+        finally:
+            link.stop()
 
     def _link(self, address: Address) -> ReconnectingClient:
         link = self._links.get(address)

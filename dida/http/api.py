@@ -3,6 +3,8 @@
 A route's function gets the `Exchange`, and returns a `Response` (as a generator, see `dida.client.conversation`).
 `dida.http.openapi` describes the routes from the same classes. Errors have the codes of the line protocol; their
 statuses are in `dida.errors.STATUS`.
+
+The module is a little long because the table of all routes stands beside their functions.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ from dida.wire.runs import TRACE_PARENT, ListRuns, Operators
 
 MAX_WAIT = 50.0
 """The longest time that a request waits for the end of a run, in seconds."""
+MAX_KEY = 200
+"""Characters in the id of a run."""
 MOVED_ON = 412
 ETAG = r'^"[1-9][0-9]{0,14}\.[0-9]{1,9}"$'
 
@@ -91,15 +95,24 @@ def _wait_of(headers: Mapping[str, str]) -> float:
     return 0.0
 
 
+def _key_of(request: Exchange) -> str | None:
+    """Return the client's id for a run; each token has its own."""
+    key = request.headers.get("idempotency-key")
+    if key is None:
+        return None
+    prefix = f"{request.caller.name}/" if request.caller.name else ""
+    if not 0 < len(key) <= MAX_KEY - len(prefix):
+        raise BadRequest(f"an Idempotency-Key has 1 to {MAX_KEY - len(prefix)} characters")
+    return prefix + key
+
+
 def start_run(request: Exchange) -> Call[Response]:
     body: NewRun = request.body
     application = body.application if isinstance(body.application, str) else ""
     if isinstance(body.operators, tuple) == bool(application):
         raise BadRequest("expected either operators or application")
     operators = body.operators if isinstance(body.operators, tuple) else request.applications(application)
-    key = request.headers.get("idempotency-key")
-    if key is not None and not 0 < len(key) <= 200:
-        raise BadRequest("an Idempotency-Key has 1 to 200 characters")
+    key = _key_of(request)
     wait = _wait_of(request.headers)
     trace = request.headers.get("traceparent", "")
     if re.fullmatch(TRACE_PARENT, trace) is None:

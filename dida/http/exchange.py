@@ -14,7 +14,8 @@ from msgspec import Struct
 from dida.client.conversation import Call, Conversation
 from dida.errors import STATUS, BadRequest, DidaError, plain
 from dida.http.events import RunEvents
-from dida.permissions import EVERYTHING, Permission
+from dida.permissions import Permission
+from dida.protocols.gate import Caller
 from dida.timestamps import Timestamp
 from dida.wire import grammar
 from dida.wire.messages import Timestamp as WireTimestamp
@@ -55,8 +56,7 @@ class Exchange:
     query: Any
     body: Any
     applications: Applications
-    granted: frozenset[Permission] = EVERYTHING
-    """What the client may do."""
+    caller: Caller
 
 
 @frozen

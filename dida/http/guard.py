@@ -17,7 +17,7 @@ from twisted.web.server import Request
 from dida.errors import FORBIDDEN
 from dida.http.exchange import JSON, Response, problem_response
 from dida.permissions import EVERYTHING, NOTHING, Permission
-from dida.protocols.gate import Gate
+from dida.protocols.gate import Caller, Gate
 
 READING = ("GET", "HEAD", "OPTIONS")
 
@@ -28,13 +28,13 @@ class Guard:
     def __init__(self, hosts: Collection[str] = (), gate: Gate | None = None) -> None:
         """`hosts`: names with a dot by which clients call it; `gate`: None if everybody may do all."""
         self._hosts = {host.lower() for host in hosts}
-        self._gate = gate
+        self.gate = gate
 
-    def granted(self, request: Request) -> frozenset[Permission]:
-        """Return what the client of a request may do."""
-        if self._gate is None:
-            return EVERYTHING
-        return self._gate.shown(request.transport, request.getHeader("authorization") or "")
+    def caller(self, request: Request) -> Caller:
+        """Return who the client of a request is, and what it may do now."""
+        if self.gate is None:
+            return Caller(EVERYTHING)
+        return self.gate.shown(request.transport, request.getHeader("authorization") or "")
 
     def refusal(self, request: Request, method: str) -> Response | None:
         """Return why a request is not served at all, whoever sends it; None if it may be."""

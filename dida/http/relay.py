@@ -17,6 +17,7 @@ from dida.errors import BadRequest, DidaError, Unreachable, plain
 from dida.http.exchange import Exchange, Response, problem_response
 from dida.http.guard import lacking
 from dida.pcs.messages import Output
+from dida.permissions import Permission
 from dida.wire import grammar, messages, runs
 from dida.wire.messages import Error, Reply, System, vocabulary
 from dida.wire.whole import whole
@@ -40,7 +41,7 @@ def pass_line(request: Exchange) -> Call[Response]:
     """Pass a line on, and return the reply as a line."""
     body: NodeLine = request.body
     _, asked = grammar.decode(body.line.encode(), VERBS)
-    if refusal := lacking(asked.permission, request.granted):  # the node would only see who the gateway is
+    if refusal := lacking(asked.permission, request.caller.granted):  # the node would only see who the gateway is
         return refusal
     if body.node:
         address = Address.parse(body.node)
@@ -48,8 +49,9 @@ def pass_line(request: Exchange) -> Call[Response]:
             yield from request.talk.find(everywhere=True)
             if address not in _known(request.talk):
                 raise DidaError(errors.NO_SUCH_NODE, str(address))
+        token = request.caller.token if asked.permission is Permission.ADMIN else ""  # the gateway itself may not
         try:
-            reply = yield Ask(address, asked, asked.deadline + GRACE)
+            reply = yield Ask(address, asked, asked.deadline + GRACE, token)
         except Unreachable as problem:
             return problem_response(503, errors.UNAVAILABLE, plain(problem), sent=False)
     elif isinstance(asked, System):
@@ -58,7 +60,8 @@ def pass_line(request: Exchange) -> Call[Response]:
     else:
         raise BadRequest("missing node: write its HOST:PORT, or ask for system")
     if isinstance(reply, Error) and reply.code == errors.FORBIDDEN:
-        return problem_response(403, errors.FORBIDDEN, "the gateway may not do that: ask the node itself (dida shell)")
+        text = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"
+        return problem_response(403, errors.FORBIDDEN, text)
     return Response(200, {"line": grammar.encode_reply(reply).decode()})
 
 

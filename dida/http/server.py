@@ -18,6 +18,7 @@ import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.protocol import connectionDone
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.http import HTTPChannel
@@ -38,7 +39,8 @@ from dida.http.pages import page
 from dida.metrics import Durations, Metric, gauge
 from dida.permissions import NOTHING, Permission
 from dida.protocols.exposition import TEXT, Exposition
-from dida.protocols.gate import MAX_BYTES
+from dida.protocols.gate import LOOK_AGAIN, MAX_BYTES, Visit
+from dida.protocols.refusals import Refusals
 from dida.wire import grammar
 
 MAX_BODY = 2**20
@@ -70,6 +72,8 @@ class BoundedChannel(HTTPChannel):
         super().__init__()
         self.is_known = False
         """True if its last request was of somebody who may ask."""
+        self.visit: Visit | None = None
+        """With TLS: the bounds for somebody who has not shown who it is."""
         self._deadline: IDelayedCall | None = None
 
     @property
@@ -79,7 +83,16 @@ class BoundedChannel(HTTPChannel):
 
     def connectionMade(self) -> None:
         super().connectionMade()
+        if self.factory.guard.gate is not None:
+            self.visit = self.factory.guard.gate.enter(self)
         self.factory.look_after(self)
+
+    def turn_away(self) -> None:
+        """End the connection of somebody who has not shown in time who it is; after its response, if one is due."""
+        if self.is_answering:
+            self.persistent = False
+        else:
+            self.transport.abortConnection()
 
     def dataReceived(self, data: bytes) -> None:
         if self._deadline is None and not self.is_answering:
@@ -110,6 +123,8 @@ class BoundedChannel(HTTPChannel):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._cancel_deadline()
+        if self.visit is not None:
+            self.visit.leave()
         self.factory.forget(self)
         super().connectionLost(reason)
 
@@ -164,8 +179,8 @@ class Gateway(Site):
     ) -> None:
         """`status` returns what `/healthz` says of the gateway itself."""
         self.metrics = Exposition(reactor, self._counted)
-        self._guard = guard or Guard()
-        self._api = _Api(reactor, talk, drive, applications, status, self.metrics, self._guard)
+        self.guard = guard or Guard()
+        self._api = _Api(reactor, talk, drive, applications, status, self.metrics, self.guard)
         super().__init__(self._api, reactor=reactor, timeout=IDLE)
         self.reactor = reactor
         self._waiting: dict[BoundedChannel, None] = {}
@@ -181,10 +196,13 @@ class Gateway(Site):
     def most_from(self, request: Request) -> int:
         """Return the length of the longest body that the client of a request, whose headers are here, may send."""
         try:
-            known = self._guard.granted(request) != NOTHING
+            known = self.guard.caller(request).granted != NOTHING
         except UnicodeDecodeError:
             known = False
-        cast(Any, request.channel).is_known = known
+        channel = cast(BoundedChannel, request.channel)
+        channel.is_known = known
+        if known and channel.visit is not None:
+            channel.visit.leave()
         return MAX_BODY if known else MAX_BYTES
 
     def look_after(self, connection: BoundedChannel) -> None:
@@ -231,6 +249,7 @@ class _Api(Resource):
         self._open = 0
         self._streams = 0
         self._live = Live(reactor, talk, drive)
+        self._refusals = Refusals(reactor)
 
     def render(self, request: BoundedRequest) -> int:
         work: Deferred[None] = Deferred.fromCoroutine(self._answer(request))
@@ -280,19 +299,35 @@ class _Api(Resource):
         if talk.seen.after:
             response.headers["Dida-After"] = exchange.encode_after(talk.seen.after)
         self._count(request.route, response.status, began)
+        if response.status in (401, 403, 421):
+            self._refusals.log(request.getClientAddress(), f"status {response.status}", "refused a request")
         if response.live and request.method != b"HEAD":
-            begin(request, response, response.headers)
+            self._begin_stream(request, response)
             self._live.add(request)
         elif response.events is None or request.method == b"HEAD":
             send(request, response)
         else:
             await self._follow(request, response, response.events)
 
+    def _begin_stream(self, request: BoundedRequest, response: Response) -> None:
+        """Send the head of a stream; cut it when the token of its client is revoked, or expires."""
+
+        def look() -> None:
+            if Permission.VIEWER not in self._guard.caller(request).granted:
+                cast(Any, request.transport).abortConnection()
+
+        begin(request, response, response.headers)
+        if self._guard.gate is not None:
+            looks = LoopingCall(look)
+            looks.clock = self._reactor
+            looks.start(LOOK_AGAIN, now=False)
+            request.notifyFinish().addBoth(lambda ended: looks.stop())
+
     async def _follow(self, request: BoundedRequest, response: Response, events: RunEvents) -> None:
         """Send events until the run has ended, or the scheduler can't be asked: the client reconnects."""
         self._streams += 1
         try:
-            begin(request, response, response.headers)
+            self._begin_stream(request, response)
             heard = self._reactor.seconds()
             while not events.ended:
                 found = await self._drive(events.next())
@@ -306,6 +341,8 @@ class _Api(Resource):
             request.finish()
         except DidaError:
             request.finish()
+        except CancelledError:
+            raise
         except Exception:  # noqa: BLE001 - a bug ends one stream
             _log.failure("a stream of events ended in a bug")
             request.finish()
@@ -320,9 +357,9 @@ class _Api(Resource):
             return refusal
         if method in ("GET", "HEAD") and (found_page := page(raw, request.getHeader("if-none-match"))) is not None:
             return found_page
-        granted = self._guard.granted(request)
+        caller = self._guard.caller(request)
         if raw == "/metrics" and method in ("GET", "HEAD"):
-            if refusal := lacking(Permission.VIEWER, granted):
+            if refusal := lacking(Permission.VIEWER, caller.granted):
                 return refusal
             return Response(200, self._metrics.text(), {"Content-Type": TEXT})
         if raw == "/v1/openapi.json" and method in ("GET", "HEAD"):
@@ -333,7 +370,7 @@ class _Api(Resource):
             return found
         route, words = found
         request.route = route.path
-        if refusal := lacking(route.permission, granted):
+        if refusal := lacking(route.permission, caller.granted):
             return refusal
         headers = {
             name.decode("latin-1").lower(): b", ".join(values).decode("latin-1")
@@ -352,7 +389,7 @@ class _Api(Resource):
             exchange.parsed(route.query, query, "query"),
             exchange.parsed(route.body, body, "body"),
             self._applications,
-            granted,
+            caller,
         )
         return await self._drive(route.answer(asked))
 

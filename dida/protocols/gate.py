@@ -7,12 +7,12 @@ known can fill a node's memory or its table of connections.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from dida.errors import FORBIDDEN
-from dida.permissions import NOTHING, Permission
+from dida.permissions import NOTHING, Permission, granted
 from dida.protocols import tls
 from dida.protocols.clock import utc
 from dida.wire.messages import Error, Ok, Reply, Request, verb_of
@@ -29,6 +29,15 @@ MAX_STRANGERS = 200
 """Connections from one address, of those that have shown nothing yet."""
 LOOK_AGAIN = 2.0
 """Time for which a token that was valid counts as valid, in seconds."""
+
+
+class Caller(NamedTuple):
+    """The client of an HTTP request."""
+
+    granted: frozenset[Permission]
+    name: str = ""
+    """That of its token; empty if it has shown none."""
+    token: str = ""
 
 
 def gate_of(clock: IReactorTime) -> Gate | None:
@@ -60,13 +69,16 @@ class Gate:
             next(iter(there)).turn_away()
         return visit
 
-    def shown(self, transport: Any, authorization: str) -> frozenset[Permission]:
-        """Return what the client of an HTTP request may do: it shows a certificate, or `Bearer TOKEN`."""
+    def shown(self, transport: Any, authorization: str) -> Caller:
+        """Return who the client of an HTTP request is: it shows a certificate, or `Bearer TOKEN`."""
         identity = self.identity(transport)
         if identity is not None:
-            return identity.permissions
-        scheme, _, token = authorization.partition(" ")
-        return (self.permissions(token.strip()) if scheme.lower() == "bearer" else None) or NOTHING
+            return Caller(identity.permissions)
+        scheme, _, secret = (part.strip() for part in authorization.partition(" "))
+        if scheme.lower() != "bearer" or self.tokens is None:
+            return Caller(NOTHING)
+        token = self.tokens.find(secret, utc().date().isoformat())
+        return Caller(granted(token.permission), token.name, secret) if token is not None else Caller(NOTHING)
 
     def identity(self, transport: Any) -> Identity | None:
         """Return who the certificate of the other side is of; None if there is none of this cluster."""

@@ -78,6 +78,11 @@ class Tokens:
 
     def permissions(self, secret: str, day: str) -> frozenset[Permission] | None:
         """Return what a token allows on a day (as in 2026-12-31); None if it is unknown, revoked, or has expired."""
+        found = self.find(secret, day)
+        return granted(found.permission) if found is not None else None
+
+    def find(self, secret: str, day: str) -> Token | None:
+        """Return the line of a token that holds on that day."""
         if len(secret) > MAX_TOKEN:
             return None
         digest, found = _digest(secret), None
@@ -86,7 +91,7 @@ class Tokens:
         for token in self._file.value():  # to the end, whatever is found: the time tells nothing
             if compare_digest(token.digest, digest) and token.holds(day):
                 found = token
-        return granted(found.permission) if found is not None else None
+        return found
 
 
 def new(path: Path, permission: Permission, name: str, until: str = NEVER) -> str:

@@ -84,7 +84,7 @@ class _Scrape(Protocol):
             return True
         found = re.search(rb"(?i)\r\nauthorization:[ \t]*([^\r]*)", self._received)
         shown = found[1].decode("latin-1") if found is not None else ""
-        return Permission.VIEWER in self._gate.shown(self.transport, shown)
+        return Permission.VIEWER in self._gate.shown(self.transport, shown).granted
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.factory.open.pop(self, None)

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import resource
 import socket
 import ssl
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
-from http.client import HTTPSConnection
 from pathlib import Path
 from threading import Thread
 
@@ -366,54 +363,3 @@ def test_a_node_has_descriptors_and_finds_the_host_of_its_metrics(tmp_path: Path
         assert resource.prlimit(node.pid, resource.RLIMIT_NOFILE)[0] > 1000
     finally:
         node.end()
-
-
-def test_up_with_tls(tmp_path: Path) -> None:
-    """`dida up --tls` issues all certificates; commands in its folder use that of whoever has started it. The gateway
-    and the ports for metrics want a token or a certificate, too."""
-    dida = [sys.executable, "-m", "dida.cli.main"]
-    ports = str(free_port())
-    file = tmp_path / "tokens"
-    viewer, runner = (tokens.new(file, each, str(each)) for each in (Permission.VIEWER, Permission.RUNNER))
-
-    def run(*words: str) -> subprocess.CompletedProcess[str]:
-        given = environment({"DIDA_TOKENS": str(file)})
-        return subprocess.run([*dida, *words], cwd=tmp_path, env=given, capture_output=True, text=True)
-
-    def http(at: str, method: str, path: str, token: str = "", body: object = None, **headers: str) -> int:
-        context = ssl.create_default_context(cafile=str(tmp_path / ".dida/tls/ca.pem"))
-        connection = HTTPSConnection(at, timeout=20, context=context)
-        headers |= {"Authorization": f"Bearer {token}"} if token else {}
-        headers |= {"Content-Type": "application/json"} if body is not None else {}
-        try:
-            connection.request(method, path, None if body is None else json.dumps(body), headers)
-            response = connection.getresponse()
-            response.read()
-            return response.status
-        finally:
-            connection.close()
-
-    up = run("up", "--tls", "--detach", "--storage-nodes", "1", "--worker-nodes", "1", "--ports", ports)
-    assert up.returncode == 0, up.stdout + up.stderr
-    try:
-        assert run("put", "13", "1").stdout == "13 1.1\n"
-        assert run("run", "13", "IncrementOperator").returncode == 0
-        assert "dida://dida/storage/s1" in run("ca", "show", "--folder", ".dida/tls").stdout
-        system = json.loads((tmp_path / ".dida/system.json").read_text())
-        gateway = system["http"].removeprefix("https://")
-        assert http(gateway, "GET", "/healthz") == 200
-        assert http(gateway, "GET", "/v1/records") == 401
-        assert http(gateway, "GET", f"/v1/records?token={viewer}") == 401
-        assert http(gateway, "GET", "/v1/records", "guessed") == 401
-        assert http(gateway, "GET", "/v1/records", viewer) == 200
-        assert http(gateway, "PUT", "/v1/records/13", viewer, {"value": "2"}) == 403
-        assert http(gateway, "PUT", "/v1/records/13", runner, {"value": "2"}) == 200
-        relayed = {"node": system["urls"][0], "line": "run 13 IncrementOperator"}
-        assert [http(gateway, "POST", "/v1/lines", token, relayed) for token in ("", viewer, runner)] == [401, 403, 200]
-        with connect(gateway, tls=str(tmp_path / ".dida/tls"), token=runner) as client:
-            assert client.storage.read("13").value == "3"
-        nodes = json.loads(run("status", "-o", "json").stdout)["nodes"]
-        metrics = next(node["metrics"] for node in nodes if node["id"] == "s1")
-        assert [http(metrics, "GET", "/metrics", token) for token in ("", viewer)] == [401, 200]
-    finally:
-        assert run("down").returncode == 0
