@@ -30,6 +30,7 @@ MAX_WAIT = 50.0
 """The longest time that a request waits for the end of a run, in seconds."""
 MAX_KEY = 200
 """Characters in the id of a run."""
+CONFLICT = 409
 MOVED_ON = 412
 ETAG = r'^"[1-9][0-9]{0,14}\.[0-9]{1,9}"$'
 
@@ -234,14 +235,15 @@ def delete_record(request: Exchange) -> Call[Response]:
 
 def _refused(request: Exchange, key: str) -> Call[Response]:
     """Return what is there instead of what was to be replaced."""
+    status = MOVED_ON if "if-match" in request.headers else CONFLICT
     try:
         record = yield from request.talk.read(key, None)
     except DidaError as problem:
         if problem.code != errors.NO_SUCH_RECORD:
             raise
-        return problem_response(MOVED_ON, "no", f"there is no record {key}")
+        return problem_response(status, "no", f"there is no record {key}")
     text = f"{key} is at version {record.version}"
-    return problem_response(MOVED_ON, "no", text, _etag(record.version), version=record.version, value=record.value)
+    return problem_response(status, "no", text, _etag(record.version), version=record.version, value=record.value)
 
 
 def list_records(request: Exchange) -> Call[Response]:
@@ -354,7 +356,11 @@ ROUTES = (
         "Write a record; with `If-Match` only that version is replaced, with `If-None-Match: *` none.",
         write_record,
         body=NewValue,
-        statuses={200: "the new version", MOVED_ON: "another version is there"},
+        statuses={
+            200: "the new version",
+            CONFLICT: "there is a record (code `no`), or the outcome is not known",
+            MOVED_ON: "another version is there",
+        },
         headers={"If-Match": ETAG, "If-None-Match": r"^\*$"},
     ),
     Route(

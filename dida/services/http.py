@@ -120,8 +120,8 @@ class _Applications:
 
     def __call__(self, name: str) -> tuple[str, ...]:
         """Return the operators of an application."""
-        for path in sorted(self._folder.rglob(os.path.basename(name))) if name not in ("", ".", "..") else ():
-            if path.is_file():
+        for path in sorted(self._folder.rglob("*")):
+            if path.name == os.path.basename(name) and path.is_file():
                 return Application.parse(path.read_bytes(), name).operators
         raise DidaError(NO_SUCH_OPERATOR, name, "there is no such application: --files names their folder")
 

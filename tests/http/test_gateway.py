@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import socket
 import time
 from collections.abc import Iterator, Mapping
@@ -33,6 +34,7 @@ def port(whole: Whole) -> Iterator[int]:
     gateway, port = whole.start_gateway()
     yield port
     gateway.end()
+    assert "Traceback" not in gateway.output
 
 
 def ask(
@@ -94,7 +96,7 @@ def test_records_with_preconditions(port: int) -> None:
     status, _, headers = ask(port, "PUT", path, {"value": "1"}, {"If-None-Match": "*"})
     assert status == 200
     first = headers["ETag"]
-    assert ask(port, "PUT", path, {"value": "2"}, {"If-None-Match": "*"})[0] == 412
+    assert ask(port, "PUT", path, {"value": "2"}, {"If-None-Match": "*"})[0] == 409
     status, _, headers = ask(port, "PUT", path, {"value": "2"}, {"If-Match": first})
     assert status == 200
     status, members, _ = ask(port, "PUT", path, {"value": "3"}, {"If-Match": first})
@@ -169,6 +171,20 @@ def test_a_run_is_followed_as_it_goes_on(port: int) -> None:
     assert ask(port, "GET", "/v1/runs/r1-nobody/events")[0] == 404
 
 
+def test_a_follower_may_leave_early(port: int) -> None:
+    """The run goes on, and the log has no traceback."""
+    run = ask(port, "POST", "/v1/runs", {"input": "0.3", "operators": ["Sleeps", "Sleeps"]})[1]["run"]
+    with socket.create_connection(("127.0.0.1", port), 10) as follower:
+        follower.sendall(f"GET /v1/runs/{run}/events HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        assert follower.recv(100).startswith(b"HTTP/1.1 200")
+    assert ask(port, "GET", f"/v1/runs/{run}?wait=20")[1]["state"] == "done"
+
+
+@pytest.mark.parametrize(("name", "status"), [("add_update_add", 201), ("*", 400), ("a**b", 400), ("a/", 400)])
+def test_an_application_is_a_name_not_a_pattern(port: int, name: str, status: int) -> None:
+    assert ask(port, "POST", "/v1/runs", {"input": "", "application": name})[0] == status
+
+
 def test_a_trace_reaches_operators(port: int) -> None:
     """The client's, on all steps; a wrong `traceparent` is ignored."""
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -198,7 +214,7 @@ BODIES = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=300)
+@settings(max_examples=5000 if os.environ.get("DIDA_LONG") else 300)
 @given(
     path=st.sampled_from(sorted(DOCUMENT["paths"])),
     method=st.sampled_from(["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD"]),
