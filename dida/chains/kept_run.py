@@ -33,6 +33,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     failed_at: int | None = None
     printed: str = ""
     """What the operator has printed of which it failed."""
+    traceback: str = ""
     round: int = 0
     after: Timestamp = {}
     gone: Timestamp = {}
@@ -62,6 +63,7 @@ def kept(run: RunRecord) -> KeptRun:
         reason=run.reason,
         failed_at=run.failed_at,
         printed=run.printed.get(run.failed_at, "") if run.failed_at is not None else "",
+        traceback=run.traceback,
         round=run.round,
         after=run.after,
         gone=run.gone,
@@ -88,6 +90,7 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         ms=kept.ms,
         reason=kept.reason,
         failed_at=kept.failed_at,
+        traceback=kept.traceback,
         round=kept.round,
         client_id=kept.client_id,
         application=kept.application,

@@ -247,6 +247,8 @@ class Failed(Request, frozen=True, kw_only=True):
     """Age of the report in seconds: it may be sent much later, to another scheduler."""
     printed: str = ""
     """What the failed operator has printed."""
+    traceback: str = ""
+    """Of what it has raised."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

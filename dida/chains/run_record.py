@@ -103,6 +103,8 @@ class RunRecord:
     """Position to the reason for the worker."""
     printed: dict[int, str] = field(factory=dict)
     """Position to what its operator has printed."""
+    traceback: str = ""
+    """Of what the operator has raised by which it failed."""
     turn: str = ""
     """The worker at which the policy counts the current step as being executed."""
     steps: list[Step] = field(factory=list)
@@ -118,7 +120,7 @@ class RunRecord:
         """About the memory that its outcome takes, in bytes."""
         steps = sum(len(step.output) + len(step.why) + 300 + 300 * len(step.records) for step in self.steps)
         named = len(self.client_id) + len(self.application)
-        printed = sum(map(len, self.printed.values())) + 200 * len(self.values)
+        printed = sum(map(len, self.printed.values())) + len(self.traceback) + 200 * len(self.values)
         return len(self.input) + len(self.reason) + named + printed + 1000 + 600 * len(self.chain) + steps
 
     def is_of(self, input: str, operators: Sequence[str], application: str) -> bool:
@@ -237,7 +239,7 @@ def brief(run: RunRecord) -> dict[str, object]:
 
 
 def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
-    """Return the object of a `result` reply; with `detail` it has the beginnings of values, too."""
+    """Return the object of a `result` reply; with `detail` also the start, values and the traceback."""
     members: dict[str, object] = {
         "run": run.id,
         "input": run.input,
@@ -247,6 +249,8 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
         "rounds": run.round,
         **_named(run),
     }
+    if detail:
+        members["start"] = run.start
     if detail and run.values:
         members["values"] = [[key, version, value] for (key, version), value in run.values.items()]
     if run.gone:
@@ -256,6 +260,8 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
         members |= {"position": failed.position, "operator": failed.operator, "worker": failed.worker}
         if printed := run.printed.get(run.failed_at):
             members["printed"] = printed
+        if detail and run.traceback:
+            members["traceback"] = run.traceback
     return members
 
 

@@ -601,9 +601,11 @@ class Runs:
 
     # --- ending ---------------------------------------------------------------------------------
 
-    def on_printed(self, id: str, position: int, text: str) -> None:
-        """Keep what an operator has printed, up to a limit for each run."""
+    def on_printed(self, id: str, position: int, text: str, traceback: str = "") -> None:
+        """Keep what an operator has printed, up to a limit for each run, and the traceback if it has failed."""
         run = self.reported(id)
+        if run.state == GOING_ON:
+            run.traceback = traceback
         if text and run.state == GOING_ON and position < len(run.chain):
             run.printed.pop(position, None)
             room = MAX_PRINTED - sum(map(len, run.printed.values()))

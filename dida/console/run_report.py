@@ -30,6 +30,7 @@ class Outcome:
     rounds: int = 0
     printed: str = ""
     """Output of the step that failed."""
+    traceback: str = ""
 
 
 def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDTH) -> list[str]:
@@ -39,6 +40,7 @@ def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDT
     lines += _paragraph("input", outcome.input, width)
     if ended:
         lines += _paragraph("output" if state == "done" else "reason", text, width)
+    lines += [INDENT + printable(line) for line in outcome.traceback.splitlines()]
     if outcome.printed:
         lines += _paragraph("printed", outcome.printed, width)
     if outcome.rounds:

@@ -357,7 +357,7 @@ class SchedulerNode(NodeCommands):
 
     def cmd_failed(self, request: Failed) -> Answer:
         def take(epoch: Epoch) -> Reply:
-            self.runs.on_printed(request.run, request.position, request.printed)
+            self.runs.on_printed(request.run, request.position, request.printed, request.traceback)
             run = self.runs.on_failed(
                 request.run,
                 request.reason,

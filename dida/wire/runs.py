@@ -57,7 +57,7 @@ class Result(Request, frozen=True):
     timeout: Seconds | None = None
     detail: bool = False
     """True: the reply `timed-out` has the steps that have ended by then, and `ok` the beginnings of `values`, as far as
-    they have travelled with the run."""
+    they have travelled with the run, its `start`, and the `traceback` of an operator that has raised."""
 
     def __post_init__(self) -> None:
         if self.timeout is not None:

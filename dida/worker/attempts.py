@@ -156,7 +156,7 @@ class Attempts:
 
 def _after(tries: int, problem: StepFailed) -> StepFailed:
     failed = StepFailed(f"{problem} (tried {tries + 1} times)")
-    failed.mark, failed.tried = problem.mark, problem.tried
+    failed.mark, failed.tried, failed.trace = problem.mark, problem.tried, problem.trace
     return failed
 
 

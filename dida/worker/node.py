@@ -437,7 +437,15 @@ class WorkerNode(NodeCommands):
                 late = request.later(self._reactor.seconds() - began)
                 comma = "," if isinstance(problem, NotDeterministic) else ""
                 why = f"on {self.me.id}{comma} {problem}"
-                self._failed(scheduler, late, request.assignment, why, printed=printed.end(), mark=problem.mark)
+                self._failed(
+                    scheduler,
+                    late,
+                    request.assignment,
+                    why,
+                    printed=printed.end(),
+                    mark=problem.mark,
+                    trace=problem.trace,
+                )
             return None
         following = replace(
             tried,
@@ -559,10 +567,11 @@ class WorkerNode(NodeCommands):
         lost: Timestamp | None = None,
         printed: str = "",
         mark: Mark = NO_MARK,
+        trace: str = "",
     ) -> None:
         """Report that the run can't go on (see `Outcomes.failed`)."""
         self.counts["failed"] += 1
-        self._outcomes.failed(scheduler, request, at, why, bare, lost, printed, mark)
+        self._outcomes.failed(scheduler, request, at, why, bare, lost, printed, mark, trace)
 
     def _spawn(self, work: Coroutine[Any, Any, None], request: Execute | None = None) -> None:
         """Own a task, which works on that request if there is one, until it has ended."""

@@ -74,6 +74,7 @@ class Outcomes:
         lost: Timestamp | None = None,
         printed: str = "",
         mark: Mark = NO_MARK,
+        trace: str = "",
     ) -> None:
         """Report that the run can't go on. `bare`: without the steps before, which the scheduler knows."""
         reason = bounded(f"{at.operator} at position {at.position} {why}", MAX_REASON)
@@ -91,6 +92,7 @@ class Outcomes:
             mark=mark if mark != NO_MARK else mark_before(request),
             attempt=at.attempt,
             printed=self._fitting(printed, request.chain[: request.next]),
+            traceback=self._fitting(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),
         )
         try:
             self.check(failed, failed.chain)

@@ -54,3 +54,15 @@ def test_map_is_interrupted(url: str, tmp_path: Path) -> None:
         command.send_signal(signal.SIGINT)
         assert command.wait(10) == 130
         assert d.runs()["runs"][0]["state"] == "going on"
+
+
+def run(url: str, *words: str, input: str | None = None) -> tuple[int, str]:
+    done = CliRunner().invoke(main, words, input, env={"DIDA_URL": url})
+    return done.exit_code, done.output
+
+
+def test_show_has_the_traceback(url: str) -> None:
+    """`run` has the reason alone."""
+    status, text = run(url, "run", "oops", "Fails")
+    assert (status, text.count("\n")) == (1, 1)
+    assert "raise ValueError(input)" in run(url, "show", text.split()[2])[1]
