@@ -25,12 +25,13 @@ STATE = "system.json"
 PROFILE = Path("~/.config/dida/profile.toml")
 DEFAULT = "localhost:2000"
 
+with_url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
+
 
 def asks(command: F) -> F:
     """Give a command the options of all that ask a running system."""
-    url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
     form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="form of the output")
-    return url(form(command))
+    return with_url(form(command))
 
 
 def urls_of(given: str | None) -> list[str]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from dida.cli.connection import urls_of
+from dida.cli.connection import system, urls_of, with_url
 from dida.cli.output import FORMS, emit
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission
@@ -173,11 +173,18 @@ def revoke(name: str, file: Path) -> None:
 
 @click.command()
 @click.argument("node", required=False)
-def shell(node: str | None) -> None:
-    """Type lines to a node (default: the scheduler), as telnet does; help shows the verbs.
+@with_url
+def shell(node: str | None, url: str | None) -> None:
+    """Type lines to a NODE, by its id or URL (default: the scheduler), as telnet does; help shows the verbs.
 
     A token in DIDA_TOKEN is shown first.
     """
     from dida.plain.shell import talk
 
-    talk(urls_of(node)[0])
+    if node is not None and ":" not in node:
+        with system(url) as d:
+            urls = {each["id"]: each["url"] for each in d.status()}
+        if node not in urls:
+            raise UserError(f"there is no node {node}: write HOST:PORT, or one of {', '.join(urls)}")
+        node = urls[node]
+    talk(urls_of(node or url)[0])

@@ -12,7 +12,7 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.output import emit
-from dida.errors import NO_SUCH_RUN, TIMED_OUT, UNAVAILABLE, DidaError, UserError
+from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError, UserError
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -128,12 +128,12 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
     from dida.console.tables import counted
     from dida.protocols.clock import monotonic
 
-    chain, _ = _chain(operators, app)
+    chain, application = _chain(operators, app)
     lines = parse_inputs(sys.stdin.buffer.read() if inputs == "-" else _content(inputs), inputs)
     failed: list[tuple[int, str, str]] = []
     begun = monotonic()
     with system(url) as d:
-        outcomes = d.map([input for _, input in lines], chain, at_once)
+        outcomes = d.map([input for _, input in lines], chain, at_once, application)
         try:
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
                 if outcome.reason:
@@ -156,12 +156,15 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
 
 
 def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
-    """Yield the outcomes, with a progress bar if a person would see it and the outputs go elsewhere."""
-    if not sys.stderr.isatty() or sys.stdout.isatty():
+    """Yield the outcomes, with a progress bar below what is printed of them if a person would see it."""
+    if not sys.stderr.isatty():
         yield from outcomes
         return
     with click.progressbar(outcomes, size, file=sys.stderr, show_pos=True) as shown:
-        yield from shown
+        for outcome in shown:
+            if sys.stdout.isatty():
+                click.echo("\r\x1b[K", err=True, nl=False)
+            yield outcome
 
 
 @click.command()
@@ -213,6 +216,8 @@ def show(run: str, wait: float, url: str | None, form: str) -> None:
                 raise
             outcome = Outcome(problem.object["run"], problem.object["state"], "", "", problem.object)  # it goes on
     emit(form, outcome.shown, lambda page: _report(outcome, page), [outcome.output])
+    if wait and outcome.state == "going on":
+        sys.exit(STATUS[TIMED_OUT][1])
 
 
 def _whole(d: Client, run: str) -> str:

@@ -38,6 +38,18 @@ class Shout:
 ''',
     "greeting": "operator Greet 0\noperator Shout 1\n",
     "names": "Ada\nGrace\nBarbara\n",
+    "script": """# dida play script: starts nodes, kills one between two runs, and stops the others.
+storage s1 http://localhost:5101
+storage s2 http://localhost:5102
+worker w1 http://localhost:4101
+scheduler sc1 http://localhost:2100
+
+client Ada greeting
+expect-run LAST done "HELLO ADA!"
+crash s1
+client Ada greeting
+expect-run LAST done "HELLO ADA, FOR THE 2. TIME!"
+""",
     "test_greet.py": '''"""python test_greet.py, or pytest: the operators are executed here, and die at any moment."""
 
 from dida.testing import every_crash, run_chain
@@ -65,7 +77,7 @@ if __name__ == "__main__":
 @click.command()
 @click.argument("folder", default=".", type=click.Path(file_okay=False, path_type=Path))
 def init(folder: Path) -> None:
-    """Make a FOLDER to begin with: two operators, an application, inputs, a test."""
+    """Make a FOLDER to begin with: two operators, an application, inputs, a script, a test."""
     there = [name for name in FILES if (folder / name).exists()]
     if there:
         raise UserError(f"{folder / there[0]} exists already: choose another folder")

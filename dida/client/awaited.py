@@ -131,15 +131,17 @@ class Client:
         started = yield from self._talk.start(self._talk.request(*words))
         return Run(self._talk, self._drive, started)
 
-    async def map(self, inputs: Iterable[str], operators: Sequence[str], at_once: int = 50) -> AsyncIterator[Outcome]:
+    async def map(
+        self, inputs: Iterable[str], operators: Sequence[str], at_once: int = 50, application: str = ""
+    ) -> AsyncIterator[Outcome]:
         """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
 
-        Failed ones, too: they have a `reason`.
+        Failed ones, too: they have a `reason`. `application` is a name by which `runs` finds them.
         """
         waiting: deque[Any] = deque()
         try:
             for input in inputs:
-                waiting.append(self._drive(self._talk.outcome(input, operators)))
+                waiting.append(self._drive(self._talk.outcome(input, operators, application)))
                 if len(waiting) >= at_once:
                     yield await waiting.popleft()
             while waiting:

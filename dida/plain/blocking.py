@@ -161,10 +161,12 @@ class Client:
         request = self._talk.request(input, operators, key, application)
         return Run(self._talk, self._drive, self._drive(self._talk.start(request)))
 
-    def map(self, inputs: Iterable[str], operators: Sequence[str], at_once: int = 50) -> Iterator[Outcome]:
+    def map(
+        self, inputs: Iterable[str], operators: Sequence[str], at_once: int = 50, application: str = ""
+    ) -> Iterator[Outcome]:
         """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
 
-        Failed ones, too: they have a `reason`.
+        Failed ones, too: they have a `reason`. `application` is a name by which `runs` finds them.
         """
         from concurrent.futures import Future  # a tenth of the time that a short command takes
         from queue import Empty, SimpleQueue
@@ -176,7 +178,7 @@ class Client:
             while (task := todo.get()) is not None:
                 future, input = task
                 try:
-                    future.set_result(self._drive(self._talk.outcome(input, operators)))
+                    future.set_result(self._drive(self._talk.outcome(input, operators, application)))
                 except BaseException as problem:  # noqa: BLE001 - it is raised where somebody waits
                     future.set_exception(problem)
 

@@ -66,3 +66,43 @@ def test_show_has_the_traceback(url: str) -> None:
     status, text = run(url, "run", "oops", "Fails")
     assert (status, text.count("\n")) == (1, 1)
     assert "raise ValueError(input)" in run(url, "show", text.split()[2])[1]
+
+
+def test_show_says_by_its_status_that_it_has_waited_too_briefly(url: str) -> None:
+    id = run(url, "run", "5", "Sleeps", "--detach")[1].strip()
+    assert [run(url, "show", id, *words)[0] for words in ((), ("--wait", "0.1"))] == [0, 4]
+    run(url, "cancel", id)
+
+
+def test_the_runs_of_a_map_are_found_by_their_application(url: str, tmp_path: Path) -> None:
+    (tmp_path / "naps").write_text("operator Sleeps 0\n")
+    assert run(url, "map", "-", "--app", str(tmp_path / "naps"), input="0\n0\n")[0] == 0
+    assert len(run(url, "runs", "--app", "naps", "-o", "value")[1].split()) == 2
+
+
+def test_a_shell_finds_a_node_by_its_id(url: str) -> None:
+    assert '"id":"s2"' in run(url, "shell", "s2", input="status\n")[1]
+    status, text = run(url, "shell", "s9")
+    assert status == 2 and "one of s1, s2" in text
+
+
+def test_history_by_the_url_of_the_profile(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ".config/dida").mkdir(parents=True)
+    (tmp_path / ".config/dida/profile.toml").write_text(f'url = "{url}"')
+    run("", "put", "past", "a")
+    run("", "cas", "past", "a", "b")
+    assert run("", "history", "past", "-o", "value") == (0, "b\na\n")
+
+
+@pytest.mark.parametrize(("words", "shown"), [(("top",), "sc1"), (("watch", "seen"), "-> new")])
+def test_what_goes_on_until_ctrl_c(url: str, tmp_path: Path, words: tuple[str, ...], shown: str) -> None:
+    output = tmp_path / "output"
+    command = [sys.executable, "-m", "dida.cli.main", *words, "--url", url]
+    with output.open("w") as file, subprocess.Popen(command, env=environment(), stdout=file) as process:
+        try:
+            until("it is shown", lambda: run(url, "put", "seen", "new") and shown in output.read_text())
+        finally:
+            process.send_signal(signal.SIGINT)
+        assert process.wait(10) == 130

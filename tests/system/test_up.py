@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -66,3 +67,11 @@ def test_a_system_goes_on(tmp_path: Path) -> None:
         assert dida(tmp_path, "get", "13") == (2, damaged)
     finally:
         assert dida(tmp_path, "down") == (0, "stopped\n")
+
+
+def test_the_script_to_begin_with(tmp_path: Path) -> None:
+    assert dida(tmp_path, "init")[0] == 0
+    script = tmp_path / "script"
+    script.write_text(re.sub(r":\d+", lambda port: f":{free_port()}", script.read_text()))
+    status, text = dida(tmp_path, "play", "script")
+    assert status == 0 and "2 runs: 2 done" in text, text
