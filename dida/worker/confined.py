@@ -106,12 +106,13 @@ def entrance(sandbox: str, operators: str, write: str) -> list[str]:
 
 
 def limit(memory: int, seconds: float) -> None:
-    """Limit what this process and its children may take: bytes of memory each, and seconds."""
+    """Limit what this process and its children may take: bytes of memory each and of one file, and seconds."""
     cpu = int((seconds + SPARE_CPU) * (os.cpu_count() or 1)) + 1
     with open("/proc/loadavg", encoding="ascii") as file:
         there = int(file.read().split()[3].partition("/")[2])
     for what, most in (
         (resource.RLIMIT_AS, memory),
+        (resource.RLIMIT_FSIZE, memory),
         (resource.RLIMIT_CPU, cpu),
         (resource.RLIMIT_NOFILE, OPEN_FILES),
         (resource.RLIMIT_NPROC, there + MORE_PROCESSES),

@@ -320,7 +320,8 @@ class Operators:
         if policy.engine:
             work = Deferred.fromCoroutine(self._on_engine(policy.engine, request, storage, limit, left, printed))
         elif policy.isolation == "process":
-            work = Deferred.fromCoroutine(self._in_process(request, storage, limit, left, printed))
+            bounds = evolve(self._bounds, trusted=policy_of(kind, self.timeout).isolation != "process")
+            work = Deferred.fromCoroutine(self._in_process(request, storage, limit, left, printed, bounds))
         elif loop is not None:
             work = self.loops.run(loop, call, limit, printed)
         elif asynchronous:
@@ -422,7 +423,7 @@ class Operators:
         return outcome
 
     async def _in_process(
-        self, request: Execute, storage: RunStorage, limit: float, left: float, printed: Printed
+        self, request: Execute, storage: RunStorage, limit: float, left: float, printed: Printed, bounds: Bounds
     ) -> Any:
         """Execute the operator in a separate process, which ends with it."""
         began = self._reactor.seconds()
@@ -430,7 +431,7 @@ class Operators:
         if await slot is None:
             return TimedOut(False)
         module = self.folder.module_of(request.assignment.operator)
-        process = OperatorProcess(request, storage, module, printed, self._bounds, limit)
+        process = OperatorProcess(request, storage, module, printed, bounds, limit)
         try:
             limit = min(limit, left - (self._reactor.seconds() - began))
             if limit <= 0:

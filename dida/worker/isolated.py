@@ -205,6 +205,7 @@ def main(words: Sequence[str]) -> None:
     enclose(sandbox, operators, temporary)  # before there is another thread: what holds for this one would not for it
     its_worker = _Piped()
     first = its_worker.receive()
+    os.environ.update(first.get("secrets", {}))
     execute(first, lambda: _find(operators, first), its_worker, 'isolation = "process"')
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from contextlib import suppress
@@ -38,6 +39,7 @@ MAX_REST = 16
 MAX_CALLS = 100
 """The most calls of one operator that wait: its own code makes one after the other."""
 CALLS = ("read", "write", "update_if_value_is", "replace", "create", "delete")
+SECRET = re.compile(r"(^|_)(TOKEN|AUTH)(_|$)|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
 WITH_VERSION = ("read", "replace", "delete")
 """Those whose second argument is a version."""
 
@@ -60,9 +62,15 @@ async def answered(storage: RunStorage, call: str, arguments: list[Any]) -> dict
         return {"error": problem.code, "words": problem.words}
 
 
+def _variables(secret: bool) -> dict[str, str]:
+    """Return those of this process whose names look like those of secrets, or the others; none of DIDA."""
+    names = (name for name in os.environ if not name.startswith("DIDA_"))
+    return {name: os.environ[name] for name in names if bool(SECRET.search(name)) == secret}
+
+
 def environment() -> dict[str, str]:
-    """Return the environment of operators: this process's, without what DIDA keeps there."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("DIDA_")}
+    """Return the environment of operators: this process's, without secrets."""
+    inherited = _variables(secret=False)
     return {**inherited, "PYTHONPATH": os.pathsep.join(each for each in sys.path if each)}
 
 
@@ -86,6 +94,8 @@ class Bounds:
     """Bytes of address space."""
     sandbox: str = ""
     """`landlock` or `bwrap`: no files but its own, and no connections; empty: none."""
+    trusted: bool = False
+    """True for an operator that would run in the worker itself, had it not been in one that died: it gets secrets."""
 
 
 class OperatorProcess(ProcessProtocol):
@@ -143,7 +153,8 @@ class OperatorProcess(ProcessProtocol):
 
     def connectionMade(self) -> None:
         self._pid = self.transport.pid if self.transport is not None else None
-        self._send(**task_of(self._request, self._module, self._storage.deadline))
+        secrets = _variables(secret=True) if self._bounds.trusted else {}
+        self._send(**task_of(self._request, self._module, self._storage.deadline), secrets=secrets)
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         if childFD != TO_WORKER:

@@ -50,6 +50,7 @@ def attack(code: str, folder: Path, sandbox: str = "") -> str:
     [
         ("x = bytearray(10 * 2**30)", "MemoryError"),
         ("held = [open('/dev/null') for _ in range(2000)]", "OSError"),
+        ("os.pwrite(os.open(sys.argv[2] + '/large', os.O_CREAT | os.O_WRONLY), b'x', 2**30)", "OSError"),
         ("open('/tmp').read()", "IsADirectoryError"),
     ],
 )

@@ -1144,6 +1144,21 @@ async def test_operators_in_a_process(stage: Stage) -> None:
     await until(no_pipes)
 
 
+@pytest_twisted.ensureDeferred
+async def test_secrets_stay_with_the_worker(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A plain operator keeps them when it gets a process after the death of a worker: it must do the same again."""
+    for name in ("AWS_SECRET_ACCESS_KEY", "PGPASSWORD", "GITHUB_TOKEN", "TOKENIZERS_PARALLELISM", "DIDA_OTHER"):
+        monkeypatch.setenv(name, "marked")
+    stage.worker("w1")
+    body = "import os; return ' '.join(sorted(n for n, v in os.environ.items() if v == 'marked'))"
+    stage.put(PLAIN.format(name="Plain", body=body) + "\nclass Isolated(Plain):\n    isolation = 'process'\n")
+    for name, more in (("Isolated", ""), ("Plain", "AWS_SECRET_ACCESS_KEY GITHUB_TOKEN PGPASSWORD ")):
+        told = await stage.outcome(replace(stage.request(f"{name}@w1"), apart=True))
+        assert isinstance(told, Ended)
+        assert told.chain[0].output == f"{more}TOKENIZERS_PARALLELISM"
+    await until(no_pipes)
+
+
 MULTIPROCESSING = """
 import multiprocessing
 
