@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import pytest
 
+from benchmarks.load import pipelined
+from dida.addresses import Address
 from dida.plain.blocking import Client, connect
 from dida.protocols.clock import time_of_day
 from tests.support.nodes import NodeProcess, environment, free_port, until
@@ -96,7 +98,18 @@ def test_a_failed_run_tells_why(system: System, page: Page) -> None:
     page.get_by_text("no-such-record: nothing").wait_for()
     page.reload()
     page.get_by_text("no-such-record: nothing").wait_for()
+    page.get_by_role("row", name="IncrementOperator").get_by_text("failed").wait_for()
     assert page.title().startswith(run.id)
+
+
+def test_a_traceback_and_an_open_network_are_shown(system: System, page: Page) -> None:
+    run = {"run": "r0", "state": "failed", "reason": "raised", "traceback": 'File "<b>mine.py", line 7'}
+    nodes = f"event: nodes\ndata: {json.dumps({'nodes': [{'insecure_network': True}]})}\n\n"
+    page.route("**/v1/runs/r0", lambda route: route.fulfill(json=run))
+    page.route("**/v1/events", lambda route: route.fulfill(body=nodes, content_type="text/event-stream"))
+    page.goto("/runs/r0")
+    page.get_by_text(run["traceback"]).wait_for()
+    page.get_by_text("--insecure-network").wait_for()
 
 
 def test_a_run_shows_what_it_did(system: System, page: Page) -> None:
@@ -105,9 +118,13 @@ def test_a_run_shows_what_it_did(system: System, page: Page) -> None:
     run = system.client.run("seven", ["IncrementOperator"])
     run.result(timeout=20)
     page.goto(f"/runs/{run.id}")
-    written = page.get_by_role("row", name="written").get_by_role("cell")
+    written = page.get_by_role("row", name="seven written").get_by_role("cell")
     written.first.wait_for()
-    assert written.all_inner_texts()[1:] == ["seven", "written", "2.1", "7", "8"]
+    assert written.all_inner_texts()[1:] == ["seven", "written", "2.1", "7", "8", "this run"]
+    reader = system.client.run("seven", ["ReaderOperator"])
+    page.goto(f"/runs/{reader.id}")
+    page.get_by_role("link", name=run.id).click()
+    page.get_by_role("cell", name="this run").wait_for()
     page.get_by_role("link", name="seven").first.click()
     page.get_by_role("link", name=run.id).wait_for()
 
@@ -145,15 +162,36 @@ def test_the_focus_stays_at_its_run(system: System, page: Page) -> None:
 
 
 def test_by_keyboard_alone(system: System, page: Page) -> None:
-    """The first key leads past the menu; a link is followed by Enter."""
+    """The first key leads past the menu; Tab and Enter lead through all pages."""
+
+    def reach(role: Literal["link", "button", "searchbox"], name: str, key: str = "Tab") -> None:
+        wanted = page.get_by_role(role, name=name, exact=True).first
+        for _ in range(30):
+            if wanted.evaluate("wanted => wanted === document.activeElement"):
+                return
+            page.keyboard.press(key)
+        pytest.fail(f"{key} does not lead to {name}")
+
+    def follow(role: Literal["link", "button"], name: str, key: str = "Tab") -> None:
+        reach(role, name, key)
+        page.keyboard.press("Enter")
+        page.get_by_role("heading", name=name.split()[-1]).first.wait_for()
+
+    system.client.storage.write("typed", "1")
+    run = system.client.run("typed", ["IncrementOperator"]).result(timeout=20)
     page.goto("/")
     page.get_by_text("live", exact=True).wait_for()
     page.keyboard.press("Tab")
     assert page.evaluate("document.activeElement.textContent") == "Skip to the page"
-    for _ in range(3):
-        page.keyboard.press("Tab")
-    page.keyboard.press("Enter")
-    page.get_by_role("heading", name="Runs").wait_for()
+    for name in ("Runs", run.id, "typed"):
+        follow("link", name)
+    follow("link", "Records", "Shift+Tab")
+    reach("searchbox", "Begins with")
+    page.keyboard.type("zz")
+    page.get_by_text("No record begins with that.").wait_for()
+    follow("link", "Nodes", "Shift+Tab")
+    follow("button", "Look at s1")
+    reach("button", "Crash")
 
 
 def test_a_scheduler_that_counts_from_the_beginning(system: System, page: Page) -> None:
@@ -215,6 +253,15 @@ def test_axe_finds_nothing(system: System, page: Page, scheme: Literal["light", 
     assert {path: wrong for path, wrong in found.items() if wrong} == {}
 
 
+def test_the_list_has_all_runs_after_a_rush(system: System, page: Page) -> None:
+    """More have ended at once than an event holds."""
+    page.goto("/runs?text=rush&state=failed")
+    page.get_by_text("live", exact=True).wait_for()
+    page.get_by_text("0 of ").wait_for()
+    pipelined(Address.parse(system.state["urls"][0]).port, ["run rush ReaderOperator"] * 600, 600)
+    page.get_by_text("600 of ").wait_for(timeout=4 * SOON)
+
+
 def test_a_worker_is_drained(system: System, page: Page) -> None:
     """After a second click; it then ends, and the other one executes all steps."""
     page.goto("/nodes")
@@ -232,6 +279,8 @@ def test_a_worker_that_dies_is_seen(system: System, page: Page) -> None:
     """And so is the gateway's own end: the page goes on when there is one again."""
     page.goto("/nodes")
     page.get_by_role("row", name="w2 worker").get_by_text("ready").wait_for()
+    page.get_by_role("button", name="Look at w2").click()
+    run = system.client.run("nobody", ["ReaderOperator"]).outcome(20)
     os.kill(system.node("w2")["pid"], signal.SIGKILL)
     page.get_by_role("row", name="w2 worker").get_by_text("silent").wait_for()
     port = int(system.url.rpartition(":")[2])
@@ -245,5 +294,7 @@ def test_a_worker_that_dies_is_seen(system: System, page: Page) -> None:
         page.get_by_text("live", exact=True).wait_for(timeout=15_000)
         page.reload()
         page.get_by_role("row", name="s1 storage").wait_for()
+        page.goto(f"/runs/{run.id}")
+        page.get_by_text(run.reason).wait_for()
     finally:
         again.end()

@@ -1,5 +1,5 @@
 // The pages by their addresses. Each page is a function (main, words, query): it fills `main`, and returns how to stop.
-import { follow, h, problem } from "./ui.js";
+import { follow, h, problem, watch } from "./ui.js";
 import live from "./live.js";
 import nodes from "./nodes.js";
 import { record, records } from "./records.js";
@@ -46,5 +46,8 @@ document.addEventListener("click", (event) => {
   scrollTo(0, 0);
 });
 addEventListener("popstate", show);
+watch((kind, data) => {
+  if (kind === "nodes") document.getElementById("insecure").hidden = !data.nodes.some((node) => node.insecure_network);
+});
 show();
 follow();

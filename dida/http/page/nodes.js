@@ -1,5 +1,5 @@
 // Every node: what it says of itself, the end of its output, and what an administrator can do with it.
-import { h, problem, state, table, tell, watch } from "./ui.js";
+import { fill, h, problem, state, table, tell, watch } from "./ui.js";
 
 const SHORT = { storage: ["view", "records", "reads", "writes", "updateifs"], worker: ["active", "executed", "failed"], scheduler: ["runs", "going_on", "done", "failed"] };
 
@@ -8,18 +8,19 @@ export default function nodes(main) {
   const details = h("section", { "aria-live": "polite" });
   main.append(list, details);
   let known = [];
-  let drawn = "";
 
   const stop = watch((kind, data) => {
-    if (kind !== "nodes" || list.matches(":hover, :focus-within")) return;
+    if (kind !== "nodes") return;
     known = data.nodes;
-    const text = JSON.stringify(known);
-    if (text === drawn) return;
-    drawn = text;
-    list.replaceChildren(table([{ name: "node" }, { name: "role" }, { name: "address" }, { name: "state" }, { name: "counters", className: "text" }, { name: "more" }],
-      known.map((node) => [node.id, node.role, h("span", { className: "code" }, node.url.replace("http://", "")), state(node.state),
-        (SHORT[node.role] ?? []).filter((name) => node[name] !== undefined).map((name) => `${name.replace("_", " ")} ${node[name]}`).join(", "),
-        h("button", { type: "button", "aria-label": `Look at ${node.id}`, onclick: () => look(node) }, "Look")]), "No node is known."));
+    fill(list, known.map((node) => [node.id, node.role, node.url]), (rows) =>
+      table([{ name: "node" }, { name: "role" }, { name: "address" }, { name: "state" }, { name: "counters", className: "text wide" }, { name: "more" }],
+        rows.map(([id, role, url], at) => [id, role, h("span", { className: "code" }, url.replace("http://", "")), "", "",
+          h("button", { type: "button", "aria-label": `Look at ${id}`, onclick: () => look(known[at]) }, "Look")]), "No node is known."));
+    list.querySelectorAll("tbody tr").forEach(({ cells }, at) => { // in place: a button keeps the focus
+      const node = known[at];
+      fill(cells[3], node.state, state);
+      fill(cells[4], (SHORT[node.role] ?? []).filter((name) => node[name] !== undefined).map((name) => `${name.replace("_", " ")} ${node[name]}`).join(", "), String);
+    });
   });
 
   async function look(node) {

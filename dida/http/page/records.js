@@ -26,15 +26,17 @@ export function records(main, words, query) {
   load();
 }
 
+/** Return the kept runs that have changed a record, by the versions that they wrote. */
+export async function writersOf(key, signal) {
+  const { runs } = await get(`/v1/runs?limit=1000&record=${encodeURIComponent(key)}`, undefined, signal).catch(() => ({ runs: [] }));
+  return new Map(runs.flatMap((run) => (run.wrote ?? []).map((version) => [version, run])));
+}
+
 export function record(main, [key]) {
   const found = h("div");
   main.append(found);
   (async () => {
-    const [{ versions }, { runs }] = await Promise.all([
-      get(`/v1/records/${encodeURIComponent(key)}/versions`),
-      get(`/v1/runs?limit=1000&record=${encodeURIComponent(key)}`).catch(() => ({ runs: [] })),
-    ]);
-    const writers = new Map(runs.flatMap((run) => (run.wrote ?? []).map((version) => [version, run])));
+    const [{ versions }, writers] = await Promise.all([get(`/v1/records/${encodeURIComponent(key)}/versions`), writersOf(key)]);
     found.replaceChildren(table([{ name: "version" }, { name: "value", className: "text" }, { name: "written by" }],
       versions.map((each) => {
         const run = writers.get(each.version);

@@ -5,6 +5,7 @@ const ROW = 32;
 const PAGE = 1000;
 const KEPT = 10000;
 const MANY = 50; // new runs in one message from which on the list is renewed a little later, with those that follow
+const CALM = 3000; // milliseconds without a gap in the stream after which the list is loaded again
 const SORTS = {
   newest: (a, b) => b.start - a.start,
   slowest: (a, b) => b.ms - a.ms,
@@ -16,6 +17,8 @@ export default function runs(main, words, query) {
   const chosen = new Set();
   const shown = [];
   let renewal = null; // the time at which the list is renewed
+  let following = false;
+  let catchingUp = null;
   const lines = []; // the rows that are elements
   let held = 0; // runs that have begun while the list must not move
   const field = (name, input) => { input.value = query.get(name) ?? input.value; input.name = name; return input; };
@@ -50,7 +53,7 @@ export default function runs(main, words, query) {
     shown.length = 0; // the same list each time: it has ten thousand places
     for (const run of known.values()) if (fits(run)) shown.push(run);
     shown.sort(SORTS[sort]);
-    count.textContent = `${shown.length.toLocaleString()} of ${known.size.toLocaleString()} runs`;
+    count.textContent = `${shown.length.toLocaleString()} of ${known.size.toLocaleString()} runs${catchingUp ? "; the others follow when fewer come at once" : ""}`;
     held = 0;
     more.hidden = true;
     body.style.height = `${ROW * shown.length}px`;
@@ -120,18 +123,31 @@ export default function runs(main, words, query) {
   }
 
   const ending = new AbortController();
-  (async () => {
-    for (let cursor = ""; ; ) {
-      const page = await get(`/v1/runs?limit=${PAGE}${cursor && `&cursor=${encodeURIComponent(cursor)}`}`, undefined, ending.signal);
-      for (const run of page.runs) if (!known.has(run.run)) known.set(run.run, run);
-      arrange();
-      if (!page.cursor || known.size >= KEPT) return;
-      cursor = page.cursor;
+  async function load(show) {
+    try {
+      for (let cursor = "", pages = 1; ; pages += 1) {
+        const page = await get(`/v1/runs?limit=${PAGE}${cursor && `&cursor=${encodeURIComponent(cursor)}`}`, undefined, ending.signal);
+        for (const run of page.runs) {
+          if (!known.has(run.run)) held += 1;
+          if ((known.get(run.run)?.state ?? "going on") === "going on") known.set(run.run, run);
+        }
+        show();
+        if (!page.cursor || pages * PAGE >= KEPT) return;
+        cursor = page.cursor;
+      }
+    } catch (caught) {
+      if (!ending.signal.aborted) main.insertBefore(problem(caught), filter);
     }
-  })().catch((caught) => ending.signal.aborted || main.insertBefore(problem(caught), filter));
+  }
+  load(arrange);
 
   const stop = watch((kind, data) => {
     if (kind !== "runs") return;
+    if (data.gap && following) { // the stream has left runs out: get them when the rush is over
+      clearTimeout(catchingUp);
+      catchingUp = setTimeout(() => { catchingUp = null; load(renew); }, CALM);
+    }
+    following = true;
     const begun = data.runs.filter((run) => !known.has(run.run)).length;
     for (const { steps, ...run } of data.runs) known.set(run.run, run); // the steps are most of it, and not shown here
     if (known.size > 1.2 * KEPT) for (const run of [...known.values()].sort(SORTS.newest).slice(KEPT)) known.delete(run.run);
@@ -139,5 +155,5 @@ export default function runs(main, words, query) {
     if (begun < MANY) renew();
     else renewal ??= setTimeout(renew, 800); // of hundreds a second nobody reads more
   });
-  return () => { stop(); clearTimeout(renewal); ending.abort(); };
+  return () => { stop(); clearTimeout(renewal); clearTimeout(catchingUp); ending.abort(); };
 }
