@@ -25,18 +25,18 @@ for port in map(int, sys.argv[2:]):
 """
 
 
-def commands(hosts: Hosts) -> list[str]:
-    """The lines of the guide's first part, with addresses in place of the machines' names."""
-    part = re.search(r"^## Three machines\n(.*?)^## ", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
+def commands(hosts: Hosts, heading: str) -> list[str]:
+    """The lines of a part of the guide, with addresses in place of the machines' names."""
+    part = re.search(rf"^## {heading}\n(.*?)^## ", GUIDE.read_text(), re.MULTILINE | re.DOTALL)
     assert part is not None
     text = part[1]
     for number, name in enumerate(NAMES, 1):
-        text = re.sub(rf"(--host |//){name}\b", lambda found, n=number: found[1] + hosts.address(n), text)
+        text = re.sub(rf"(--host |--url |//){name}\b", lambda found, n=number: found[1] + hosts.address(n), text)
     return [line.strip() for line in text.splitlines() if line.startswith("    ")]
 
 
 def test_three_hosts(tmp_path: Path) -> None:
-    """The system runs; every port that another host reaches refuses who has no certificate."""
+    """The baseline runs; every port that another host reaches refuses who has no certificate."""
     try:
         hosts = Hosts(4, 0)
     except Unmakeable as problem:
@@ -52,15 +52,18 @@ def test_three_hosts(tmp_path: Path) -> None:
         return done.stdout + done.stderr
 
     try:
-        lines = commands(hosts)
+        lines = commands(hosts, "Three machines")
         nodes = [line for line in lines if re.match(r"(storage|worker|scheduler) ", line)]
-        assert len(nodes) == 5
-        (tmp_path / "script").write_text("\n".join(nodes) + "\npopulate four_records\n")
+        assert len(nodes) == 7
+        baseline = (ROOT / "pmscripts" / "baseline").read_text()
+        (tmp_path / "script").write_text("\n".join(nodes) + baseline[baseline.index("\npopulate") :])
         for line in lines:
             words = shlex.split(line.partition(" < ")[0])
             if words[0] == "dida":
                 done = subprocess.run([*dida, *words[1:]], cwd=tmp_path, env=environment(), capture_output=True)
                 assert done.returncode == 0, done.stderr
+                if words[1] == "token":
+                    token = done.stdout.decode().strip()
             elif words[0] == "twistd":
                 number = next((n for n, name in enumerate(NAMES, 1) if name in words), 1)
                 script = tmp_path / "script" if " < " in line else Path("/dev/null")
@@ -78,11 +81,18 @@ def test_three_hosts(tmp_path: Path) -> None:
                         )
                     )
         output = tmp_path / f"output{len(started) - 1}"
-        until("the records are there", lambda: "populate" in output.read_text() or started[-1].poll() is not None, 60)
-        subprocess.run([*dida, "ca", "issue", "runner", "alice"], cwd=tmp_path, env=environment(), check=True)
+        until("it is played", lambda: "\nplayed " in output.read_text() or started[-1].poll() is not None, 60)
+        assert "3 runs: 3 done" in output.read_text()
         scheduler = f"{hosts.address(1)}:2000"
-        reply = run(3, *dida, "--tls", "tls/alice.pem", "run", "13", "IncrementOperator", "--url", scheduler)
-        assert reply.strip().isdecimal(), reply + output.read_text()
+
+        def typed(line: str) -> str:
+            return run(3, "sh", "-c", line.replace("dida ", f"{shlex.join(dida)} ").replace("…", token) + "; echo $?")
+
+        issue, *shown = commands(hosts, "People and programs")
+        for line in (issue, *shown, *commands(hosts, "Renew certificates")):
+            assert (said := typed(line)).endswith("\n0\n") and (line not in shown or "w2" in said), said
+        typed("dida token revoke ci")
+        assert "unknown token" in typed(shown[-1])
 
         assert "tls-required" in run(4, *dida, "status", "--url", scheduler)
         assert "forbidden" in run(4, *dida, "--tls", "tls/ca.pem", "status", "--url", scheduler)
@@ -95,7 +105,7 @@ def test_three_hosts(tmp_path: Path) -> None:
             assert [reply.split(" ")[0] for reply in replies] == ports
             assert all(" error tls-required " in reply for reply in replies), replies
             seen += len(ports)
-        assert seen == 8
+        assert seen == 10
     finally:
         for process in reversed(started):
             process.terminate()
