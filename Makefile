@@ -46,7 +46,7 @@ help:
 	$(say) "disks" "storage nodes with data folders: restarts of everything, and disks that are bad, slow, full or gone"
 	$(say) "blackouts" "five of them killed at once under load, BLACKOUTS=20 times, then the checkers"
 	$(say) "stops" "three storage nodes stopped in order, and started in every order, 40 s apart, under load (6 minutes)"
-	$(say) "secured" "the contract of storage and clients, with certificates on all connections"
+	$(say) "secured" "the contract of storage and clients, with certificates on all connections; TESTS=tests/system for others"
 	$(say) "engine" "get Dask (ENGINE=ray: Ray) into the environment: its tests are left out without it"
 	$(say) "ray" "the tests of operators on a Ray cluster, in a network namespace"
 	$(say) "hosts" "one system on three hosts (network namespaces; root): cut off, PCS killed, puppetmaster killed"
@@ -135,7 +135,7 @@ stops: $(READY)
 	@$(BIN)/python -m tools.stop_orders
 
 secured: $(READY)
-	@TESTS_TLS=1 $(BIN)/pytest tests/contract -m "not long"
+	@TESTS_TLS=1 $(BIN)/pytest $(or $(TESTS),tests/contract) -m "not long"
 
 hosts: $(READY)
 	@$(BIN)/pytest tests/system/test_hosts.py -rs
