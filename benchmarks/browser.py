@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import shutil
 import signal
 import socket
@@ -11,9 +10,11 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from statistics import mean, quantiles
+from statistics import mean, median, quantiles
+from threading import Thread
 from typing import TYPE_CHECKING
 
 from benchmarks.entry import gateway
@@ -80,6 +81,51 @@ def pages(bench: Bench) -> Iterator[Row]:
     yield Row(group="pages", what="death of a worker to the screen", dida=died, target=most)
 
 
+def streams(bench: Bench) -> Iterator[Row]:
+    """Chains while twenty clients follow all that happens, in turns with none; the gateway's memory after them.
+
+    The target for memory is for 100,000 runs: `--seconds 2 --turns 25`.
+    """
+    runs = int(2000 * bench.seconds)
+    with chains(1, f"--keep-runs={KEPT}") as system, gateway(system.port) as node:
+
+        def rate(followers: int) -> float:
+            assert node.port is not None
+            with _following(node.port, followers):
+                return system.at_once(runs, ("AsyncOperator",) * 3)
+
+        rate(0)
+        followed, alone = (
+            Figure(median(side), "/s", tuple(side)) for side in bench.in_turns(partial(rate, 20), partial(rate, 0))
+        )
+        memory = Figure(resident(node.pid) / 2**20, "MiB")
+    beside = Beside("without", alone, target=Target(0.95, True, True))
+    yield Row(group="streams", what="chains of 3 while 20 clients follow", dida=followed, beside=(beside,))
+    most = Target(128, least=False, ratio=False, unit="MiB")
+    yield Row(
+        group="streams", what=f"memory of the gateway after {runs * bench.turns:,} runs", dida=memory, target=most
+    )
+
+
+@contextmanager
+def _following(port: int, count: int) -> Iterator[None]:
+    """So many clients that read all events."""
+
+    def read(stream: socket.socket) -> None:
+        with stream, suppress(ConnectionError):
+            while stream.recv(2**20):
+                pass
+
+    with ExitStack() as ends:
+        for _ in range(count):
+            stream = socket.create_connection(("localhost", port), 30)
+            stream.sendall(b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            stream.recv(1)
+            Thread(target=read, args=(stream,)).start()
+            ends.callback(stream.shutdown, socket.SHUT_RDWR)
+        yield
+
+
 def watched(bench: Bench) -> Iterator[Row]:
     """Memory of gateway, scheduler and two pages under a steady load with ten streams: its second half to its first.
 
@@ -125,7 +171,14 @@ def watched(bench: Bench) -> Iterator[Row]:
 def _window(url: str) -> Iterator[int]:
     """A browser of one page, and its process. Nobody drives it: who does keeps all that the page receives."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        words = ("--headless=new", "--no-sandbox", "--disable-gpu", f"--user-data-dir={folder}")
+        words = (
+            "--headless=new",
+            "--disable-gpu",
+            "--disable-background-networking",
+            "--disable-component-update",
+            f"--user-data-dir={folder}",
+            *(["--no-sandbox"] if os.geteuid() == 0 else []),
+        )
         browser = subprocess.Popen(["chromium", *words, url], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         try:
             yield browser.pid
@@ -143,15 +196,9 @@ def _renderers(pid: int) -> list[int]:
 
 def _paced(system: Chains, port: int, seconds: float) -> Iterator[None]:
     """Start RATE runs a second, ten times a second some, while ten clients follow all that happens."""
-    streams = [socket.create_connection(("localhost", port), 10) for _ in range(10)]
-    for stream in streams:
-        stream.sendall(b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n")
     end = time.monotonic() + seconds
-    while (now := time.monotonic()) < end:
-        system.at_once(RATE // 10, CHAIN)
-        for stream in select.select(streams, [], [], 0)[0]:
-            stream.recv(2**20)
-        yield
-        time.sleep(max(0.0, now + 0.1 - time.monotonic()))
-    for stream in streams:
-        stream.close()
+    with _following(port, 10):
+        while (now := time.monotonic()) < end:
+            system.at_once(RATE // 10, CHAIN)
+            yield
+            time.sleep(max(0.0, now + 0.1 - time.monotonic()))

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 
 from attrs import define, field
 
 from benchmarks import crashes, peers, scripts
-from benchmarks.browser import pages, watched
+from benchmarks.browser import pages, streams, watched
 from benchmarks.durable import durable
 from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
@@ -25,6 +26,7 @@ from tests.support.nodes import until
 
 CHAIN = 3
 """Operators of the chains that are measured."""
+_T = TypeVar("_T")
 PUBLISHED = {
     "etcd writes": 3000.0,
     "Celery p50": 9.7,
@@ -51,14 +53,24 @@ class Bench:
     """The interpreter that has Celery, Dask and Ray."""
     notes: list[str] = field(factory=list)
 
+    def etcd(self) -> Beside:
+        """Return the rate of etcd with fsync; the published one where it is not installed."""
+        name = "etcd, 3 nodes, put"
+        if self.with_peers:
+            try:
+                return Beside(name, Figure(peers.etcd_writes(self.seconds * self.turns).rate, "/s"))
+            except peers.Missing as missing:
+                self.note(f"etcd is left out: {missing}")
+        return Beside(name, Figure(PUBLISHED["etcd writes"], "/s"), measured=False)
+
     def note(self, problem: object) -> None:
         """Print a note once."""
         if str(problem) not in self.notes:
             self.notes.append(str(problem))
 
-    def in_turns(self, *sides: Callable[[], Load]) -> list[list[Load]]:
+    def in_turns(self, *sides: Callable[[], _T]) -> list[list[_T]]:
         """The loads of each side, A B A B …"""
-        found: list[list[Load]] = [[] for _ in sides]
+        found: list[list[_T]] = [[] for _ in sides]
         for _ in range(self.turns):
             for side, load in zip(sides, found, strict=True):
                 load.append(side())
@@ -143,13 +155,7 @@ def write(bench: Bench) -> Iterator[Row]:
 
 def updateif(bench: Bench) -> Iterator[Row]:
     """A group of four; the load goes to one, which passes three of four on to the keys' homes."""
-    beside = Beside("etcd, 3 nodes, put", Figure(PUBLISHED["etcd writes"], "/s"), measured=False)
-    if bench.with_peers:
-        try:
-            etcd = peers.etcd_writes(bench.seconds * bench.turns)
-            beside = Beside("etcd, 3 nodes, put", Figure(etcd.rate, "/s"))
-        except peers.Missing as missing:
-            bench.note(f"etcd is left out: {missing}")
+    beside = bench.etcd()
     with bare() as bare_port, storage(4) as cluster:
         port = cluster.ports[1]
         populate(port)
@@ -414,6 +420,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "http": http,
     "metrics": metrics,
     "pages": pages,
+    "streams": streams,
     "tls": tls,
     "engines": engines,
     "cli": command,

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
@@ -35,13 +35,16 @@ RUNS = 1000
 STRANGERS = 10_000
 HALF_OPEN = """
 import socket, sys
-port, held = int(sys.argv[1]), []
+port, held, sent = int(sys.argv[1]), [], bytes.fromhex(sys.argv[3])
 for number in range(int(sys.argv[2])):
     stranger = socket.socket()
     stranger.bind((f"127.0.0.{2 + number % 50}", 0))
     stranger.connect(("127.0.0.1", port))
-    if number % 2:
-        stranger.sendall(b"\\x16\\x03\\x01\\x02\\x00\\x01")  # how a handshake begins
+    if len(sent) > 100:  # a whole hello
+        stranger.sendall(sent)
+        stranger.recv(1)
+    elif number % 2:
+        stranger.sendall(sent)
     held.append(stranger)
     if len(held) > 900:
         held.pop(0).close()
@@ -116,7 +119,11 @@ def tls(bench: Bench) -> Iterator[Row]:
             clients.append(_Client(port, access.context))
         try:
             rates = [[client.load(bench.seconds) for client in clients] for _ in range(bench.turns)]
-            strangers = list(_strangers(clients[0], nodes[0], int(STRANGERS * min(1.0, bench.seconds))))
+            count = int(STRANGERS * min(1.0, bench.seconds))
+            strangers = [
+                *_strangers(clients[0], nodes[0], count, "half-open connections", _hello()[:6]),
+                *_strangers(clients[0], nodes[0], count // 10, "slow handshakes", _hello()),
+            ]
         finally:
             for client, node in zip(clients, nodes, strict=True):
                 client.close()
@@ -177,14 +184,24 @@ def _whole(bench: Bench) -> Iterator[Row]:
         yield Row(group="tls", what=f"{what}, TLS", dida=ours, beside=(Beside("without TLS", plain, target=target),))
 
 
-def _strangers(client: _Client, node: NodeProcess, count: int) -> Iterator[Row]:
+def _hello() -> bytes:
+    """Return what a client sends first."""
+    sent = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), sent, False, "localhost").do_handshake()
+    return sent.read()
+
+
+def _strangers(client: _Client, node: NodeProcess, count: int, name: str, sent: bytes) -> Iterator[Row]:
     """Read while others connect and do not finish their handshakes."""
     pid = node.process.pid
     end = time.monotonic() + 3
     before, memory = client.patient(lambda: time.monotonic() < end), resident(pid)
-    others = subprocess.Popen([sys.executable, "-c", HALF_OPEN, str(node.port), str(count)])
+    others = subprocess.Popen([sys.executable, "-c", HALF_OPEN, str(node.port), str(count), sent.hex()])
     meanwhile, more = client.patient(lambda: others.poll() is None), resident(pid) - memory
-    what = f"{count:,} half-open connections, 900 at a time"
+    if others.returncode:
+        raise LoadFailed(f"the {name} have ended early")
+    what = f"{count:,} {name}, 900 at a time"
     yield Row(
         group="tls",
         what=f"{what}: p99 of reads",
