@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import time
@@ -155,6 +156,25 @@ def test_syncs_that_fail_or_take_long(cluster: StorageCluster) -> None:
     fault.unlink()
     assert all(record in cluster.wait_equal(1, 2, 3) for record in before.split("]],")[1:-1])
     assert "without s2" not in cluster.nodes[3].output
+
+
+@pytest.mark.skipif(shutil.which("strace") is None or os.getuid() != 0, reason="it takes strace, and root to attach it")
+def test_system_calls_that_fail_or_take_long(cluster: StorageCluster) -> None:
+    """The same where the kernel's answers are changed, and no line of Python."""
+    for fault in ("fdatasync:error=EIO", "write:error=EIO", "fdatasync:delay_enter=4000000"):
+        node, folder = cluster.nodes[1], cluster.data(1)
+        assert node.ask(f'write kept {fault} {{"concern": "all"}}').startswith("ok")
+        (writer,) = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
+        words = ["strace", "-p", writer, "-P", str(path_of(folder, segments(folder)[-1])), f"--inject={fault}"]
+        with subprocess.Popen(words, stderr=subprocess.PIPE) as strace:
+            assert strace.stderr is not None and b"attached" in strace.stderr.readline()
+            with pytest.raises((EOFError, ConnectionError)):
+                node.ask('write lost value {"deadline": 10}')
+            assert node.wait_end() == FAILED
+        assert "the disk of --data has failed" in node.output and "Traceback" not in node.output
+        cluster.start(1)
+        cluster.wait_members(1, 2, 3)
+        assert fault in cluster.wait_equal(1, 2, 3)
 
 
 def test_a_full_disk(tmp_path: Path) -> None:
