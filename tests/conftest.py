@@ -6,6 +6,7 @@ import functools
 import gc
 import inspect
 import os
+import signal
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,8 @@ SETTLING_TURNS = 50
 
 def pytest_sessionstart(session: pytest.Session) -> None:
     """One of two sides (`tools.sides`) shares a room with the other one."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # by a shell's `&`; children would ignore it, too
+        signal.signal(signal.SIGINT, signal.default_int_handler)
     if secured.SECURED:
         secured.begin()
     room = os.environ.pop("TESTS_ROOM", "")  # it is not for a pytest that a test starts
