@@ -555,8 +555,9 @@ async def test_nothing_is_executed_past_the_deadline(stage: Stage) -> None:
 async def test_no_process_is_awaited_past_the_deadline(stage: Stage) -> None:
     op = PLAIN.format(name="Op", body="time.sleep(1); return ''")
     stage.put(op.replace("class Op:", 'class Op:\n    isolation = "process"'))
-    stage.start("w1", threads=1)
+    w1 = stage.start("w1", threads=1)
     await stage.send(stage.request("Op@w1"))
+    await until(lambda: not w1.operators._processes.tokens)  # else both load the operator, and either may be first
     assert "on w1 found no free thread within 0.1 s (1 threads; " in await stage.reason("Op@w1", left=0.1)
     await until(lambda: stage.told.ended)
 
