@@ -31,6 +31,8 @@ from dida.wire import grammar
 from dida.wire.messages import Create, Delete, Epoch, Replace, UpdateIf
 from dida.wire.texts import ENVELOPE, parted, plain, plain_version
 
+AT_ONCE = 100
+"""Results that are delivered in one turn of the reactor: an operator may read what the run knows without end."""
 _T = TypeVar("_T")
 
 NO_STORAGE = "the run's scheduler knows no storage node: start it with --storage R=ID@URL, or send it: storage R ID URL"
@@ -100,6 +102,8 @@ class RunStorage:
         self._calling = False
         """True within a call."""
         self._begins = False
+        self._planned = False
+        """True if the next turn of the reactor delivers."""
         self._busy = False
         """True while the result that was delivered last has not had all its effect."""
 
@@ -366,7 +370,7 @@ class RunStorage:
         else:
             note(call, result)
         if self._slots:
-            self._storage_client.reactor.callLater(0, self._deliver)
+            self._deliver_soon()
         return result
 
     def _again(
@@ -442,13 +446,24 @@ class RunStorage:
         slot.result, slot.here = result, True
         if self._calling:
             if not self._begins:
-                self._storage_client.reactor.callLater(0, self._deliver)
+                self._deliver_soon()
         else:
             self._deliver()
 
+    def _deliver_soon(self) -> None:
+        def deliver() -> None:
+            self._planned = False
+            self._deliver()
+
+        if not self._planned:
+            self._planned = True
+            self._storage_client.reactor.callLater(0, deliver)
+
     def _deliver(self) -> None:
         """Deliver the results that are here, in the order of the calls, each when the one before has had its effect."""
-        while self._slots and self._slots[0].here and not self._busy:
+        for _ in range(AT_ONCE):
+            if not self._slots or not self._slots[0].here or self._busy:
+                return
             slot = self._slots.popleft()
             assert slot.note is not None
             slot.note(slot.result)
@@ -457,6 +472,7 @@ class RunStorage:
                 self._apart(self._go_on)
             if not slot.answer.called:
                 slot.answer.callback(slot.result)
+        self._deliver_soon()
 
     def _go_on(self) -> None:
         self._busy = False

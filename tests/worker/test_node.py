@@ -1160,6 +1160,15 @@ async def test_secrets_stay_with_the_worker(stage: Stage, monkeypatch: pytest.Mo
     await until(no_pipes)
 
 
+@pytest_twisted.ensureDeferred
+async def test_an_operator_that_polls_stops_nobody(stage: Stage) -> None:
+    """Each read is answered by what the run knows, and yet the reactor gets its turns: it sees the time-out."""
+    body = "await self.storage.write('k', 'v'); [await self.storage.read('k') for _ in range(200_000)]; return ''"
+    stage.put(ASYNC.format(name="Op", body=body).replace("class Op:", "class Op:\n    timeout = 0.2"))
+    stage.start("w1")
+    assert "did not return within 0.2 s" in await stage.reason()
+
+
 MULTIPROCESSING = """
 import multiprocessing
 
