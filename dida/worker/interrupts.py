@@ -36,7 +36,6 @@ class Interrupts:
         self._running = 0
         """The number of the piece that runs; 0: none."""
         self._seen = 0
-        self._looking = False
 
     async def execute(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Execute an operator, from its construction on."""
@@ -62,8 +61,7 @@ class Interrupts:
         before = self._running
         self._pieces += 1
         self._running = self._pieces
-        if not self._looking:
-            self._looking = True
+        if not signal.getitimer(signal.ITIMER_REAL)[0]:  # it has run out, or an operator has used it
             signal.signal(signal.SIGALRM, self._look)
             signal.setitimer(signal.ITIMER_REAL, LOOK)
         try:
@@ -73,7 +71,6 @@ class Interrupts:
 
     def _look(self, number: int, frame: FrameType | None) -> None:
         if not self._running:
-            self._looking = False
             return
         signal.setitimer(signal.ITIMER_REAL, LOOK)  # from now on: this look is late if the process was paused
         if self._seen != self._running:
@@ -95,7 +92,6 @@ class Interrupts:
 
     def stop(self) -> None:
         """End the timer, until the next piece."""
-        self._looking = False
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 

@@ -55,6 +55,7 @@ def test_it_is_ended_where_it_blocks(block: Callable[[], None], late: bool) -> N
 
     async def process() -> None:
         if late:
+            signal.alarm(0)  # as libraries end their own time-outs
             await first
         try:
             block()
