@@ -17,6 +17,8 @@ from dida.worker.reports import ReportQueue
 
 SPARE = 500
 """Room on a line for its tag, and for another worker's id and host, in bytes."""
+SHORT_REASON = 60
+"""Characters of a reason that is not shortened any further."""
 NO_ROOM = "(not kept: the line of this step has no room for it)"
 
 _log = Logger()
@@ -94,12 +96,17 @@ class Outcomes:
             printed=self._fitting(printed, request.chain[: request.next]),
             traceback=self._fitting(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),
         )
-        try:
-            self.check(failed, failed.chain)
-        except LineTooLong:
+        if not self._fits(failed):
             failed = replace(failed, chain=())
+        while not self._fits(failed) and len(failed.reason) > SHORT_REASON:
+            failed = replace(
+                failed, reason=f"{failed.reason[: len(failed.reason) * 3 // 4]}…", printed="", traceback=""
+            )
         _log.warn("run {run}: {reason}", run=failed.run, reason=reason)
         self._reports.tell(scheduler, failed, request)
+
+    def _fits(self, failed: Failed) -> bool:
+        return len(grammar.encode(failed)) + SPARE <= self._max_line
 
     def fitting(self, request: Execute) -> Execute:
         """Return the request, without known values if it does not fit on a line with them; raise LineTooLong if it does

@@ -1169,6 +1169,14 @@ async def test_an_operator_that_polls_stops_nobody(stage: Stage) -> None:
     assert "did not return within 0.2 s" in await stage.reason()
 
 
+@pytest_twisted.ensureDeferred
+async def test_a_long_reason_fits_a_short_line(stage: Stage) -> None:
+    stage.start("w1", max_line=1024)
+    stage.scheduler_takes_lines_of(1024)
+    stage.operator("print('x'); raise ValueError(chr(1) * 500)")
+    assert (await stage.reason()).startswith("Op at position 0 on w1 raised ValueError")
+
+
 MULTIPROCESSING = """
 import multiprocessing
 
