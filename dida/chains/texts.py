@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import traceback
+from types import TracebackType
 
 from attrs import frozen
 
@@ -79,6 +80,14 @@ class Raised:
         return f"raised {self.kind}: {self.text}" if self.text else f"raised {self.kind}"
 
 
+def _from_operator(problem: BaseException) -> TracebackType | None:
+    """Return a traceback from `process_record` on, if that is in it: how a worker gets there helps nobody."""
+    step = problem.__traceback__
+    while step is not None and step.tb_frame.f_code.co_name != "process_record":
+        step = step.tb_next
+    return step or problem.__traceback__
+
+
 def raised(problem: BaseException) -> Raised:
     """Describe an exception, whatever it and its text are like."""
     try:
@@ -87,7 +96,9 @@ def raised(problem: BaseException) -> Raised:
     except BaseException:  # noqa: BLE001 - even its text is the author's code
         text = "(without text)"
     try:
-        trace = "".join(traceback.format_exception(problem, limit=-MAX_FRAMES)).rstrip()
+        trace = "".join(
+            traceback.format_exception(type(problem), problem, _from_operator(problem), limit=-MAX_FRAMES)
+        ).rstrip()
     except BaseException:  # noqa: BLE001 - likewise
         trace = f"{type(problem).__name__} (without traceback)"
     kind = "" if isinstance(problem, DidaError) else type(problem).__name__

@@ -65,7 +65,8 @@ def test_show_has_the_traceback(url: str) -> None:
     """`run` has the reason alone."""
     status, text = run(url, "run", "oops", "Fails")
     assert (status, text.count("\n")) == (1, 1)
-    assert "raise ValueError(input)" in run(url, "show", text.split()[2])[1]
+    shown = run(url, "show", text.split()[2])[1]
+    assert "raise ValueError(input)" in shown and shown.count('File "') == 1
 
 
 def test_show_says_by_its_status_that_it_has_waited_too_briefly(url: str) -> None:
