@@ -39,7 +39,8 @@ MAX_REST = 16
 MAX_CALLS = 100
 """The most calls of one operator that wait: its own code makes one after the other."""
 CALLS = ("read", "write", "update_if_value_is", "replace", "create", "delete")
-SECRET = re.compile(r"(^|_)(TOKEN|AUTH)(_|$)|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
+SECRET = re.compile(r"(^|_)(TOKEN|AUTH|PASS)(_|$)|_PWD$|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
+URL_WITH_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
 WITH_VERSION = ("read", "replace", "delete")
 """Those whose second argument is a version."""
 
@@ -63,9 +64,13 @@ async def answered(storage: RunStorage, call: str, arguments: list[Any]) -> dict
 
 
 def _variables(secret: bool) -> dict[str, str]:
-    """Return those of this process whose names look like those of secrets, or the others; none of DIDA."""
+    """Return those of this process that look like secrets, or the others; none of DIDA."""
     names = (name for name in os.environ if not name.startswith("DIDA_"))
-    return {name: os.environ[name] for name in names if bool(SECRET.search(name)) == secret}
+    return {
+        name: os.environ[name]
+        for name in names
+        if bool(SECRET.search(name) or URL_WITH_PASSWORD.search(os.environ[name])) == secret
+    }
 
 
 def environment() -> dict[str, str]:

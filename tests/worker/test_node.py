@@ -1150,10 +1150,11 @@ async def test_secrets_stay_with_the_worker(stage: Stage, monkeypatch: pytest.Mo
     """A plain operator keeps them when it gets a process after the death of a worker: it must do the same again."""
     for name in ("AWS_SECRET_ACCESS_KEY", "PGPASSWORD", "GITHUB_TOKEN", "TOKENIZERS_PARALLELISM", "DIDA_OTHER"):
         monkeypatch.setenv(name, "marked")
+    monkeypatch.setenv("DB", "postgres://me:marked@localhost")
     stage.start("w1", timeout=30.0)
-    body = "import os; return ' '.join(sorted(n for n, v in os.environ.items() if v == 'marked'))"
+    body = "import os; return ' '.join(sorted(n for n, v in os.environ.items() if 'marked' in v))"
     stage.put(PLAIN.format(name="Plain", body=body) + "\nclass Isolated(Plain):\n    isolation = 'process'\n")
-    for name, more in (("Isolated", ""), ("Plain", "AWS_SECRET_ACCESS_KEY GITHUB_TOKEN PGPASSWORD ")):
+    for name, more in (("Isolated", ""), ("Plain", "AWS_SECRET_ACCESS_KEY DB GITHUB_TOKEN PGPASSWORD ")):
         told = await stage.outcome(replace(stage.request(f"{name}@w1"), apart=True))
         assert isinstance(told, Ended)
         assert told.chain[0].output == f"{more}TOKENIZERS_PARALLELISM"
