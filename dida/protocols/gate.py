@@ -70,15 +70,12 @@ class Gate:
         return visit
 
     def shown(self, transport: Any, authorization: str) -> Caller:
-        """Return who the client of an HTTP request is: it shows a certificate, or `Bearer TOKEN`."""
-        identity = self.identity(transport)
-        if identity is not None:
-            return Caller(identity.permissions)
+        """Return who the client of an HTTP request is: by `Bearer TOKEN`, or else by its certificate."""
         scheme, _, secret = (part.strip() for part in authorization.partition(" "))
-        if scheme.lower() != "bearer" or self.tokens is None:
-            return Caller(NOTHING)
-        token = self.tokens.find(secret, utc().date().isoformat())
-        return Caller(granted(token.permission), token.name, secret) if token is not None else Caller(NOTHING)
+        if scheme.lower() == "bearer" and self.tokens and (token := self.tokens.find(secret, utc().date().isoformat())):
+            return Caller(granted(token.permission), token.name, secret)
+        identity = self.identity(transport)
+        return Caller(identity.permissions if identity is not None else NOTHING)
 
     def identity(self, transport: Any) -> Identity | None:
         """Return who the certificate of the other side is of; None if there is none of this cluster."""

@@ -304,6 +304,7 @@ class _Secured:
         token = os.environ.get("DIDA_TOKEN", "") if self._credentials.name is None else ""
         hands = _Hands(protocolFactory, made, refusals, token)
         inner: Any = Factory.forProtocol(cast(Any, lambda: hands))
+        inner.noisy = False
         connecting: Deferred[Any] = self._endpoint.connect(
             TLSMemoryBIOFactory(cast(Any, _Context(context)), True, inner)
         )

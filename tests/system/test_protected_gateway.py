@@ -163,4 +163,5 @@ def test_the_token_of_an_admin_is_passed_on_and_kept_nowhere(system: System) -> 
     texts = [log.read_text() for log in (system.folder / ".dida").rglob("*.log")]
     texts += [Path(f"/proc/{node['pid']}/cmdline").read_text() for node in system.nodes().values() if "pid" in node]
     assert any("refused a request from 127.0.0.1: status 403" in text for text in texts)
+    assert not any("Stopping factory" in text for text in texts), "a dead node fills no log"
     assert not any(token in text for text in texts for token in (system.admin, system.runner, system.viewer))
