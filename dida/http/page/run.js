@@ -42,7 +42,7 @@ function tell(run, values, writers) {
   const began = Math.min(run.start ?? Infinity, steps[0]?.start ?? Infinity);
   const last = steps.at(-1);
   const span = Math.max(run.ms ?? 0, last ? 1000 * (last.start - began) + last.ms : 0, 1);
-  const facts = [["state", state(run.state)], ["took", run.ms ? took(run.ms) : "–"], ["steps", String(steps.length)], ["input", h("span", { className: "code" }, run.input ?? "")]];
+  const facts = [["state", state(run.state)], ["took", run.ms ? took(run.ms) : "–"], ["input", h("span", { className: "code" }, run.input ?? "")]];
   if (run.application) facts.push(["application", run.application]);
   if (run.state === "done") facts.push(["output", h("span", { className: "code" }, run.output)]);
   return [
@@ -50,7 +50,7 @@ function tell(run, values, writers) {
     h("div", { className: "sheet" }, h("table", {}, h("tbody", {}, facts.map(([name, value]) => h("tr", {}, h("th", { scope: "row" }, name), h("td", { className: "text" }, value)))))),
     h("h2", {}, "Steps"),
     table([{ name: "#", className: "number" }, { name: "operator" }, { name: "worker" }, { name: "time" }, { name: "took", className: "number" }, { name: "output", className: "text" }],
-      steps.map((step, at) => [String(at + 1), step.operator, [step.worker, h("div", { className: "quiet" }, step.why || "", step.attempt > 1 ? ` · attempt ${step.attempt}` : "")],
+      steps.map((step, at) => [String(at), step.operator, [step.worker, h("div", { className: "quiet" }, step.why || "", step.attempt > 1 ? ` · attempt ${step.attempt}` : "")],
         line(step, steps[at - 1], began, span), took(step.ms), h("span", { className: "code" }, step.output)]).concat(run.operator ? [failed(run, last, began, span)] : []), run.state === "going on" ? "No step has ended yet." : "No step has ended."),
     ...(run.traceback ? [h("h2", {}, "Traceback"), h("div", { className: "sheet" }, h("pre", { tabIndex: 0 }, run.traceback))] : []),
     h("h2", {}, "Records"),
@@ -68,7 +68,7 @@ const author = (writer, run) => (!writer ? "" : writer.run === run.run ? h("span
 function failed(run, before, began, span) {
   const start = before ? before.start + before.ms / 1000 : began;
   const ms = Math.max(0, run.ms - 1000 * (start - began));
-  return [String(run.position + 1), run.operator, run.worker, line({ start, ms }, before, began, span, "failed"), took(ms), state("failed")];
+  return [String(run.position), run.operator, run.worker, line({ start, ms }, before, began, span, "failed"), took(ms), state("failed")];
 }
 
 function line(step, before, began, span, outcome = "") {
@@ -88,11 +88,11 @@ function touched(touch, at, versions) {
   const place = versions.findIndex((each) => each.version === touch.version);
   const value = place < 0 ? h("span", { className: "quiet" }, "not kept any more") : versions[place].value ?? h("span", { className: "quiet" }, "deleted");
   const changed = touch.how !== "read" && touch.how !== "refused";
-  return [String(at + 1), keyLink(touch.key), touch.how, h("span", { className: "code" }, touch.version), changed && place >= 0 ? versions[place + 1]?.value ?? "" : "", value];
+  return [String(at), keyLink(touch.key), touch.how, h("span", { className: "code" }, touch.version), changed && place >= 0 ? versions[place + 1]?.value ?? "" : "", value];
 }
 
 function printed(run, steps) {
-  const found = steps.map((step, at) => [`${at + 1} ${step.operator}`, step.printed]).concat([[run.operator, run.printed]]).filter(([, text]) => text);
+  const found = steps.map((step, at) => [`${at} ${step.operator}`, step.printed]).concat([[run.operator, run.printed]]).filter(([, text]) => text);
   return found.length ? [h("h2", {}, "Printed"), ...found.map(([name, text]) => h("details", { open: found.length < 3 }, h("summary", {}, name), h("div", { className: "sheet" }, h("pre", { tabIndex: 0 }, text))))] : [];
 }
 

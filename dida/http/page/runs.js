@@ -30,13 +30,14 @@ export default function runs(main, words, query) {
     h("label", {}, "Since", choice("since", ["", "any time"], ["300", "5 minutes"], ["3600", "an hour"], ["86400", "a day"])),
     h("label", {}, "Order", choice("sort", ["newest", "newest first"], ["slowest", "slowest first"], ["state", "by state"])));
   const count = h("p", { className: "quiet", role: "status" });
+  const behind = h("p", { className: "quiet", hidden: true }, "Catching up: some runs may be missing.");
   const more = h("button", { type: "button", hidden: true, onclick: () => { rows.scrollTop = 0; arrange(); } });
   const cancel = h("button", { type: "button", disabled: true, onclick: cancelChosen }, "Cancel chosen runs");
   const all = h("input", { type: "checkbox", "aria-label": "Choose all listed runs that go on", onchange: () => choose(shown, all.checked) });
   const head = h("div", { className: "head", role: "row" }, [all, "state", "run", "input", "operators", "took", "began"].map((name, at) => h("span", { role: "columnheader", className: at === 5 ? "number" : "" }, name)));
   const body = h("div", { role: "rowgroup" });
   const rows = h("div", { className: "rows sheet", role: "table", "aria-label": "Runs", tabIndex: 0, onscroll: () => requestAnimationFrame(draw) }, head, body);
-  main.append(filter, h("div", { className: "tools" }, count, more, cancel), rows);
+  main.append(filter, h("div", { className: "tools" }, count, more, cancel, behind), rows);
 
   function remember() {
     const given = [...new FormData(filter)].filter(([name, value]) => value && !(name === "sort" && value === "newest"));
@@ -53,7 +54,7 @@ export default function runs(main, words, query) {
     shown.length = 0; // the same list each time: it has ten thousand places
     for (const run of known.values()) if (fits(run)) shown.push(run);
     shown.sort(SORTS[sort]);
-    count.textContent = `${shown.length.toLocaleString()} of ${known.size.toLocaleString()} runs${catchingUp ? "; the others follow when fewer come at once" : ""}`;
+    count.textContent = `${shown.length.toLocaleString()} of ${known.size.toLocaleString()} runs`;
     held = 0;
     more.hidden = true;
     body.style.height = `${ROW * shown.length}px`;
@@ -143,9 +144,11 @@ export default function runs(main, words, query) {
 
   const stop = watch((kind, data) => {
     if (kind !== "runs") return;
-    if (data.gap && following) { // the stream has left runs out: get them when the rush is over
+    const isNews = (run) => known.get(run.run)?.state !== run.state;
+    if (data.gap && following && data.runs.some(isNews)) { // the stream has left runs out: get them when the rush is over
       clearTimeout(catchingUp);
-      catchingUp = setTimeout(() => { catchingUp = null; load(renew); }, CALM);
+      behind.hidden = false;
+      catchingUp = setTimeout(() => { behind.hidden = true; load(renew); }, CALM);
     }
     following = true;
     const begun = data.runs.filter((run) => !known.has(run.run)).length;
