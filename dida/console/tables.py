@@ -295,6 +295,9 @@ _COUNTED = {
 def _did(name: str, value: object) -> str:
     if isinstance(value, int) and name in _COUNTED:
         return counted(value, _COUNTED[name])
+    if name == "disk" and isinstance(value, Mapping) and "free" in value:
+        odd = (_did(each, value[each]) for each in ("unsynced", "orphans") if value.get(each))
+        return ", ".join([f"{value['bytes'] / 2**20:.0f} MiB on disk", f"{value['free'] / 2**30:.1f} GiB free", *odd])
     words = name.replace("_", " ")
     if value is True:
         return words

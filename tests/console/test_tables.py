@@ -153,6 +153,12 @@ def test_status() -> None:
     ]
 
 
+def test_status_of_a_disk() -> None:
+    disk = {"folder": "data", "bytes": 2**26, "free": 2**32, "unsynced": 0, "orphans": 2, "checkpoint": None}
+    node = NodeState("s1", "storage", "localhost:5001", "ready", {"ready": True, "disk": disk})
+    assert status_lines([node], None)[1].endswith("  64 MiB on disk, 4.0 GiB free, 2 orphans")
+
+
 def test_status_on_a_narrow_terminal() -> None:
     """What a node did is wrapped; where there is no room beside the rest, it stands below. Nothing is wider."""
     node = NodeState("s1", "storage", "localhost:5001", "ready", {**ONE, "held": 7, "some_lists": {"a": [1, 2]}})
