@@ -19,7 +19,7 @@ histories of real processes, too. `lost` are the versions that died with a crash
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import pairwise
 
@@ -42,7 +42,9 @@ Stored = Mapping[str, list[tuple[Version, str]]]
 def linearizable(history: History, initial: str | None) -> str | None:
     """Return why no order of the updateIfs and latest reads of one key explains all replies; None if one does.
 
-    An operation of unknown outcome may take effect at any later time, or never; plain reads are left out.
+    An operation of unknown outcome may take effect at any later time, or never; plain reads are left out. So of two
+    ways to one state with the same replies, one that has used up only a part of the other's is as good; those that use
+    the fewest are tried first.
     """
     heard = (OK, NO)
     events = [
@@ -52,8 +54,8 @@ def linearizable(history: History, initial: str | None) -> str | None:
         return f"{len(events)} operations are more than the {MAX_OPERATIONS} that can be searched"
     events.sort(key=lambda e: e.invoked)
     must = sum(1 << i for i, e in enumerate(events) if e.outcome != UNKNOWN)
-    visited = {(0, initial)}
-    stack: list[tuple[int, str | None]] = [(0, initial)]
+    visited: dict[tuple[int, str | None], list[int]] = {(0, initial): [0]}
+    stack: deque[tuple[int, str | None]] = deque([(0, initial)])
     steps = 0
     while stack:
         done, state = stack.pop()
@@ -71,10 +73,11 @@ def linearizable(history: History, initial: str | None) -> str | None:
             if steps > MAX_STEPS:
                 return f"no order found in {MAX_STEPS} steps, and none excluded"
             written = event.changes and event.outcome != NO
-            entry = (done | 1 << i, event.value if written else state)
-            if entry not in visited:
-                visited.add(entry)
-                stack.append(entry)
+            more, value = done | 1 << i, event.value if written else state
+            ways = visited.setdefault((more & must, value), [])
+            if all(way & ~more for way in ways):
+                ways.append(more)
+                (stack.appendleft if event.outcome == UNKNOWN else stack.append)((more, value))
     return f"no order of its {len(events)} operations explains the answers"
 
 

@@ -550,3 +550,11 @@ def test_good_runs_pass(name: str) -> None:
 def test_bad_runs_are_found(name: str) -> None:
     """Runs that break one of the rules of chains."""
     assert checkers.runs(BAD_RUNS[name]) != []
+
+
+def test_many_unknown_outcomes_are_decided() -> None:
+    """Any of them may have come before any other: only those that some reply needs are tried."""
+    unknown = [Event("c", "write", "k", 1, f"u{n}", returned=FOREVER, outcome=UNKNOWN) for n in range(25)]
+    history = [get("a", 0, 2), *unknown, get("u3", 3, 4), get("u7", 5, 6)]
+    assert linearizable(history, START) is None
+    assert linearizable([*history, get("u3", 7, 8)], START) == "no order of its 29 operations explains the answers"
