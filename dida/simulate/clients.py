@@ -103,8 +103,8 @@ class Clients:
         self.calm = False
         self.stopping = False
         self.witness = Witness(cluster, plan, self._report)
-        self.writers: set[str] = set()
-        """The sessions, as in their update ids, of which a change was acknowledged."""
+        self.writers: dict[str, list[Event]] = {}
+        """The sessions, as in their update ids, and those of their changes that were acknowledged."""
         self._expected: dict[Any, _Expected] = {}
         mine = [i for i in range(100 * plan.keys) if all(cluster.holds(f"{kind}{i}") for kind in ("cas", "mix"))]
         self.keys = [f"{kind}{i}" for kind in ("cas", "mix") for i in mine[: plan.keys]]
@@ -393,7 +393,7 @@ class Clients:
                 event.value = reply.words[0]
             event.version = Version.parse(reply.words[-1])
             if event.changes and session.with_id:
-                self.writers.add(f"{session.name}-{session.lives}")
+                self.writers.setdefault(f"{session.name}-{session.lives}", []).append(event)
         else:
             event.outcome = NO
             if reply.words:

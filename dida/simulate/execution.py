@@ -6,6 +6,7 @@ The module is a little long because a step may end in many ways, and all of them
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -159,11 +160,12 @@ class Execution:
 
     def _log_of_journal(self, shards: list[Fenced]) -> list[Done]:
         """Return the calls of the steps before, as the journal has them: a lost write may have been made again."""
-        found: dict[int, Done] = {}
+        steps: dict[int, list[Done]] = {}  # each as a whole: a later execution may have made fewer calls
         for _, log in sorted(self.runs._finished.get(self.request.meta.run, []), key=lambda each: each[0]):
-            found.update((done.number, done) for done in log if done.number < self.request.next * MAX_CALLS)
+            steps.update((step, list(calls)) for step, calls in groupby(log, lambda done: done.number // MAX_CALLS))
         made = {each.journal.call: each.version for shard in shards for each in shard.updates}
-        return [_as_made(found[number], made.get(number)) for number in sorted(found)]
+        before = (done for step in range(self.request.next) for done in steps.get(step, ()))
+        return [_as_made(done, made.get(done.number)) for done in before]
 
     # --- one attempt ----------------------------------------------------------------------------
 

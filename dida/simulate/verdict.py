@@ -185,10 +185,7 @@ class Verdict:
         if self.judge_replicas():
             return self.wrong
         replica = next(node.replica for node in self.cluster.nodes.values() if node.replica is not None)
-        store = replica.state.store
-        keys = [key for key in self.clients.keys if store.current(key) is not None and not is_deleted_now_and_then(key)]
-        stored = {key: [(e.version, e.value) for e in store.versions(key) if e.value is not None] for key in keys}
-        self._judge_history(stored)
+        self._judge_history(self._stored(replica))
         if not self.plan.forks:
             self._judge_deletions()
         return self.wrong
@@ -219,9 +216,9 @@ class Verdict:
     def _judge_ids(self, replicas: list[Replica]) -> None:
         """Check that all replicas know an executed update, or that it is forgotten; so, too, expired sessions.
 
-        Not where a session's updates may have been discarded with one side of a partition, and only its refusals are
-        left: a node that is being given a snapshot does not receive those (docs/explanation/reliability.md, what can be
-        lost).
+        Not where a session's updates were lost, or may have been discarded with one side of a partition, and only its
+        refusals are left: a node that is being given a snapshot does not receive those
+        (docs/explanation/reliability.md, what can be lost).
         """
         first, *others = [replica.state.executed for replica in replicas]
         for one, another in [*((first, other) for other in others), *((other, first) for other in others)]:
@@ -232,8 +229,18 @@ class Verdict:
                     if is_ok and not another.expired(id) and (known is None or list(known.words) != words):
                         self.wrong.append(f"{id} was answered {words} by one replica, another knows {known}")
             for session in one.expired_sessions:
-                if not self.plan.forks and session in self.clients.writers and not another.knows(session):
+                if not self.plan.forks and not another.knows(session) and self._has_left(session, replicas[0]):
                     self.wrong.append(f"{session} has expired at one replica, another does not know it")
+
+    def _has_left(self, session: str, replica: Replica) -> bool:
+        """Return True if an acknowledged change of a session was not lost; whether it may be lost is judged apart."""
+        lost, _ = self._lost(self._stored(replica))
+        return any(event.shown not in lost for event in self.clients.writers.get(session, ()))
+
+    def _stored(self, replica: Replica) -> checkers.Stored:
+        store = replica.state.store
+        keys = [key for key in self.clients.keys if store.current(key) is not None and not is_deleted_now_and_then(key)]
+        return {key: [(e.version, e.value) for e in store.versions(key) if e.value is not None] for key in keys}
 
     def _judge_history(self, stored: checkers.Stored) -> None:
         plan = self.plan
