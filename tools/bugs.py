@@ -1029,12 +1029,18 @@ BUGS = (
 
 
 def seeds_needed(bug: Bug, most: int = MOST) -> tuple[int, str] | None:
-    """How many seeds until the simulator finds the bug, and what it says; None when it does not."""
-    with bug.in_force():
-        for seed in range(most):
+    """How many seeds until the simulator finds the bug, and what it says; None when it does not.
+
+    A seed that fails without the bug, too, has not found it, and is named on standard error.
+    """
+    for seed in range(most):
+        with bug.in_force():
             wrong = Simulation(seed, plan=plan_of(seed, bug.plan)).run()
-            if wrong:
+        if wrong:
+            anyway = Simulation(seed, plan=plan_of(seed, bug.plan)).run()
+            if not anyway:
                 return seed + 1, wrong[0]
+            sys.stderr.write(f"seed {seed} with the plan of {bug.name!r} fails without it: {anyway[0]}\n")
     return None
 
 

@@ -90,3 +90,8 @@ def test_options_of_the_command(capsys: pytest.CaptureFixture[str]) -> None:
         main(["--seed", "1", "--replicas", "many"])
     assert ended.value.code == 2
     assert "invalid --replicas many: expected a number" in capsys.readouterr().err
+
+
+def test_a_seed_that_fails_without_a_bug_has_not_found_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Simulation, "run", lambda self: ["wrong either way"])
+    assert seeds_needed(BUGS[0], 2) is None
