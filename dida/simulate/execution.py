@@ -434,7 +434,7 @@ class Execution:
         `told`: the scheduler was asked for a worker, and is to hear who has it.
         """
         runs, target = self.runs, self.runs.workers[request.assignment.worker]
-        unsure = 0.0
+        unsure, sent = 0.0, runs.cluster.now
 
         def arrive() -> None:
             nonlocal unsure
@@ -447,7 +447,7 @@ class Execution:
 
                 def adopt() -> None:
                     now = runs.cluster.now
-                    runs.table.on_adopt(request, now, now - at, late=now - at + unsure)
+                    runs.table.on_adopt(request, now, now - at, late=now - sent + unsure)
 
                 runs._report(self.worker, request, adopt)
 

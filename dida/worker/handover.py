@@ -23,7 +23,7 @@ from dida.errors import BadRequest, DidaError, Unreachable
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import Taker
 from dida.wire.messages import Error, Ok, Reply
-from dida.worker.reports import ReportQueue
+from dida.worker.reports import MAX_AGO, ReportQueue
 
 ASK_TIMEOUT = 2.0
 """Time-out for a scheduler to name another worker, in seconds."""
@@ -65,11 +65,11 @@ class Handoff:
         else:
             then(Ok())
 
-    async def send(self, scheduler: Address, request: Execute, came: Reply | DidaError | None = None) -> None:
+    async def send(self, scheduler: Address, request: Execute, came: Reply | DidaError | None, sent: float) -> None:
         """Return when a worker has accepted the request, or the run goes on without it. Raises NotHandedOn.
 
         `came`: the reply of the worker that is planned; None: it is this one, which lacks something, so that another
-        one is asked first.
+        one is asked first. `sent`: when that worker was asked.
 
         A worker that is leaving keeps no request that nobody accepts: the scheduler knows what was executed, and sends
         the next step itself once this worker is gone.
@@ -86,6 +86,7 @@ class Handoff:
             to = request.assignment
             if came is None:
                 answer: Deferred[Reply | DidaError] = Deferred()
+                sent = self._reactor.seconds()
                 self.try_planned(request, answer.callback)
                 came = await answer
             reply, came = came, None
@@ -93,7 +94,8 @@ class Handoff:
                 self.elsewhere += bool(avoid)
                 if avoid or request.ask:  # a step that has ended there is in nobody's hand, as far as this worker knows
                     late = GRACE if "ended" in reply.object else 0.0
-                    self._reports.tell(scheduler, Adopt(request=request, late=late), request)
+                    late += round(self._reactor.seconds() - sent, 3)  # the reply may have lain here during a pause
+                    self._reports.tell(scheduler, Adopt(request=request, late=min(late, MAX_AGO)), request)
                 return
             if isinstance(reply, DidaError):
                 sure = sure and isinstance(reply, Unreachable)  # else it may have arrived

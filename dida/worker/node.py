@@ -373,7 +373,7 @@ class WorkerNode(NodeCommands):
         try:
             if came is None:
                 await deferLater(self._reactor, self._timing.lacking_pause)
-            await self._handoff.send(scheduler, request.later(self._reactor.seconds() - began), came)
+            await self._handoff.send(scheduler, request.later(self._reactor.seconds() - began), came, began)
         except NotHandedOn as problem:
             text = f"did not get the request that {self.me.id} handed on: {problem}"
             late = request.later(self._reactor.seconds() - began)

@@ -803,6 +803,23 @@ async def test_a_step_that_has_ended_where_it_is_handed_to(stage: Stage) -> None
 
 
 @pytest_twisted.ensureDeferred
+async def test_a_receipt_that_is_read_late(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker that hands on was paused: the other one may have died since, before this scheduler began."""
+    try_planned = Handoff.try_planned
+
+    def paused(self: Handoff, request: Execute, then: Any) -> None:
+        try_planned(self, request, lambda came: the_reactor().callLater(0.2, then, came))
+
+    monkeypatch.setattr(Handoff, "try_planned", paused)
+    stage.operator("return 'out'")
+    request = stage.request("Op@w1", "Op@w2")
+    gone = replace(request.chain[1], worker="gone", port=refused().port)
+    await stage.outcome(replace(request, chain=(request.chain[0], gone)))
+    await until(lambda: stage.told.adopted)
+    assert stage.told.adopted[0].late >= 0.2
+
+
+@pytest_twisted.ensureDeferred
 async def test_a_step_that_is_executed_again_has_its_effects_once(stage: Stage) -> None:
     """A new execution of a step makes no update that is there: the journal answers it; the older one is refused."""
     stage.put(HEAD + WRITE_READ)
