@@ -425,7 +425,7 @@ class Runs:
         new = None
         due = run.current
         if due is None or due.position == position + 1:  # else it was handed on before, if at all
-            run.progress = now
+            run.progress = max(run.progress, now - ago)
             new = self._chosen_anew(run, due, workers) if due is not None and workers and not older else None
         self._turn(run, new or due)
         return new

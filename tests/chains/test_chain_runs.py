@@ -643,3 +643,12 @@ def test_ended_steps_are_forgotten_while_one_goes_on(monkeypatch: pytest.MonkeyP
             steps.end(request)
     assert steps.covers(requests[0])
     assert sum(map(steps.covers, requests[1:])) == 11, "the last one has ended since the others were counted"
+
+
+def test_a_step_is_reported_long_after_the_next_worker_was_lost() -> None:
+    """That one is back, and knows nothing of the step that it had."""
+    for lost, expected in ((0.5, 1), (0.1, 0)):
+        runs = table(deadline=60.0)
+        run = start(runs)
+        runs.on_completed(run.id, 0, 10.0, ago=9.6)
+        assert len(runs.lost({"w2": lost}, WORKERS, 12.0)) == expected
