@@ -61,6 +61,8 @@ class Execute(Request, frozen=True, kw_only=True):
     """What the run has read or written, as far as it is short: later reads of these versions ask no storage node."""
     apart: bool = False
     """True if this step may have killed a worker: a plain operator is then executed in a separate process."""
+    repeated: bool = False
+    """True if the worker may have got it before, perhaps in an earlier life: it says so, and never begins it."""
     life: LifeName = ""
     """The incarnation of the scheduler that started the run; empty: the end of the run's id names it."""
     id: ClientId = ""

@@ -434,15 +434,19 @@ class Execution:
         `told`: the scheduler was asked for a worker, and is to hear who has it.
         """
         runs, target = self.runs, self.runs.workers[request.assignment.worker]
-        unsure, sent = 0.0, runs.cluster.now
+        unsure, sent, refused = 0.0, runs.cluster.now, False
 
         def arrive() -> None:
-            nonlocal unsure
+            nonlocal unsure, refused
             unsure = GRACE if target.steps.has_ended(request) else 0.0
-            runs._receive(target, request)
+            refused = not sure and not target.steps.covers(request)
+            if not refused:
+                runs._receive(target, request)
 
         def taken() -> None:
-            if told or request.ask:
+            if refused:
+                failed(True)
+            elif told or request.ask:
                 at = runs.cluster.now
 
                 def adopt() -> None:

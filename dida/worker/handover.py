@@ -87,7 +87,7 @@ class Handoff:
             if came is None:
                 answer: Deferred[Reply | DidaError] = Deferred()
                 sent = self._reactor.seconds()
-                self.try_planned(request, answer.callback)
+                self.try_planned(replace(request, repeated=not sure), answer.callback)
                 came = await answer
             reply, came = came, None
             if isinstance(reply, Ok):
@@ -147,7 +147,8 @@ class Handoff:
         """Return the request with another worker of the route, or with this one.
 
         Only if no worker can have begun the step: two executions of one epoch could both count, and an epoch that the
-        scheduler does not know would let it take the outcome of the older one. Else the same worker is asked again.
+        scheduler does not know would let it take the outcome of the older one. Else the same worker is asked again,
+        but only whether it has the step.
         """
         if not sure:
             return request

@@ -192,7 +192,8 @@ class WorkerNode(NodeCommands):
         """Accept a request; Unavailable if there are too many, or the worker is leaving."""
         if self.steps.cancelled(request.meta.run):
             raise DidaError(errors.SUPERSEDED, f"run {request.meta.run} was cancelled")
-        if (refusal := self._refusal()) and not self.steps.covers(request):
+        refusal = "does not know the step" if request.repeated else self._refusal()
+        if refusal and not self.steps.covers(request):
             raise Unavailable(f"{self.me.id} {refusal}: try another worker")
         if self.steps.begin(request, self._reactor.seconds()):
             self._accepted.append(request)

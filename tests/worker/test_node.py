@@ -34,6 +34,7 @@ from dida.chains.messages import (
 from dida.chains.records import Assignment, Meta
 from dida.chains.redo import rewound
 from dida.engines.engine import Engine
+from dida.errors import DidaError
 from dida.interfaces import Access
 from dida.protocols.lines import Answer, NodeCommands
 from dida.protocols.link_pool import ConnectionPool
@@ -817,6 +818,30 @@ async def test_a_receipt_that_is_read_late(stage: Stage, monkeypatch: pytest.Mon
     await stage.outcome(replace(request, chain=(request.chain[0], gone)))
     await until(lambda: stage.told.adopted)
     assert stage.told.adopted[0].late >= 0.2
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_worker_that_is_asked_again_begins_nothing(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its receipt is lost, and no scheduler begins another execution. It may have been restarted since: then it would
+    execute the step again under the same ids, and take the first execution's updates for its own."""
+    try_planned = Handoff.try_planned
+    replies: list[Any] = []
+
+    def unheard(self: Handoff, request: Execute, then: Any) -> None:
+        def lose(came: Any) -> None:
+            replies.append(came)
+            if len(replies) == 2:
+                stage.workers["w2"].steps._known.clear()  # as after a restart
+            then(DidaError("timed-out") if len(replies) < 3 else Error("superseded"))
+
+        try_planned(self, request, lose)
+
+    monkeypatch.setattr(Handoff, "try_planned", unheard)
+    stage.operator("return 'out'")
+    await stage.outcome(stage.request("Op@w1", "Op@w2"))
+    await until(lambda: len(replies) == 3)
+    assert [type(reply) for reply in replies] == [Ok, Ok, Error]
+    assert (await stage.ask("w2", Status())).object["executed"] == 1
 
 
 @pytest_twisted.ensureDeferred
