@@ -923,7 +923,9 @@ BUGS = (
     Bug(
         "silence counts from before the hub was lost",
         ((Detection, "_silence", _silence_since_ever),),
-        HUB | {"crash": "0.7", "pause": "1"},
+        HUB
+        | {"crash": "0.7", "pause": "1", "clog": "0.5", "late": "0", "clients": "1"}
+        | {"disks": "no", "session_ttl": "3600", "partitions": "no", "membership": "available"},
     ),
     Bug("the hub says that all have what one has", ((ReplicaState, "held_everywhere", _what_anybody_has),)),
     Bug(
@@ -935,7 +937,12 @@ BUGS = (
         ((Detection, "bury", _any_evidence_counts_at_once), (Membership, "on_refused", _news_is_never_old)),
         {"crash": "0.4", "pause": "1", "late": "0.1", "runs": "0"},
     ),
-    Bug("what an earlier life sent to join is believed", ((Joining, "on_join", _any_join_is_evidence),)),
+    Bug(
+        "what an earlier life sent to join is believed",
+        ((Joining, "on_join", _any_join_is_evidence),),
+        {"runs": "0", "clients": "1", "disks": "no", "replicas": "3", "partitions": "no"}
+        | {"crash": "0.3", "pause": "0.4", "clog": "0.5", "faults": "12"},
+    ),
     Bug("any ballot is obeyed", ((Membership, "on_flush", _any_ballot_is_obeyed),)),
     Bug("truncation does not wait for joiners", ((ReplicaState, "truncate", _joiners_hold_nothing_up),)),
     Bug("waiting requests dropped when the view changes", ((Commit, "give_back", lambda self: []),)),
@@ -978,7 +985,13 @@ BUGS = (
     ),
     Bug("older executions of a run are not refused", ((ReplyCache, "superseded", _nothing_is_superseded),), RUNS),
     Bug("a run's journal is that of one member", ((Fences, "begin", _only_own_journal),), RUNS),
-    Bug("what was promised in the view before counts", ((Fences, "give_back", _promises_of_the_view_before),), MANY),
+    Bug(
+        "what was promised in the view before counts",
+        ((Fences, "give_back", _promises_of_the_view_before),),
+        MANY
+        | {"disks": "no", "shards": "1", "keys": "1", "runs": "40", "write_concern": "1", "membership": "available"}
+        | {"gossip_delay": "0.3", "crash": "0.3", "pause": "0.7", "stop": "0.7"},
+    ),
     Bug(
         "a compare-and-swap is tested on arrival only",
         (
@@ -1018,7 +1031,10 @@ BUGS = (
     Bug(
         "a step of a worker that is gone is in hand for ever",
         ((Runs, "on_adopt", _all_is_in_hand),),
-        RUNS | {"runs": "16", "replicas": "3"} | dict.fromkeys(("crash", "clog", "stop"), "100"),
+        RUNS
+        | {"runs": "60", "faults": "6", "pause": "0.5", "disks": "no"}
+        | dict.fromkeys(("replicas", "write_concern", "keys", "shards"), "1")
+        | dict.fromkeys(("crash", "clog", "stop"), "100"),
     ),
     Bug("a tombstone is collected too early", ((ReplicaState, "_collect_deleted", _collected_at_once),), DELETIONS),
     Bug(
