@@ -66,6 +66,10 @@ def invariants(cluster: Cluster, node: Node) -> None:
         theirs = other.replica
         if theirs is None or theirs is replica:
             continue
+        if state.highest_deleted and theirs.context.view_name == mine_view and not theirs.state.held:
+            gone = [key for key in theirs.state.store if theirs.state.store.current(key) and not store.newest(key)]
+            early = gone and covers(state.value_ts, theirs.state.value_ts)
+            assert not early, f"{node.name} has collected the tombstone of {gone[0]}, which {other.name} lacks"
         if theirs.context.view_name != replica.context.view_name:
             assert not (answers and replica.config.majority and _answers(cluster, other)), (
                 f"{node.name} and {other.name} may answer, in the views {mine_view} and {theirs.context.view_name}"
