@@ -27,6 +27,8 @@ MAX_BYTES = 4096
 """Bytes that are read before."""
 MAX_STRANGERS = 200
 """Connections from one address, of those that have shown nothing yet."""
+ALL_STRANGERS = 256
+"""The same from all addresses: an unfinished handshake takes 70 KiB."""
 LOOK_AGAIN = 2.0
 """Time for which a token that was valid counts as valid, in seconds."""
 
@@ -60,13 +62,15 @@ class Gate:
         """By address, the one that has been there longest first."""
 
     def enter(self, connection: Any) -> Visit:
-        """Let somebody in. If too many of that address have shown nothing yet, the first of them must go."""
+        """Let somebody in. If too many have shown nothing yet, the first of the address that has most must go."""
         host = str(getattr(connection.transport.getPeer(), "host", ""))
         visit = Visit(self, connection, host)
         there = self.strangers.setdefault(host, {})
         there[visit] = None
         if len(there) > MAX_STRANGERS:
             next(iter(there)).turn_away()
+        elif sum(map(len, self.strangers.values())) > ALL_STRANGERS:
+            next(iter(max(self.strangers.values(), key=len))).turn_away()
         return visit
 
     def shown(self, transport: Any, authorization: str) -> Caller:
