@@ -134,6 +134,8 @@ def _server_side() -> Any:
             if not self._handshakeDone and side._reason is not None and side._reason.type is SSL.Error:
                 why = ", ".join(each[-1] for each in side._reason.value.args[0])
                 side.factory.refusals.log(side.getPeer(), f"the TLS handshake has failed: {why}")
+            if not self._handshakeDone:  # else Twisted reads on, and a cycle of its Failure keeps 70 KiB for long
+                self._lostTLSConnection = True
             super().connectionLost(reason)
 
     class ServerSides(TLSMemoryBIOFactory):
