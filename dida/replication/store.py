@@ -6,6 +6,7 @@ putting is associative, commutative and idempotent.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
 from typing import Any
@@ -118,9 +119,7 @@ class Store:
             if entry.value is None:
                 self._note_newest(key, None, entry)
             return True
-        at = 0
-        while at < len(entries) and entries[at].is_newer(entry):
-            at += 1
+        at = _place(entries, entry) if entries[0].is_newer(entry) else 0
         if at < len(entries) and not entry.is_newer(entries[at]):
             held = entries[at]
             assert held.value == entry.value and held.id == entry.id, f"two updates are {key} {entry.version}"
@@ -251,6 +250,11 @@ class Store:
         for key, entries in dumped:
             for number, replica, value, id in entries:
                 self.put(key, Entry(number, replica, value, id, None))
+
+
+def _place(entries: Sequence[Entry], entry: Entry) -> int:
+    """Return how many of the entries, newest first, are newer than `entry`."""
+    return bisect_left(entries, True, key=lambda each: not each.is_newer(entry))
 
 
 def shown(entries: Sequence[Entry]) -> list[list[str]]:

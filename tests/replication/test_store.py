@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from itertools import count
 from random import Random
 
 import pytest
@@ -166,3 +167,13 @@ def test_fewer_versions_are_kept(most: int) -> None:
     assert [list(store.versions(key)) for key in store] == [list(fewer.versions(key)) for key in fewer]
     assert store.bytes == fewer.bytes
     assert len(before.versions("many")) == 15
+
+
+def test_many_versions_are_loaded_with_few_comparisons(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A copy has the newest one first, so each belongs behind all that are there."""
+    is_newer, compared = Entry.is_newer, count()
+    monkeypatch.setattr(Entry, "is_newer", lambda one, other: (next(compared), is_newer(one, other))[1])
+    store = Store(2000)
+    store.load([["k", [[number, 1, "v", None] for number in range(2000, 0, -1)]]])
+    assert [each.number for each in store.versions("k")] == list(range(2000, 0, -1))
+    assert next(compared) < 15 * 2000
