@@ -70,7 +70,8 @@ class Gate:
         if len(there) > MAX_STRANGERS:
             next(iter(there)).turn_away()
         elif sum(map(len, self.strangers.values())) > ALL_STRANGERS:
-            next(iter(max(self.strangers.values(), key=len))).turn_away()
+            most = max(self.strangers.values(), key=len)
+            next(iter(most)).turn_away()
         return visit
 
     def shown(self, transport: Any, authorization: str) -> Caller:
