@@ -84,6 +84,10 @@ class Detection:
         """True if another member is the hub of this node's view."""
         return self._hub is not None and self._hub.component != self.context.incarnation
 
+    def is_hub(self, incarnation: str) -> bool:
+        """Return True if the view is large, and that is its lowest member."""
+        return self._hub is not None and self._hub.component == incarnation
+
     def lease_until(self) -> float:
         """Return the time until which this node may answer; later it must ask the members first, or the hub."""
         if self.follows:
@@ -164,7 +168,7 @@ class Detection:
             del self._beating[peer]
         if alive is not None and self.context.member(peer) is not None:
             self._lease[peer] = max(sent, self._lease.get(peer, -FOREVER))
-            if self._hub is not None and self._hub.component == peer:
+            if self.is_hub(peer):
                 self._granted = max(self._granted, sent + min(alive.lease, self.context.config.lease))
             if not self.context.complete:
                 answered = not self.follows and all(m.component in self._lease for m in self.context.others())
@@ -180,7 +184,7 @@ class Detection:
         """Note that `incarnation` is alive: a message came from it."""
         self.heard[incarnation] = now
         self._suspicions.pop(incarnation, None)
-        if len(self._listens) > 1 and self._hub is not None and self._hub.component == incarnation and not self._halted:
+        if len(self._listens) > 1 and self.is_hub(incarnation) and not self._halted:
             # the hub: the silence of the others counts no more
             self._listens = {incarnation: self._listens[incarnation]}
             self._suspicions.clear()
@@ -318,7 +322,7 @@ class Detection:
         A hub that leaves no longer notices which members are silent; its last grants are older than a silence that
         counts from now on.
         """
-        if self.follows and self._hub is not None and self._hub.component == peer and not self._halted:
+        if self.follows and self.is_hub(peer) and not self._halted:
             self._halted = True
             self._listens.update({m.component: now for m in self.context.others() if m.component not in self._listens})
 

@@ -71,7 +71,7 @@ class Membership:
     """The former life for which this node answers from now on: the owner uses its state, and resets this."""
     losses: Losses = Factory(Losses)
     halted: dict[str, float] = Factory(dict)
-    """Members that have reported that they are in a change of the view, and since when."""
+    """Members that have reported that they are in a change of the view, or a hub that grants no lease; since when."""
     _ballot: ViewChange | None = None
     _kept: bool = False
     """True if what is prepared here is of the view before, for another change of that which this node follows."""
@@ -124,7 +124,9 @@ class Membership:
 
     def on_beat(self, peer: str, sent: float, alive: Alive | None, now: float) -> None:
         """Process the reply to a heartbeat; None: it did not get through."""
-        if alive is not None:
+        if alive is not None and not alive.lease and self.detection.is_hub(peer):
+            self.halted.setdefault(peer, now)  # it waits for some member, and leads no change if it leaves
+        elif alive is not None:
             self.halted.pop(peer, None)
         self.detection.on_beat(peer, sent, alive, now)
 

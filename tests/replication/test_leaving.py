@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dida.replication.config import Config
-from dida.replication.messages import Stop
+from dida.replication.messages import Flush, Stop
 from dida.simulate.network import Cluster, Network
 from dida.wire.messages import Error, Ok, Read, Reply, UpdateIf, Write
 from tests.support.simnet import Hand, Parted
@@ -436,3 +436,22 @@ def test_who_ends_enters_no_view() -> None:
     assert replica.ended
     hand.deliver(*invitations)
     assert replica.context.view is None
+
+
+def test_only_the_leaving_hub_knows_that_a_member_is_halted() -> None:
+    """A view needs two that leave, and one of them has promised to follow a change that comes to nothing. The member
+    that leads hears of the hub alone: it changes the view because it gets no lease."""
+    hand = Parted(5, majority=True, all_to_all=2)
+    hand.stop(2)
+    hand.stop(3)
+    hand.part(*((a, b) for a in (1, 5) for b in (2, 3, 4)))
+    for _ in range(1000):
+        if hand.under_way("install", source=4, target=3):
+            break
+        hand.tick()
+        hand.pass_on("stop", "heartbeat", "suspect", "flush", "level")
+    assert _members(hand, 4) == {"s2", "s3", "s4"}
+    rival, halted = hand.replicas[1].context, hand.replicas[3]
+    flush = Flush(**rival.stamp(), number=9, members=(rival.me,), leaving=(halted.context.me,))
+    assert isinstance(halted.membership.on_flush(flush, hand.now), Ok)
+    assert hand.run(10.0, lambda: hand.replicas[4].status(hand.now)["ready"])
