@@ -258,7 +258,6 @@ class Runs:
             carried={request.next - 1: Carried.by(request)},
         )
         for step in run.chain[request.next :]:
-            self.policy.on_worker(step.worker)
             self.policy.on_move(step.worker)
         self._keep(run)
         if not self._is_fresh(late, now):
@@ -290,7 +289,6 @@ class Runs:
         old = run.chain[step.position]
         later = step.attempt > old.attempt or (step.attempt == old.attempt and step.worker != old.worker)
         if later or (newer and step.worker != old.worker):
-            self.policy.on_worker(step.worker)
             self.policy.on_confirm(old.worker)
             self.policy.on_move(step.worker)
             run.chain[step.position] = replace(step, output="", records=())
@@ -402,7 +400,7 @@ class Runs:
         if run.state != GOING_ON or position >= len(run.chain) or round < run.round or late:
             return None
         older = epoch < run.epoch  # the run has been sent anew behind this step, or will be
-        run.epoch = max(run.epoch, epoch)
+        self._learn_epoch(run, epoch, position)
         run.carried[position] = carried
         run.keep_values(carried.known)
         if position - 1 in run.carried:  # if the run goes back that far, it reads by versions
@@ -453,6 +451,12 @@ class Runs:
         run.epoch = Epoch(max(run.epoch, above).number + 1, self.life)
         run.follows = {}
 
+    def _learn_epoch(self, run: RunRecord, epoch: Epoch, position: int) -> None:
+        """Note that an execution is at that position. If it is newer, what others did from there on does not count."""
+        if epoch > run.epoch:
+            run.epoch = epoch
+            self._open_again(run, position)
+
     def _open_again(self, run: RunRecord, position: int) -> None:
         """Take the steps from that position on as not executed."""
         for each in run.chain[position:]:
@@ -486,7 +490,7 @@ class Runs:
         run = self.reported(id)
         if run.state == GOING_ON and position < len(run.chain) and round >= run.round and epoch >= run.epoch:
             rival = run.epoch.number == epoch.number and run.epoch != epoch
-            run.epoch = epoch
+            self._learn_epoch(run, epoch, position)
             self._go_back(run, position, round)
             run.progress = now
             self.doubt(run, position, now)
@@ -514,6 +518,8 @@ class Runs:
         If all reachable workers lack its operator, the step stays where it is: its worker may come back.
         """
         run = self.reported(id)
+        if epoch is not None and run.state == GOING_ON and round >= run.round:
+            self._learn_epoch(run, epoch, position)
         done = position >= len(run.chain) or position in run.confirmed
         if epoch is not None and run.follows.get(epoch) == position and position not in run.confirmed:
             epoch, sure = run.epoch, True  # the reply to the same question before did not arrive
@@ -534,7 +540,6 @@ class Runs:
         new = replace(old, worker=worker, host=host, port=port, attempt=old.attempt + 1)
         run.chain[position] = new
         run.why[position] = f"{counts}; not {', '.join(sorted(set(avoid)))[:200]}" if avoid else counts
-        run.epoch = max(run.epoch, epoch or FIRST)
         run.progress = now
         self.reassigned += 1
         self._turn(run)

@@ -102,11 +102,10 @@ class LeastActive:
             load.active -= 1
 
     def on_move(self, worker: str) -> None:
-        """Add an assignment to a worker that the policy did not choose."""
-        load = self.loads.get(worker)
-        if load is not None:
-            load.active += 1
-            load.assigned += 1
+        """Add an assignment to a worker that the policy did not choose, and may not know yet."""
+        load = self.loads.setdefault(worker, Load())
+        load.active += 1
+        load.assigned += 1
 
     def counts(self, workers: Collection[str], due: bool = True) -> str:
         """Return the counts of these workers, for an operator that is `due` or planned, as a text."""

@@ -652,3 +652,20 @@ def test_a_step_is_reported_long_after_the_next_worker_was_lost() -> None:
         run = start(runs)
         runs.on_completed(run.id, 0, 10.0, ago=9.6)
         assert len(runs.lost({"w2": lost}, WORKERS, 12.0)) == expected
+
+
+@pytest.mark.parametrize("report", ["completed", "returned", "reassign"])
+def test_any_report_of_a_newer_execution_opens_the_steps_behind_it(report: str) -> None:
+    """A new scheduler hears of a superseded execution first, which has come further. That one will be refused: it must
+    not be waited for."""
+    before, runs, newer = table(), Runs(LeastActive(), "y"), Epoch(1, "x")
+    request = before.request(start(before), "localhost:2000", (), 0, 1.0)
+    run = runs.on_adopt(replace(request, next=2), 5.0)
+    assert run is not None
+    if report == "completed":
+        runs.on_completed(run.id, 0, 5.1, epoch=newer)
+    elif report == "returned":
+        runs.on_returned(run.id, 1, 0, 5.1, newer)
+    else:
+        runs.on_reassign(run.id, 1, ["w2"], WORKERS, 5.1, epoch=newer, sure=True)
+    assert (run.epoch, set(run.confirmed), active(runs)) == (newer, {0}, 2)
