@@ -132,7 +132,8 @@ class Plan:
     @property
     def forks(self) -> bool:
         """True if two sides may go on separately: then what is discarded only has to be reported."""
-        forced = self.disks and self.power < NEVER and self.away > SOON  # they begin without those that are missing
+        late = self.away > SOON or self.halt < NEVER  # those that have shut down wait for the last one to end
+        forced = self.disks and self.power < NEVER and late  # they begin without those that are missing
         return ((self.partitions or forced) and not self.majority) or self.lazy
 
     @classmethod

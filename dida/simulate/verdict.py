@@ -285,6 +285,7 @@ class Verdict:
         """Return versions that were shown or acknowledged and are gone, and those that may have been pushed out
         instead."""
         lost, unclear = set(), set()
+        written = {(e.key, e.value) for e in self.clients.history if e.verb == "write" and e.session != "prepare"}
         for event in self.clients.history:
             shown = event.shown
             if shown is None or is_deleted_now_and_then(event.key):
@@ -298,6 +299,8 @@ class Verdict:
                 lost.add(shown)
             elif holders and all(c in self.cluster.ended for c in holders):
                 unclear.add(shown)
+            elif holders is None and (shown.key, shown.value) in written and self.cluster.ended:
+                unclear.add(shown)  # read before its writer had a reply: who had it is not known
         return lost, unclear
 
     def _judge_discarded(self, lost: set[Shown]) -> None:
