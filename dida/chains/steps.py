@@ -55,6 +55,11 @@ class Steps:
         known = self._known.get((request.meta.run, request.next))
         return known is not None and known.request is None and known.covers(request)
 
+    def superseding(self, request: Execute) -> Epoch | None:
+        """Return the higher epoch in which the step came before; None if there is none."""
+        known = self._known.get((request.meta.run, request.next))
+        return known.epoch if known is not None and known.epoch > request.epoch else None
+
     def begin(self, request: Execute, now: float = 0.0) -> bool:
         """Return True if the request is new and must be executed; call `end` afterwards."""
         key = (request.meta.run, request.next)

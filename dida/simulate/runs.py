@@ -473,6 +473,8 @@ class SimulatedRuns:
     def _receive(self, worker: Process, request: Execute) -> None:
         if worker.steps.begin(request, self.cluster.now):
             Execution(self, worker, request).begin()
+        elif (by := worker.steps.superseding(request)) is not None:
+            self._report(worker, request, lambda: self.table.on_superseded(request.meta.run, by, self.cluster.now))
 
     # --- the storage ----------------------------------------------------------------------------
 

@@ -199,6 +199,8 @@ class WorkerNode(NodeCommands):
             self._accepted.append(request)
             if not self._beginning:
                 self._begin_accepted()
+        elif (by := self.steps.superseding(request)) is not None:
+            self._superseded(request, Address.parse(request.meta.scheduler), by)
 
     def _refusal(self) -> str:
         """Return why this worker takes no further operators; empty if it does."""

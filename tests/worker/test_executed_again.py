@@ -478,3 +478,17 @@ return self.storage.read("c").value
     assert (returned.epoch.number, ended.epoch) == (2, returned.epoch)
     ids = [each.id for each in updates(stage) if isinstance(each, Write)]
     assert len(ids) == len(set(ids))
+
+
+@pytest_twisted.ensureDeferred
+async def test_an_older_execution_that_ends_as_a_duplicate_is_reported(stage: Stage) -> None:
+    """A new scheduler may know of that one alone, and would wait for it until the deadline."""
+    write(stage, "return 'out'")
+    older = stage.request("Op@w1")
+    assert isinstance(await stage.outcome(again(older)), Ended)
+    await stage.send(older)
+    told = stage.told
+    assert isinstance(told, Told)
+    await until(lambda: told.stopped)
+    assert [(each.epoch, each.by) for each in told.stopped] == [(older.epoch, again(older).epoch)]
+    assert len(told.ended) == 1
