@@ -15,6 +15,7 @@ import sqlite3
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 from zlib import crc32
@@ -36,6 +37,9 @@ FILE = "checkpoint.sqlite"
 RECORDS = "SELECT key, number, replica, value, id FROM records"
 WAIT = 60.0
 """Seconds to wait for another process that writes to the file."""
+
+_DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+"""SQLite's errors that are about the content of the file, not about the system."""
 
 _Row = TypeVar("_Row", bound=tuple[Any, ...])
 
@@ -81,6 +85,20 @@ def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
             raise UserError(f"an entry in {where} is damaged: {problem}") from None
 
 
+def _for_reading(file: Path) -> sqlite3.Connection:
+    """Return a connection to what was saved last; to empty tables if nothing was."""
+    if file.exists():
+        where = f"{file.absolute().as_uri()}?mode=rw"  # SQLite undoes a save whose process has died
+        connection = sqlite3.connect(where, timeout=WAIT, isolation_level=None, uri=True)
+        connection.execute("BEGIN")
+        if connection.execute("SELECT 1 FROM sqlite_master").fetchone():
+            return connection
+        connection.close()
+    connection = sqlite3.connect(":memory:")
+    connection.executescript(_SCHEMA)
+    return connection
+
+
 class Checkpoint:
     """The file in a folder, or one of that form. Another process waits until it is closed.
 
@@ -99,13 +117,8 @@ class Checkpoint:
             self._connection.execute("BEGIN IMMEDIATE")
             for statement in _SCHEMA.split(";"):
                 self._connection.execute(statement)
-        elif self._file.exists() and self._file.stat().st_size:
-            where = f"{self._file.absolute().as_uri()}?mode=ro"
-            self._connection = sqlite3.connect(where, timeout=WAIT, isolation_level=None, uri=True)
-            self._connection.execute("BEGIN")
         else:
-            self._connection = sqlite3.connect(":memory:")
-            self._connection.executescript(_SCHEMA)
+            self._connection = _for_reading(self._file)
         self._sums = {"records": 0, "sessions": 0}
         """For each table what `_sum` has found for its rows; the disk may rot."""
         self.recovery = Recovery(config, me, now)
@@ -124,10 +137,10 @@ class Checkpoint:
         found = self._connection.execute("SELECT value FROM state WHERE what = 'rest'").fetchone()
         if found is None:
             return
-        try:
-            rest = grammar.decode_object(found[0].encode(), _Rest)
-        except BadRequest as problem:
-            raise Rot(f"{self._file} is damaged: {problem}") from None
+        saved = self._connection.execute("SELECT value FROM state WHERE what = 'crc'").fetchone()
+        if saved not in (None, (str(crc32(found[0].encode())),)):
+            raise Rot(f"{self._file} is damaged")
+        rest = grammar.decode_object(found[0].encode(), _Rest)
         self.position = rest.position
         self._sums = dict(rest.sums)
         ghost = self.recovery.ghost
@@ -148,10 +161,15 @@ class Checkpoint:
         saved, self._sums = self._sums, {"records": 0, "sessions": 0}
         self._load_records(f"{RECORDS} ORDER BY key, number DESC, replica")
         self._load_sessions("SELECT answers FROM sessions ORDER BY number")
-        if self._sums != saved:
+        self.recovery.ghost.state.executed.load([], self._expired(), self._now)
+        if not saved.items() <= self._sums.items():
             raise Rot(f"{self._file} is damaged")
-        expired = [name for (name,) in self._connection.execute("SELECT name FROM expired ORDER BY number")]
-        self.recovery.ghost.state.executed.load([], expired, self._now)
+
+    def _expired(self) -> list[str]:
+        """Return the sessions that have expired, and make their sum."""
+        self._sums["expired"] = 0
+        rows = self._connection.execute("SELECT name FROM expired ORDER BY number")
+        return [name for (name,) in self._summed("expired", rows)]
 
     def _load_records(self, query: str, keys: Iterable[str] | None = None) -> None:
         execute = self._connection.execute
@@ -254,6 +272,7 @@ class Checkpoint:
             pass
         many("REPLACE INTO expired (name) VALUES (?)", ((name,) for name in state.executed.expired_sessions))
         execute("DELETE FROM expired WHERE number <= (SELECT max(number) FROM expired) - ?", (REMEMBERED,))
+        self._expired()
         self.save_rest(position)
 
     def save_rest(self, position: int) -> None:
@@ -279,22 +298,37 @@ class Checkpoint:
             state.highest_deleted,
         )
         value = grammar.encode_object(rest).decode()
-        self._connection.execute("REPLACE INTO state (what, value) VALUES ('rest', ?)", (value,))
+        rows = {"rest": value, "crc": crc32(value.encode())}
+        self._connection.executemany("REPLACE INTO state (what, value) VALUES (?, ?)", rows.items())
         self._connection.execute("COMMIT")
 
 
+@contextmanager
+def loaded(file: Path, config: Config, me: Member, now: float) -> Iterator[Checkpoint]:
+    """All of a checkpoint, which nobody changes meanwhile. Raises Rot if it is damaged, else sqlite3.Error."""
+    with ExitStack() as stack:
+        try:
+            checkpoint = Checkpoint(file.parent, config, me, now, file.name, changes=False)
+            stack.callback(checkpoint.close)
+            checkpoint.load_all()
+        except (sqlite3.Error, BadRequest, AttributeError, LookupError, TypeError, ValueError) as problem:
+            # a damaged row may have any form, and is used before the sum of all is known
+            if getattr(problem, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) not in _DAMAGED:
+                raise
+            raise Rot(f"{file} is damaged") from problem
+        yield checkpoint
+
+
 def recover(folder: Path, config: Config, me: Member, now: float) -> tuple[Ghost, Found]:
-    """Return the former life of the node that has written into a folder, and its log. Raises Rot or sqlite3.Error if
-    something can't be read that was synced."""
-    checkpoint = Checkpoint(folder, config, me, now, changes=False)
-    try:
-        checkpoint.load_all()
+    """Return the former life of the node that has written into a folder, and its log.
+
+    Raises Rot if something is damaged that was synced; OSError or sqlite3.Error if the system does not let it be read.
+    """
+    with loaded(folder / FILE, config, me, now) as checkpoint:
         found = read(folder, checkpoint.position)
         for part in (found.content, found.beyond):
             for entry in entries_of(part, folder):
                 checkpoint.recovery.take(entry)
-    finally:
-        checkpoint.close()
     return checkpoint.recovery.end(), found
 
 

@@ -1,6 +1,9 @@
 """The checkpoint: with the rest of the log it gives the same former life as the whole log."""
 
 import os
+import subprocess
+import sys
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -9,12 +12,12 @@ import pytest
 
 from dida.disk import checkpoint
 from dida.disk.checkpoint import Checkpoint, recover
-from dida.disk.log import Found, Log, path_of, segments
+from dida.disk.log import Found, Log, Rot, path_of, segments
 from dida.replication.config import Config
 from dida.replication.entries import Entered, Forgotten
 from dida.replication.recovery import Ghost, replay
 from dida.wire import grammar
-from tests.support.lives import ME, lives, records_of
+from tests.support.lives import ME, lives, records_of, write
 
 
 def all_of(ghost: Ghost) -> dict[str, Any]:
@@ -84,3 +87,46 @@ def test_segments_go_when_the_checkpoint_has_them(tmp_path: Path, monkeypatch: p
     assert checkpoint.main([str(tmp_path), str(upto)]) == 0
     assert len(deleted) > 1
     assert set(deleted) == {upto}
+
+
+DIES_WHILE_IT_SAVES = """
+import os, sqlite3, sys
+file = sqlite3.connect(sys.argv[1], isolation_level=None)
+file.executescript("BEGIN; CREATE TABLE more (value); INSERT INTO more VALUES (randomblob(5000000));")
+os._exit(0)
+"""
+
+
+def _take_in(folder: Path) -> None:
+    """Take all of the log into the checkpoint."""
+    write(folder, [])
+    file = Checkpoint(folder, Config(), ME, 0.0)
+    assert file.advance(segments(folder)[-1])
+    file.close()
+
+
+@pytest.mark.parametrize("first", [True, False])
+def test_a_stop_while_the_checkpoint_is_saved(first: bool, tmp_path: Path) -> None:
+    """SQLite must undo what was written, also for somebody who only reads."""
+    entries, config = next(lives(2))
+    write(tmp_path, entries)
+    if not first:
+        _take_in(tmp_path)
+    subprocess.run([sys.executable, "-c", DIES_WHILE_IT_SAVES, tmp_path / checkpoint.FILE], check=True)
+    assert (tmp_path / f"{checkpoint.FILE}-journal").exists()
+    assert all_of(recover(tmp_path, config, ME, 0.0)[0]) == all_of(replay(entries, config, ME, 0.0))
+
+
+def test_rot_in_the_checkpoint(tmp_path: Path) -> None:
+    """A bit that changes anywhere is reported as rot, or means nothing."""
+    entries, config = next(lives(2))
+    write(tmp_path, entries)
+    _take_in(tmp_path)
+    for start in segments(tmp_path)[:-1]:
+        path_of(tmp_path, start).unlink()
+    whole, path, dice = all_of(recover(tmp_path, config, ME, 0.0)[0]), tmp_path / checkpoint.FILE, Random(1)
+    good = path.read_bytes()
+    for at in dice.sample([at for at, byte in enumerate(good) if byte], 1000):
+        path.write_bytes(good[:at] + bytes([good[at] ^ 1 << dice.randrange(8)]) + good[at + 1 :])
+        with suppress(Rot):
+            assert all_of(recover(tmp_path, config, ME, 0.0)[0]) == whole, at
