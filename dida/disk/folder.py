@@ -124,6 +124,14 @@ def put_aside(path: Path, why: str) -> Path:
     return aside
 
 
+def is_still_there(path: Path, opened: os.stat_result) -> bool:
+    """Return True if the path leads to the file that was opened: nobody has removed or moved that, or its folder."""
+    try:
+        return os.path.samestat(os.stat(path), opened)
+    except FileNotFoundError:
+        return False
+
+
 def size_of(path: Path) -> int:
     """Return how many bytes the files in a folder have; they may change meanwhile."""
     size = 0

@@ -17,13 +17,14 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from errno import ENOENT, ENOSPC
 from pathlib import Path
 from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
 
-from dida.disk.folder import sync_folder
+from dida.disk.folder import is_still_there, sync_folder
 
 HEADER = Struct("<IIQQ")
 """CRC of all that follows, length of the content, position, mark."""
@@ -33,6 +34,8 @@ ALIGNMENT = 8
 """Frames begin at multiples of it."""
 PREFIX = "log-"
 SEGMENT_NAME = re.compile(PREFIX + "[0-9a-f]{16}")
+NEWEST = "newest"
+"""The file with the name of the newest segment, of which no other shows that it is missing. It may lag behind."""
 SEGMENT = 2**24
 """Size from which on a segment is followed by another one, in bytes."""
 
@@ -109,6 +112,15 @@ def path_of(folder: Path, start: int) -> Path:
     return folder / f"{PREFIX}{start:016x}"
 
 
+def _newest(folder: Path) -> int:
+    """Return the position of the newest segment that is known to have been made; -1 if none is."""
+    try:
+        name = (folder / NEWEST).read_text(errors="replace")
+    except FileNotFoundError:
+        return -1
+    return int(name[len(PREFIX) :], 16) if SEGMENT_NAME.fullmatch(name) else -1
+
+
 def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
     """Return what the log in a folder has from the segment `since` on; what is before that is known to be synced.
 
@@ -119,7 +131,10 @@ def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
     mark, end = since, 0
     bad: list[tuple[int, str]] = []
     """Where segments can't be read any further, and how to say that."""
+    newest = _newest(folder)
     starts = segments(folder)
+    if newest > max(starts, default=-1):
+        raise Rot(f"{path_of(folder, newest)} is missing")
     if (starts or since) and since not in starts:
         raise Rot(f"{path_of(folder, since)} is missing")
     for start in starts:
@@ -175,26 +190,41 @@ class Log:
     def _open(self) -> None:
         self.start = self.end
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        self._file = os.open(path_of(self._folder, self.start), flags, 0o666)
+        self._path = path_of(self._folder, self.start)
+        self._file = self._with_room(os.open, self._path, flags, 0o666)
+        self._opened = os.fstat(self._file)
         sync_folder(self._folder)
+        with suppress(OSError):  # no reason to end
+            (self._folder / NEWEST).write_text(self._path.name)
+
+    def _with_room(self, call: Callable[..., int], *arguments: object) -> int:
+        """Make a system call; again if the disk is full, and room can be made."""
+        while True:
+            try:
+                return call(*arguments)
+            except OSError as problem:
+                if problem.errno != ENOSPC or not self._on_full():
+                    raise
 
     def write(self, content: bytes) -> int:
         """Append a frame; return the position up to which the log must be synced for it. Raises OSError."""
         frame = memoryview(encode(self.end, self.mark, content))
         self.end += len(frame)
         while frame:
-            try:
-                frame = frame[os.write(self._file, frame) :]
-            except OSError as problem:
-                if problem.errno != ENOSPC or not self._on_full():
-                    raise
+            frame = frame[self._with_room(os.write, self._file, frame) :]
+        self._ends_with_content = content != b""
         return self.end
+
+    @property
+    def unmarked(self) -> bool:
+        """True if the last content is synced, and no frame says so: an empty one would."""
+        return self._ends_with_content and self.mark == self.end
 
     def sync(self) -> None:
         """Have all that was written survive a loss of power. After an OSError the log can't be used any more."""
         os.fdatasync(self._file)
-        if not os.fstat(self._file).st_nlink:
-            raise FileNotFoundError(ENOENT, f"somebody has removed {path_of(self._folder, self.start)}")
+        if not is_still_there(self._path, self._opened):
+            raise FileNotFoundError(ENOENT, f"somebody has removed {self._path}")
         self.mark = self.end
         if self.full:
             os.close(self._file)

@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from dida.disk.folder import DataFolder
+from dida.disk.folder import DataFolder, is_still_there
 from dida.errors import UserError
 
 FILE = "runs.sqlite"
@@ -95,6 +95,8 @@ class RunTable:
             if problem.sqlite_errorcode in _NOT_SYNCED:
                 raise
             raise NotNow(f"{self.path}: {problem}") from None
+        if not is_still_there(self.path, self._opened):
+            raise sqlite3.OperationalError(f"somebody has removed {self.path}")
 
     def _drop(self, connection: sqlite3.Connection) -> None:
         """Forget the oldest ends, as far as newer ones need the room."""
@@ -118,6 +120,7 @@ class RunTable:
             self._connection.execute("PRAGMA synchronous = FULL")
             with self._connection:
                 self._connection.execute(_SCHEMA)
+            self._opened = self.path.stat()
         return self._connection
 
     def close(self) -> None:

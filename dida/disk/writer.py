@@ -28,6 +28,8 @@ HEADER = Struct("<I?")
 RESERVE = "reserve"
 RESERVED = 2**26
 """Its size, in bytes; on a small disk it is an eighth."""
+IDLE = 100
+"""Milliseconds without a batch after which the log gets an empty frame, whose mark covers the last one."""
 FAILED = 74
 """Exit status when the disk has failed: nothing that was not synced may be believed."""
 
@@ -37,6 +39,15 @@ def main(words: Sequence[str]) -> int:
     folder, mark, end = Path(words[0]), int(words[1]), int(words[2])
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+    try:
+        _write(folder, mark, end)
+    except OSError as problem:
+        _say(f"failed {problem.strerror or problem}")
+        return FAILED
+    return 0
+
+
+def _write(folder: Path, mark: int, end: int) -> None:
     log: Log | None = None
     reserve = _Reserve(folder)
     checkpoints = _Checkpoints(folder)
@@ -47,23 +58,22 @@ def main(words: Sequence[str]) -> int:
         content = _read(length)
         if content is None:
             break
-        try:
-            if log is None:
-                log = Log(folder, Found(beyond=content, mark=mark, end=end), on_full=reserve.use)
-            else:
-                if content:
-                    log.write(content)
-                if synced or log.full:
-                    log.sync()
-            _say("done")
-            if word := reserve.look():
-                _say(word)
-            if note := checkpoints.look(log.start, content):
-                _say(note)
-        except OSError as problem:
-            _say(f"failed {problem.strerror or problem}")
-            return FAILED
-    return 0
+        if log is None:
+            log = Log(folder, Found(beyond=content, mark=mark, end=end), on_full=reserve.use)
+        else:
+            if content:
+                log.write(content)
+            if synced or log.full:
+                log.sync()
+        _say("done")
+        if word := reserve.look():
+            _say(word)
+        if note := checkpoints.look(log.start, content):
+            _say(note)
+        if log.unmarked and not batches.poll(IDLE):
+            log.write(b"")
+    if log is not None and log.unmarked:
+        log.write(b"")
 
 
 def _read(length: int) -> bytes | None:

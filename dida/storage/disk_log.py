@@ -239,10 +239,10 @@ class DiskLog:
 
     async def stop(self) -> None:
         """Write and sync what is left, and close the files."""
-        waits = [call for call in (self._later, self._gathering) if call is not None]
-        for call in waits:
-            call.cancel()
-        if waits:
+        for call in (self._later, self._gathering):
+            if call is not None:
+                call.cancel()
+        if self.unsynced:
             self._sync()
         if self._under_way is not None:
             self._stopped = Deferred()

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from errno import ENOSPC
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -149,3 +150,34 @@ def test_a_write_in_parts(tmp_path: Path, monkeypatch: Any) -> None:
     log.sync()
     log.close()
     assert (found := read(tmp_path)).content + found.beyond == b"a line that is long enough\n"
+
+
+def test_the_newest_segment_is_missing(written: Path) -> None:
+    """No later one shows that."""
+    path_of(written, segments(written)[-1]).unlink()
+    with pytest.raises(Rot, match="is missing"):
+        read(written)
+
+
+def test_a_folder_that_is_moved_away(tmp_path: Path) -> None:
+    """The next life would not find what is written to it."""
+    (folder := tmp_path / "data").mkdir()
+    log = Log(folder, Found())
+    folder.rename(tmp_path / "away")
+    with pytest.raises(FileNotFoundError, match="somebody has removed"):
+        log.sync()
+    log.close()
+
+
+def test_no_room_for_a_new_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reserve pays for it."""
+    full, real = [True], os.open
+
+    def make(*arguments: Any) -> int:
+        if full:
+            raise OSError(ENOSPC, "no space left on device")
+        return real(*arguments)
+
+    monkeypatch.setattr(os, "open", make)
+    Log(tmp_path, Found(beyond=b"line\n"), on_full=full.pop).close()
+    assert read(tmp_path).beyond == b"line\n"

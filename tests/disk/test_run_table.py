@@ -87,3 +87,11 @@ def test_a_damaged_file(table: RunTable) -> None:
     table.path.write_text("no database, whatever it was")
     with pytest.raises(UserError, match="file is not a database: move it away, or put back a copy"):
         list(table.load())
+
+
+def test_a_file_that_somebody_removes(table: RunTable) -> None:
+    """What is saved in it would be gone with the process."""
+    table.save([Row("r1", False, "a")])
+    table.path.unlink()
+    with pytest.raises(sqlite3.Error, match="somebody has removed"):
+        table.save([Row("r2", False, "b")])

@@ -3,13 +3,15 @@
 import errno
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from dida.disk import writer
-from dida.disk.log import Found, Log
+from dida.disk.log import Found, Log, read
+from tests.support.nodes import until
 
 
 def test_a_failed_sync_is_not_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,3 +38,14 @@ def test_a_failed_sync_is_not_tried_again(tmp_path: Path, monkeypatch: pytest.Mo
         assert writer.main([str(tmp_path), "0", "1024"]) == writer.FAILED
     assert replies == ["done", "failed input/output error"]
     assert len(syncs) == 2
+
+
+def test_an_idle_log_gets_the_newest_mark(tmp_path: Path) -> None:
+    """So does one that ends. Rot in the last batch would look like a torn end otherwise, and be cut off in silence."""
+    command = [sys.executable, "-m", "dida.disk.writer", str(tmp_path), "0", "0"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        assert process.stdin is not None
+        process.stdin.write(writer.HEADER.pack(4, True) + b"one\n")
+        until("a mark covers it", lambda: read(tmp_path).content == b"one\n")
+        process.communicate(writer.HEADER.pack(4, True) + b"two\n")
+    assert read(tmp_path).content == b"one\ntwo\n"
