@@ -96,10 +96,7 @@ class DataFolder:
     def _make_identity(self, identity: dict[str, object]) -> None:
         """Write the identity; after a crash it is there as a whole, or not at all."""
         new = self.path / NEW
-        with new.open("w") as file:
-            file.write(json.dumps(identity) + "\n")
-            file.flush()
-            os.fsync(file.fileno())
+        write_synced(new, json.dumps(identity).encode() + b"\n")
         new.rename(self.path / IDENTITY)
         sync_folder(self.path)
 
@@ -139,6 +136,14 @@ def size_of(path: Path) -> int:
         with suppress(FileNotFoundError):
             size += os.stat(path / name).st_size
     return size
+
+
+def write_synced(path: Path, content: bytes) -> None:
+    """Write a file whose content survives a loss of power; its name does after `sync_folder`."""
+    with path.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def sync_folder(path: Path) -> None:

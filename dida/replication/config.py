@@ -23,6 +23,8 @@ class Config:
     start_deadline: float = 30.0
     begin: bool = False
     """With a disk: begin a group at the start deadline, though a node is missing that may have its state."""
+    damaged: bool = False
+    """The node's folder replaces a damaged one: the group had a state, so no empty one begins with this node."""
     older_deadline: float = 600.0
     """Time after which nodes that others went on without begin with what they have."""
     day: float = 0.0

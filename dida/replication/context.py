@@ -54,6 +54,8 @@ class ReplicaContext:
     _members: dict[str, Member] = Factory(dict)
     _by_number: dict[str, Member] = Factory(dict)
     """Replica number, as the ring has it, to the member."""
+    _disks: bool = False
+    """True if a member of the view has a disk."""
     _others: tuple[Member, ...] = ()
 
     @property
@@ -96,6 +98,7 @@ class ReplicaContext:
         self.base = dict(base)
         self.view_name = view.name if view is not None else ""
         self.lineage = view.lineage if view is not None else ""
+        self._disks = view is not None and view.disks > 0
         self.complete = view is not None and len(view.members) == 1
         members = view.members if view is not None else ()
         self._members = {m.component: m for m in members}
@@ -144,13 +147,14 @@ class ReplicaContext:
     def stamp(self) -> dict[str, Any]:
         """Return what every message to a peer carries."""
         view = self.view_name or self.ghost_view
-        stamp = {"cluster": self.config.cluster, "view": view, "sender": self.me.component}
-        return {**stamp, "lineage": self.lineage} if self.lineage else stamp
+        stamp = {"cluster": self.config.cluster, "view": view, "sender": self.me.component, "lineage": self.lineage}
+        return {**stamp, "disks": True} if self._disks or self.ghost_view else stamp
 
     def is_of_another_group(self, message: PeerMessage) -> bool:
-        """Return True if the sender has the state of a group that is not this node's: one of the two was restored from
-        a backup."""
-        return message.lineage != self.lineage and message.view != "" != (self.view_name or self.ghost_view)
+        """Return True if the sender has the state of a group that began apart from this node's, and one of the two has
+        disks. Of two groups without any, one gives way to the other."""
+        differs = message.lineage != self.lineage and message.view != "" != (self.view_name or self.ghost_view)
+        return differs and (message.disks or self._disks or self.ghost_view != "")
 
     def send(self, to: Member, message: Request) -> None:
         """Send a message. One that shows a promise, the whole state, or a view for which this node has all, waits until

@@ -2,6 +2,8 @@
 
 The snapshot is one atomic copy, sent in parts; parts of different snapshots are never mixed. From then on the leader
 keeps new updates for the joiner as for a member, and the view that takes it in brings all members to one state.
+
+The module is a little long because both sides of that exchange must agree on which copy a node has.
 """
 
 from __future__ import annotations
@@ -120,6 +122,11 @@ class Joining:
         """True if there is, or was, any other storage node."""
         return bool(self._addresses())
 
+    @property
+    def damaged(self) -> bool:
+        """True if this node has nothing because its folder was damaged."""
+        return self.context.config.damaged and not self.loaded
+
     def seek(self, now: float) -> None:
         """Without a view: ask all known nodes to be taken in."""
         if now - self._probed >= JOIN_AGAIN:
@@ -130,6 +137,8 @@ class Joining:
                 message = Join(**stamp, member=me, heard=heard, loaded=loaded, giver=giver, copy=copy, told=self._told)
                 if self.hides:
                     message = replace(message, hides=True)
+                if self.damaged:
+                    message = replace(message, damaged=True)
                 if self.context.is_full:
                     message = replace(message, full=True)
                 if (former := self.ghost or self.blank) is not None and former.copy is not None:
@@ -187,6 +196,8 @@ class Joining:
             for other in (member, *message.heard):
                 self.remember(other)
             self.waiting[member.replica] = (member, now)
+            if message.damaged:
+                del self.waiting[member.replica]
             self._repeat_install(message)
             if message.ghost is not None or message.hides:
                 self.ghosts[member.replica] = (message, now)
@@ -362,9 +373,8 @@ class Joining:
         if self.ghost is None or not (lost := beyond(had, known)):
             return
         self.losses.discard(lost)
-        records = [r for given in self.state.log.dump() for r in given.records if r.seq > known.get(r.stream, 0)]
-        self.context.out.append(GivenUp(tuple(records)))
         self.context.note(f"others have gone on without {lost} updates that this node had: they are given up")
+        self.context.out.append(GivenUp(tuple(copy.lacks(self.state))))
 
     def enter(self) -> None:
         """A view begins: forget who joins."""
@@ -389,6 +399,10 @@ class Joining:
             self.ghost = ghost
             self.loaded = self.context.ghost_view = ghost.view.name
             self.context.lineage = ghost.view.lineage
+            named = {self.context.me.replica, *(each.replica for each in self.named)}
+            for member in (*ghost.view.members, *(ghost.noted.members if ghost.noted is not None else ())):
+                if member.replica not in named:
+                    self.remember(member)
             unsure = ghost.state.unsure()
             self._unsure = tuple(sorted(unsure)) if len(unsure) <= MAX_UNSURE else None
 

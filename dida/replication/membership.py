@@ -202,15 +202,10 @@ class Membership:
             self.next_view.lists(),
             ballot.found,
             ballot.era,
-            self._lineage(ballot),
+            self.context.lineage if self._state_of else self.context.incarnation,
         )
         self._ballot = None
         self._enter(view, with_found(ballot.base, ballot.found), now, (*ballot.others, *ballot.leaving))
-
-    def _lineage(self, ballot: ViewChange) -> str:
-        """Return that of the next view: a new one if a group begins and there is a disk."""
-        begins = self._state_of == "" and any(member.folder for member in ballot.members)
-        return self.context.incarnation if begins else self.context.lineage
 
     def _heirs(self, ballot: ViewChange, now: float) -> list[Member]:
         """Return those that may have begun a view without this node, which leaves, and are not known to be dead.
@@ -451,6 +446,8 @@ class Membership:
         without = f"; without {', '.join(gone)}" if gone else ""
         without += f"; {', '.join(m.id for m in left)} left" if left else ""
         self.context.note(f"view {view.number}: {text}{without}")
+        if self.context.config.majority and 0 < 2 * view.disks <= len(view.members):
+            self.context.note_once("the group does not survive a restart of all until more than half have --data")
         self.entered = True
         for member in others:
             self.context.send(member, Install(**stamp, installs=view, base=base))

@@ -99,7 +99,7 @@ class View(Struct, frozen=True):
     era: Counter = 0
     """Higher than in all views before a start without all members of the last one: what is given up there stays so."""
     lineage: str = ""
-    """Names the group, from its first view on, if a member has a disk; a group restored from a backup has another."""
+    """Names the group, from its first view on; a group restored from a backup has another."""
 
     @property
     def name(self) -> str:
@@ -110,6 +110,11 @@ class View(Struct, frozen=True):
         """The order of two views that exclude each other: the lower one gives way, as of two ballots, whatever their
         sizes."""
         return (self.era, self.number, self.leader)
+
+    @property
+    def disks(self) -> int:
+        """The number of members that have a disk."""
+        return sum(member.folder != "" for member in self.members)
 
     def lists(self, complete: bool) -> tuple[tuple[str, ...], ...]:
         """Return the lists of which more than half must agree to change this view.
@@ -219,6 +224,8 @@ class PeerMessage(Request, frozen=True, kw_only=True):
     sender: Name
     lineage: str = ""
     """That of the sender's view."""
+    disks: bool = False
+    """True if a member of that view has a disk."""
 
     @property
     def soon(self) -> bool:
@@ -346,6 +353,8 @@ class Join(PeerMessage, frozen=True):
     """The view that began without that life when it shut down in order."""
     copied: str = ""
     """The view of whose state it has a copy on its disk, with which another view may have begun."""
+    damaged: bool = False
+    """True if it has nothing because its folder was damaged: it counts for no first view."""
     hides: bool = False
     """True if its disk has a state that it has not in memory: another life of it may need that."""
     unsure: tuple[str, ...] | None = None

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dida.addresses import StorageAddress
 from dida.replication.context import ReplicaContext
-from dida.replication.detection import Detection
+from dida.replication.detection import FOREVER, Detection
 from dida.replication.joining import Joining
 from dida.replication.leaving import Leaving
 from dida.replication.messages import Join, Member, View, more_than_half
@@ -25,6 +25,10 @@ PATIENCE = 2.0
 LOOK_AROUND = 1.0
 """Seconds that a node looks for named nodes that are not there before it begins without them."""
 ON_THEIR_DISKS = "the folders that they had in the last view are missing (lost for good: dida data force)"
+DAMAGED = (
+    "its folder was damaged, and it waits for a node that has the records; if there is none, "
+    "begin with a backup (dida restore), or without records by removing the new folder"
+)
 FRESH = 1.0
 """Seconds for which a node that asked to join counts as present before the first view."""
 
@@ -124,6 +128,10 @@ class NextView:
         if self.joining.hides and not self.joining.loaded:
             self.context.note_once("restart this node: its disk has records, and nobody else is there")
             return None
+        if self.joining.damaged:
+            if waited >= PATIENCE:
+                self.context.note_once(DAMAGED)
+            return None
         if self.context.disk is not None and not self.context.config.begin:
             late = self.joining.loaded != "" and waited >= self.context.config.older_deadline
         fresh = {r: m for r, (m, at) in self.joining.waiting.items() if now - at < FRESH}
@@ -175,15 +183,21 @@ class NextView:
             noted = max((join.noted for join in joins if join.noted is not None), key=lambda v: v.rank, default=newest)
             if noted.rank > newest.rank:  # others went on without all that are here
                 view, wait = noted, self.context.config.older_deadline
-        whole = {m.vote for m in view.members} <= {join.member.vote for join in joins if join.loaded == view.name}
+        votes = {member.vote for member in _those_in(view, joins)}
+        whole = all(m.vote in votes for m in view.members)
         if whole:  # others may serve, or have gone on without these: they are heard by then
             wait = 0.0 if self._others_named <= {join.member.replica for join in joins} else LOOK_AROUND
         if waited < wait:
-            self._wait_for(_missing(view, joins), ON_THEIR_DISKS, waited)
+            why = "they were in the last view" if view in views.values() else "they went on when this node shut down"
+            then = f"it begins without them after {wait:g} s" if wait < FOREVER else "lost for good: dida data force"
+            self._wait_for(_missing(view, joins), f"{why} ({then})", waited)
             return None
         self.awaited = ()
         if not self.context.config.majority:
             self.era = view.era if whole else max(view.era, int(self.context.config.day + now)) + 1
+            if not whole:
+                missing = ", ".join(m.id for m in view.members if m.vote not in votes)
+                self.context.note_once(f"forced start without {missing}: what only they have is given up")
         there = _those_in(view if view in views.values() else newest, joins)
         first = min(there, key=lambda m: m.replica)
         return tuple(sorted(there, key=lambda m: m.replica)) if first is self.context.me else None

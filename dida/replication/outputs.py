@@ -7,7 +7,6 @@ from typing import Any
 from msgspec import Struct
 
 from dida.replication.entries import Entry
-from dida.replication.messages import Record
 from dida.wire.messages import Reply, Request
 
 OTHER_VIEW = "other-view"
@@ -43,9 +42,10 @@ class LogMessage(Struct, frozen=True):
 
 
 class GivenUp(Struct, frozen=True):
-    """Keep a copy of these updates for people: the others have gone on without them."""
+    """Keep a copy of these versions for people: the others have gone on without them."""
 
-    records: tuple[Record, ...]
+    versions: tuple[dict[str, str | None], ...]
+    """Each with `key`, `version` and `value`; that is None for a deletion."""
 
 
 class FlushRequested(Struct, frozen=True):

@@ -79,7 +79,10 @@ from dida.wire.messages import (
     verb_of,
 )
 
-ANOTHER_GROUP = "one of them was restored from a backup; start the node with the older folder with an empty one"
+ANOTHER_GROUP = (
+    "one of them was restored, forced, or began with --begin or without --data; "
+    "compare their folders (dida data show), and start the nodes whose records are not wanted with empty ones"
+)
 EARLY = 0.03
 """Time before its deadline at which a request is given up, in seconds, so that the reply arrives in time: a tick, and
 the way."""

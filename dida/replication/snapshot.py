@@ -14,7 +14,7 @@ from dida.replication.executed import ReplyCache, bytes_of_dumped
 from dida.replication.gossip import ReplicaState
 from dida.replication.log import Place, bytes_of
 from dida.replication.messages import Record
-from dida.replication.store import Store
+from dida.replication.store import Entry, Store
 from dida.timestamps import Timestamp
 
 
@@ -74,6 +74,18 @@ class Snapshot:
             self.value_ts, self.have = dict(part["value_ts"]), dict(part["have"])
             self.final_counts = dict(part["cuts"])
             self.highest_deleted = part.get("deleted", 0)
+
+    def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
+        """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
+        keys = state.store if self.changed is None else sorted(self.changed)
+        stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
+        held = ((record.key, record) for record in state.held.values() if not record.note)
+        last, there = None, set()
+        for key, mine in chain[tuple[str, Entry | Record]](stored, held):
+            if key != last:
+                last, there = key, {(each.number, each.replica, each.value) for each in self.store.versions(key)}
+            if (mine.number, mine.replica, mine.value) not in there:
+                yield {"key": key, "version": str(mine.version), "value": mine.value}
 
     def install(self, state: ReplicaState, now: float) -> None:
         """Replace whatever is in `state` by this snapshot, which is complete."""

@@ -10,7 +10,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ from twisted.python.failure import Failure
 import dida
 from dida.disk.checkpoint import FILE as CHECKPOINT
 from dida.disk.checkpoint import recover
-from dida.disk.folder import DataFolder, InUse, put_aside, put_beside, size_of
+from dida.disk.folder import DataFolder, InUse, put_aside, put_beside, size_of, sync_folder, write_synced
 from dida.disk.log import Found, Rot
 from dida.disk.writer import FAILED, HEADER
 from dida.errors import UserError
@@ -31,7 +31,7 @@ from dida.protocols.clock import monotonic, sleep
 from dida.protocols.writing import Writer
 from dida.replication.config import Config
 from dida.replication.entries import GATHER, SYNCED_AT_ONCE
-from dida.replication.messages import Member, Record
+from dida.replication.messages import Member
 from dida.replication.outputs import Persist
 from dida.replication.recovery import Ghost
 from dida.wire import grammar
@@ -115,11 +115,12 @@ class DiskLog:
         self._send(found.beyond, 0, 0, True)
         self._found = Found()
 
-    def keep(self, records: Iterable[Record]) -> None:
-        """Write records that were given up into a file that is made for people."""
+    def keep(self, versions: Iterable[Mapping[str, str | None]]) -> None:
+        """Write versions that were given up into a file that is made for people."""
         path = put_beside(self._folder.path / "orphans")
         try:
-            path.write_bytes(grammar.encode_lines(records))
+            write_synced(path, grammar.encode_lines(versions))
+            sync_folder(path.parent)
         except OSError as problem:
             _log.error("cannot keep a copy of them in {path}: {why}", path=str(path), why=problem.strerror)
         else:

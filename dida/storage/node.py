@@ -245,7 +245,7 @@ class StorageNode(NodeCommands):
                 self._say(output)
             elif isinstance(output, GivenUp):
                 assert self._disk is not None
-                self._disk.keep(output.records)
+                self._disk.keep(output.versions)
             elif self._leaving is not None:
                 # the replies go out in the turn between these two
                 self._reactor.callLater(0, self._reactor.callLater, 0, self._leaving.callback, None)

@@ -404,7 +404,7 @@ def encode_object(members: Mapping[str, Any] | list[Any] | msgspec.Struct) -> by
         raise BadRequest(SURROGATES) from None
 
 
-def encode_lines(objects: Iterable[msgspec.Struct]) -> bytes:
+def encode_lines(objects: Iterable[msgspec.Struct | Mapping[str, Any]]) -> bytes:
     """Return the objects as lines, for a file."""
     return _json_lines(objects)
 

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from attrs import evolve
 from msgspec.structs import replace
 
 from dida.errors import UNAVAILABLE, UNKNOWN_OUTCOME
@@ -13,7 +14,7 @@ from dida.replication import gossip
 from dida.replication.config import Config
 from dida.replication.entries import Copied, Entered
 from dida.replication.messages import Load
-from dida.replication.outputs import Persist
+from dida.replication.outputs import GivenUp, Persist
 from dida.replication.recovery import replay
 from dida.simulate.network import Cluster, Network, digest
 from dida.simulate.node import Node
@@ -810,3 +811,88 @@ def test_a_watch_begins_without_waiting_for_the_disk() -> None:
     following = disks.replies["next"]
     assert isinstance(following, Ok)
     assert following.object["changes"] == [["k", "2.1", "new"]]
+
+
+def test_a_group_that_has_moved_to_disks_is_not_replaced_by_an_empty_one() -> None:
+    """It began without disks, as does a node whose --data was forgotten: these are two groups all the same."""
+    disks = Disks(2, serves=False)
+    one, two = disks.nodes
+    disks.cluster.disks = False
+    disks.start(one, two)
+    assert disks.serve(one, two)
+    disks.write(one, "key")
+    disks.cluster.disks = True
+    for node in (one, two):
+        disks.crash(node)
+        disks.start(node)
+        assert disks.serve(one, two)
+        disks.run(0.5)
+    disks.crash(one, two)
+    disks.cluster.disks = False
+    disks.start(one)
+    assert disks.serve(one, within=7.0)
+    disks.cluster.disks = True
+    disks.start(two)
+    disks.run(8.0)
+    assert disks.value(two, "key") == "value"
+    assert any("another group" in line and "without --data" in line for line in disks.lines)
+
+
+def test_all_that_is_given_up_is_kept_for_people(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also what has long left the log of updates. The node that began without the other one says so."""
+    monkeypatch.setattr(gossip, "TRUNCATED", 1)
+    kept: list[Any] = []
+
+    def given_up(versions: Any) -> GivenUp:
+        kept.extend(versions)
+        return GivenUp(versions)
+
+    monkeypatch.setattr("dida.replication.joining.GivenUp", given_up)
+    disks = Disks(2)
+    one, two = disks.nodes
+    disks.write(two, "common")
+    disks.crash(one)
+    assert disks.serve(two)
+    for key in "abc":
+        disks.write(two, key)
+    disks.crash(two)
+    disks.start(one)
+    assert disks.serve(one, within=7.0)
+    disks.start(two)
+    assert disks.serve(one, two)
+    assert kept == [{"key": key, "version": "1.2", "value": "value"} for key in "abc"]
+    assert any("forced start without s2" in line for line in disks.lines)
+
+
+def test_a_restarted_node_asks_the_members_of_its_last_view() -> None:
+    """Though --storage does not name them: each would begin alone otherwise."""
+    disks = Disks(2)
+    disks.run(0.5)
+    disks.crash(*disks.nodes)
+    disks.cluster.named = ()
+    disks.start(*disks.nodes)
+    assert disks.serve(*disks.nodes)
+
+
+@pytest.mark.parametrize("damaged", [(1,), (2,), (1, 2)])
+def test_a_damaged_folder_does_not_count_as_an_empty_one(damaged: tuple[int, ...]) -> None:
+    """The group had records: it must not begin again without them, as if nothing had happened. Not with --begin."""
+    disks = Disks(2, serves=False)
+    for node in disks.nodes:
+        is_damaged = node.number in damaged
+        disks.cluster.config = evolve(disks.cluster.config, damaged=is_damaged, begin=is_damaged)
+        disks.start(node)
+    disks.run(30.0)
+    assert disks.cluster.newest_view() is None
+    assert any("dida restore" in line for line in disks.lines)
+
+
+@pytest.mark.parametrize("having", [0, 1, 2])
+def test_a_majority_without_disks_is_reported(having: int) -> None:
+    """Where some have disks, people may think that the group survives a restart of all."""
+    disks = Disks(serves=False, majority=True)
+    for node in disks.nodes:
+        disks.cluster.disks = node.number <= having
+        disks.start(node)
+    assert disks.serve(*disks.nodes)
+    assert any("does not survive a restart of all" in line for line in disks.lines) == (having == 1)
