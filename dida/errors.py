@@ -124,6 +124,10 @@ class UserError(DidaError):
         return self.words[0]
 
 
+class Damaged(UserError):
+    """A data folder or a backup is not as it was written."""
+
+
 def shown(word: str) -> str:
     """Return a faulty word as an error shows it."""
     return repr(word if len(word) <= SHOWN else word[:SHOWN] + "…")

@@ -18,6 +18,12 @@ def backup(folder: Path, file: Path) -> None:
 
     saved = archive.backup(folder, file)
     click.echo(f"saved {saved.records:,} records of {saved.id} in {file}")
+    _warn(saved.id, saved.older)
+
+
+def _warn(id: str, older: str) -> None:
+    if older:
+        click.echo(f"dida: the records of {id} may be out of date: {older}", err=True)
 
 
 @click.command()
@@ -74,4 +80,5 @@ def force(folder: Path) -> None:
 
     made, aside = archive.force(folder)
     click.echo(f"{made.id} will begin with {made.records:,} records; the old folder is {aside}")
+    _warn(made.id, made.older)
     click.echo("start the other nodes of its group with empty folders")

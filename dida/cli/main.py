@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import click
 
 from dida import __version__
-from dida.errors import BAD_REQUEST, DidaError, exit_status, plain
+from dida.errors import BAD_REQUEST, Damaged, DidaError, exit_status, plain
 
 INTERRUPTED = 130
 COMMANDS = {
@@ -55,7 +55,7 @@ class _Main(click.Group):
             status = problem.exit_code
         except DidaError as problem:
             click.echo(f"dida: {plain(problem)}", err=True)
-            status = exit_status(problem.code)
+            status = 1 if isinstance(problem, Damaged) else exit_status(problem.code)
         except click.Abort:
             status = INTERRUPTED
         except OSError as problem:

@@ -19,10 +19,10 @@ from typing import Any
 
 from attrs import frozen
 
-from dida.disk.checkpoint import FILE, Checkpoint, recover
-from dida.disk.folder import FIRST, IDENTITY, DataFolder, put_aside, size_of, sync_folder
+from dida.disk.checkpoint import FILE, Checkpoint, loaded, recover
+from dida.disk.folder import FIRST, IDENTITY, OF_THE_DISK, DataFolder, put_aside, size_of, sync_folder
 from dida.disk.log import ALIGNMENT, Rot, path_of
-from dida.errors import UserError
+from dida.errors import Damaged, UserError
 from dida.replication.config import Config
 from dida.replication.gossip import with_found
 from dida.replication.messages import Member, View
@@ -40,6 +40,8 @@ class Saved:
     id: str
     replica: int
     records: int
+    older: str = ""
+    """Why others may have newer records; empty if no reason is known."""
 
 
 @contextmanager
@@ -48,7 +50,7 @@ def _explained(path: Path) -> Iterator[None]:
     try:
         yield
     except Rot as problem:
-        raise UserError(str(problem)) from None
+        raise Damaged(str(problem)) from None
     except sqlite3.Error as problem:
         raise UserError(f"cannot use {path}: {problem}") from None
     except OSError as problem:
@@ -61,7 +63,8 @@ def _identity(folder: Path) -> dict[str, Any]:
     try:
         found = json.loads((folder / IDENTITY).read_bytes())
         if found["role"] == "storage":
-            return {what: found[what] for what in ("id", "replica", "cluster")}
+            shard = {"shard": found["shard"]} if "shard" in found else {}
+            return {what: found[what] for what in ("id", "replica", "cluster")} | shard
     except (OSError, ValueError, LookupError, TypeError):
         pass
     raise UserError(f"{folder} is not the data folder of a storage node")
@@ -76,16 +79,24 @@ def backup(folder: Path, file: Path) -> Saved:
         raise UserError(f"there is no folder {file.parent}")
     with _explained(folder):
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
+    older = _older(ghost)
     new = file.with_name(f"{file.name}.new")
     with _explained(file):
         new.unlink(missing_ok=True)
+        new.touch(0o600)
         _settle(ghost)
         checkpoint = Checkpoint(new.parent, Config(), NOBODY, 0.0, new.name)
         checkpoint.replace(ghost, owner)
         checkpoint.close()
         new.rename(file)
         sync_folder(file.absolute().parent)
-    return Saved(owner["id"], owner["replica"], len(ghost.state.store))
+    return Saved(owner["id"], owner["replica"], len(ghost.state.store), older)
+
+
+def _older(ghost: Ghost) -> str:
+    if ghost.noted is not None:
+        return f"it has shut down, and {', '.join(m.id for m in ghost.noted.members)} went on without it"
+    return "it has not been a member of a group yet" if ghost.view is None else ""
 
 
 def _settle(ghost: Ghost) -> None:
@@ -102,15 +113,19 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
     with _explained(file), sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True) as connection:
         try:
             owner = json.loads(connection.execute("SELECT value FROM state WHERE what = 'owner'").fetchone()[0])
-        except (sqlite3.DatabaseError, TypeError):
+        except (sqlite3.DatabaseError, TypeError, ValueError):
             raise UserError(f"{file} is not a backup") from None
-        records = connection.execute("SELECT count(DISTINCT key) FROM records").fetchone()[0]
     connection.close()
+    with _explained(file), loaded(file, Config(), NOBODY, 0.0) as whole:
+        records = len(whole.recovery.ghost.state.store)
     id, replica = id or owner["id"], owner["replica"] if replica is None else replica
-    if folder.exists() and any(folder.iterdir()):
+    if folder.is_dir() and any(path.name != OF_THE_DISK for path in folder.iterdir()):
         raise UserError(f"{folder} is not empty: name a new folder")
-    made = DataFolder(str(folder), "storage", id, replica=replica, cluster=owner["cluster"])
+    made = DataFolder(str(folder), "storage", **(owner | {"id": id, "replica": replica}))
     with _explained(folder):
+        # the log begins elsewhere, so that nobody begins without the checkpoint, or with a part of it
+        (folder / FIRST).rename(path_of(folder, ALIGNMENT))
+        sync_folder(folder)
         shutil.copyfile(file, folder / FILE)
         checkpoint = Checkpoint(folder, Config(), NOBODY, 0.0)
         component = f"{replica}:{token_hex(8)}"
@@ -120,9 +135,6 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
         ghost.view = View(1, component, (member,), lineage=token_hex(8))
         checkpoint.save_rest(ALIGNMENT)
         checkpoint.close()
-        # the log begins elsewhere, so that nobody begins without the checkpoint
-        path_of(folder, ALIGNMENT).touch()
-        (folder / FIRST).unlink()
         sync_folder(folder)
     made.close()
     return Saved(id, replica, records)
@@ -141,19 +153,21 @@ def show(folder: Path) -> dict[str, Any]:
         "bytes": size_of(folder),
     }
     if noted is not None:
-        found["older"] = f"it has shut down, and {', '.join(m.id for m in noted.members)} went on without it"
+        found["older"] = _older(ghost)
     return found
 
 
 def force(folder: Path) -> tuple[Saved, Path]:
     """Let a node begin alone with what it has; return that, and where its old folder is."""
-    folder = folder.absolute()
+    folder = folder.resolve()
     owner = _identity(folder)
     held = DataFolder(str(folder), "storage", owner["id"])
     with _explained(folder.parent), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
-        file = Path(between) / "backup"
-        backup(folder, file)
+        file, new = Path(between, "backup"), Path(between, "new")
+        saved = backup(folder, file)
+        restore(file, new)
         aside = put_aside(folder, "old")
-        saved = restore(file, folder)
+        new.rename(folder)
+        sync_folder(folder.parent)
     held.close()
     return saved, aside

@@ -20,6 +20,8 @@ NEW = "identity.json.new"
 """Its name until it is complete."""
 FIRST = f"log-{0:016x}"
 """The beginning of a storage node's log."""
+OF_THE_DISK = "lost+found"
+"""What an empty file system has."""
 FORMAT = 1
 """The version of what is in the folder."""
 
@@ -34,9 +36,11 @@ class DataFolder:
     name = ""
     """Random, and the same as long as the folder exists."""
 
-    def __init__(self, path: str, role: str, id: str, **more: object) -> None:
+    def __init__(self, path: str, role: str, id: str, replaces: str = "", **more: object) -> None:
         """`more` must not change from one life to the next either."""
-        self.path = Path(path).absolute()
+        self.path = Path(os.path.realpath(path))
+        self.replaces = replaces
+        """The damaged folder in whose place this one was made; empty if there was none."""
         self._more = more
         try:
             self._make_folder(self.path)
@@ -68,15 +72,16 @@ class DataFolder:
             raise InUse(f"{path} is in use by another process: a node has its data folder for itself") from None
         names = os.listdir(self.path)
         if IDENTITY not in names:
-            if set(names) - {NEW, FIRST, "lost+found"}:
+            if set(names) - {NEW, FIRST, OF_THE_DISK}:
                 raise UserError(f"{path} has other files, and no {IDENTITY}: name an empty folder, or a new one")
             if role == "storage":
                 (self.path / FIRST).touch()  # who has an identity has a log, or has lost it
-            self._make_identity({"format": FORMAT, "role": role, "id": id, "name": token_hex(8), **self._more})
+            identity = {"format": FORMAT, "role": role, "id": id, "name": token_hex(8), **self._more}
+            self._make_identity(identity | ({"replaces": self.replaces} if self.replaces else {}))
         try:
             found = json.loads((self.path / IDENTITY).read_bytes())
             theirs = found["format"], found["role"], found["id"]
-            self.name = str(found.get("name", ""))
+            self.name, self.replaces = str(found.get("name", "")), str(found.get("replaces", ""))
         except (ValueError, LookupError, TypeError):
             text = f"{path}/{IDENTITY} is damaged: name another folder, or put back a copy of that file"
             raise UserError(text) from None
@@ -86,7 +91,9 @@ class DataFolder:
             raise UserError(f"{path} belongs to {theirs[1]} {theirs[2]}, not to {role} {id}: name another folder")
         for what, mine in self._more.items():
             if found.get(what, mine) != mine:
-                raise UserError(f"{path} belongs to {what} {found[what]}, not to {what} {mine}: name another folder")
+                advice = "give --storage and --replication-factor as before, or " if what == "shard" else ""
+                text = f"{path} belongs to {what} {found[what]}, not to {what} {mine}"
+                raise UserError(f"{text}: {advice}name another folder")
 
     @property
     def lock(self) -> int:
@@ -115,6 +122,7 @@ def put_beside(path: Path) -> Path:
 
 def put_aside(path: Path, why: str) -> Path:
     """Give a folder the first free name of the form PATH.WHY-N, and return that. Raises OSError."""
+    path = path.resolve()  # a link stays, and leads to the next folder on the same disk
     aside = put_beside(path.with_name(f"{path.name}.{why}"))
     path.rename(aside)
     sync_folder(path.parent)

@@ -130,6 +130,8 @@ class Replica:
         self.context.disk = Durable()
         self._began = self.context.disk.put(Began(self.context.incarnation, self.config.max_versions))
         self._rise(ghost)
+        if self.config.begin and ghost.view is not None:
+            self.context.note("leave out --begin from now on: if this folder is lost, it begins an empty group")
 
     def _rise(self, ghost: Ghost) -> None:
         """Answer for a former life, until this one is in a view."""

@@ -73,6 +73,8 @@ class Options(NodeOptions):
     def postOptions(self) -> None:
         super().postOptions()
         check_distinct(self.storage)
+        if self["data"] == "":
+            raise usage.UsageError("--data names no folder")
         try:
             self["policy"] = policy_named(self["policy"])
         except ValueError as problem:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any
 
+from attrs import evolve
 from msgspec.structs import replace
 from twisted.python import usage
 
 from dida.addresses import StorageAddress
 from dida.errors import UserError
+from dida.placement import Shards
 from dida.protocols.clock import time_of_day
 from dida.replication import failpoints
 from dida.replication.changes import MEMORY
@@ -195,6 +197,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     disk = _disk(options, reactor, me, config) if options["data"] is not None else None
     if disk is not None:
         me = replace(me, folder=disk[0].name, lazy=disk[0].delay > 0)
+        config = evolve(config, damaged=disk[0].replaces != "")
     node = StorageNode(
         reactor,
         me,
@@ -211,10 +214,10 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
 def _disk(options: Options, reactor: Any, me: Member, config: Config) -> tuple[DiskLog, Ghost]:
     from dida.storage.disk_log import open_log  # a node without --data starts without SQLite
 
-    alone = all(named.replica == me.replica for named in options["storage"])
+    shards = Shards({me.replica, *(named.replica for named in options["storage"])}, config.replication_factor)
     try:
         return open_log(
-            reactor, options["data"], me, config, alone, options["sync"] or 0.0, float(options["disk-timeout"])
+            reactor, options["data"], me, config, shards, options["sync"] or 0.0, float(options["disk-timeout"])
         )
     except UserError as problem:
         fail(options.command, f"--data: {problem}")

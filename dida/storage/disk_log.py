@@ -27,6 +27,7 @@ from dida.disk.folder import DataFolder, InUse, put_aside, put_beside, size_of, 
 from dida.disk.log import Found, Rot
 from dida.disk.writer import FAILED, HEADER
 from dida.errors import UserError
+from dida.placement import Shards
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.writing import Writer
 from dida.replication.config import Config
@@ -65,6 +66,7 @@ class DiskLog:
         then: what is on the disk can't be known."""
         self.name = folder.name
         """The name of the folder: random, and the same in all lives."""
+        self.replaces = folder.replaces
         self.delay = delay
         self.on_synced: Callable[[int, bool], None] = lambda mark, for_certain: None
         """Called with the mark up to which all is written, and whether it is synced."""
@@ -102,7 +104,7 @@ class DiskLog:
         self._stopped: Deferred[None] | None = None
 
     def recover(self, config: Config, me: Member, now: float) -> Ghost:
-        """Return the node's former life. Raises Rot or sqlite3.Error if what was synced can't be read."""
+        """Return the node's former life. Raises Rot, OSError or sqlite3.Error if what was synced can't be read."""
         self._day = config.day
         ghost, self._found = recover(self._folder.path, config, me, now)
         return ghost
@@ -252,12 +254,12 @@ class DiskLog:
         self._folder.close()
 
 
-def _open_folder(path: str, me: Member, config: Config) -> DataFolder:
+def _open_folder(path: str, me: Member, config: Config, shard: str, replaces: str) -> DataFolder:
     """Return the folder, once the process that wrote for the node's former life has ended."""
     give_up = monotonic() + FORMER_LIFE
     while True:
         try:
-            return DataFolder(path, "storage", me.id, replica=me.replica, cluster=config.cluster)
+            return DataFolder(path, "storage", me.id, replaces, replica=me.replica, cluster=config.cluster, shard=shard)
         except InUse:
             if monotonic() >= give_up:
                 raise
@@ -265,20 +267,30 @@ def _open_folder(path: str, me: Member, config: Config) -> DataFolder:
 
 
 def open_log(
-    reactor: Any, path: str, me: Member, config: Config, alone: bool, delay: float, longest: float
+    reactor: Any,
+    path: str,
+    me: Member,
+    config: Config,
+    shards: Shards,
+    delay: float,
+    longest: float,
+    replaces: str = "",
 ) -> tuple[DiskLog, Ghost]:
     """Return the log in the folder of a node, and the node's former life. Raises UserError if it can't be used.
 
     A folder that can't be read any more is put aside, and the node begins with an empty one: the others have its state.
-    Not if it is `alone`: then nobody has.
+    Not if it is alone in its shard: then nobody has.
     """
-    folder = _open_folder(path, me, config)
+    shard = shards.of_replica(me.replica)
+    folder = _open_folder(path, me, config, f"{shard + 1} of {len(shards)}", replaces)
     log = DiskLog(reactor, folder, delay, longest)
     try:
         return log, log.recover(config, me, reactor.seconds())
-    except (Rot, sqlite3.DatabaseError) as problem:
-        if alone or isinstance(problem, sqlite3.OperationalError):
-            raise UserError(f"{path} can't be read: {problem}") from None
+    except (OSError, sqlite3.Error) as problem:
+        raise UserError(f"{path} can't be read: {problem}: look at its permissions, and at its disk") from None
+    except Rot as problem:
+        if shards.replicas(shard) == [me.replica]:
+            raise UserError(f"{path} can't be read: {problem}: begin with a backup (dida restore)") from None
         text = str(problem)
     try:
         aside = put_aside(folder.path, "bad")
@@ -286,7 +298,7 @@ def open_log(
         raise UserError(f"{path} can't be read ({text}), nor renamed: {problem.strerror}") from None
     folder.close()
     _log.error("{text}: put aside as {aside}; this node asks the others for the state", text=text, aside=str(aside))
-    return open_log(reactor, path, me, config, alone, delay, longest)
+    return open_log(reactor, path, me, config, shards, delay, longest, aside.name)
 
 
 class _Writer(Protocol):

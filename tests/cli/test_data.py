@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ from dida.disk.checkpoint import recover
 from dida.disk.folder import DataFolder
 from dida.disk.log import path_of, segments
 from dida.replication.config import Config
+from dida.replication.entries import Noted
+from dida.replication.messages import View
 from tests.support.lives import ME, lives, records_of, write
 
 
@@ -75,7 +78,7 @@ def test_damage_is_found(folder: Path, tmp_path: Path) -> None:
     data[60] ^= 1
     log.write_bytes(data)
     result = dida("data", "check", damaged)
-    assert result.exit_code == 2
+    assert result.exit_code == 1
     assert result.output.startswith(f"dida: {log} from byte ")
 
 
@@ -91,3 +94,34 @@ def test_a_node_begins_alone_by_force(folder: Path, tmp_path: Path) -> None:
     assert f"the old folder is {mine}.old-1" in result.output
     assert "view      1: s1\n" in dida("data", "show", mine).output
     assert sorted(path.name for path in tmp_path.iterdir()) == ["s1", "s1.backup", "s1.old-1"]
+
+
+def test_a_damaged_backup_is_refused(folder: Path, tmp_path: Path) -> None:
+    """Before anything is made of it."""
+    file = tmp_path / "backup"
+    dida("backup", folder, file)
+    assert file.stat().st_mode & 0o077 == 0, "others can't read the folder either"
+    file.write_bytes(file.read_bytes().replace(b"mix0", b"mix9"))
+    result = dida("restore", file, tmp_path / "new")
+    assert (result.exit_code, result.output) == (1, f"dida: {file} is damaged\n")
+    assert not (tmp_path / "new").exists()
+
+
+def test_folders_on_other_disks(folder: Path, tmp_path: Path) -> None:
+    """A new disk is empty in spite of lost+found, and what is behind a link stays on its disk."""
+    real, link = tmp_path / "disk" / "s1", tmp_path / "link"
+    (real / "lost+found").mkdir(parents=True)
+    link.symlink_to(real)
+    dida("backup", folder, tmp_path / "backup")
+    assert dida("restore", tmp_path / "backup", link).exit_code == 0
+    assert f"{real}.old-1" in dida("data", "force", "--yes", link).output
+    assert link.is_symlink() and dida("data", "check", link).exit_code == 0
+
+
+def test_a_backup_of_a_folder_that_is_known_to_be_old(folder: Path, tmp_path: Path) -> None:
+    """It is made, with a warning."""
+    old = shutil.copytree(folder, tmp_path / "old")
+    write(old, [Noted(View(99, ME.component, (ME,)))])
+    result = dida("backup", old, tmp_path / "backup")
+    assert result.exit_code == 0
+    assert "may be out of date: it has shut down, and s1 went on without it" in result.stderr

@@ -299,3 +299,47 @@ def test_a_backup_under_load_begins_another_group(tmp_path: Path) -> None:
         assert cluster.wait_equal(1, 2) == before
     finally:
         cluster.end()
+
+
+def test_folders_of_shards(tmp_path: Path) -> None:
+    """With other shards their records would not be found. And a node of another shard has no copy of a damaged one."""
+    cluster = StorageCluster(tmp_path, 2, "--replication-factor", "1", disks=True)
+    try:
+        cluster.kill_all()
+        node = cluster.start(1, ready=False, options=("--replication-factor", "2"))
+        assert node.wait_end() == 1
+        assert "belongs to shard 1 of 2, not to shard 1 of 1" in node.output
+        _damage(cluster.data(2))
+        assert cluster.start(2, ready=False).wait_end() == 1
+        newest = path_of(cluster.data(1), segments(cluster.data(1))[-1])
+        newest.unlink()
+        newest.symlink_to("/proc/self/mem")  # reading it fails with EIO
+        node = cluster.start(1, ready=False)
+        assert node.wait_end() == 1
+        assert "Input/output error" in node.output and "Traceback" not in node.output
+    finally:
+        cluster.end()
+
+
+def test_all_folders_are_damaged(cluster: StorageCluster) -> None:
+    """The nodes begin no empty group, not after a further restart either."""
+    fill(cluster)
+    for again in (False, True):
+        cluster.kill_all()
+        for number in cluster.nodes:
+            if not again:
+                _damage(cluster.data(number))
+            cluster.start(number, ready=False)
+        until("they say what to do", lambda: all("dida restore" in node.output for node in cluster.nodes.values()))
+        assert not any(node.status()["ready"] for node in cluster.nodes.values())
+
+
+def test_all_nodes_are_killed_amid_a_checkpoint(cluster: StorageCluster) -> None:
+    """Their segments fill at the same time, so that hits all of them."""
+    file, count = cluster.data(1) / "checkpoint.sqlite", 0
+    while not (file.exists() and file.stat().st_size):
+        assert cluster.nodes[1].ask(f"write key{count} {'x' * (60_000 if count < 290 else 1)}").startswith("ok")
+        count += 1
+    cluster.kill_all()
+    cluster.start_all()
+    assert [node.status()["records"] for node in cluster.nodes.values()] == [count] * 3
