@@ -214,6 +214,8 @@ class Joining:
             self.context.note(f"{member.url} wants the id {member.id}, which replica {same.replica} at {same.url} has")
             text = f"{same.id} is already replica {same.replica} at {same.url}: give this node another id"
             return Error(BAD_REQUEST, (text,), {"view": view.name})
+        if message.ghost is not None and message.ghost.rank > view.rank and now >= self.detection.lease_until():
+            return Ok((), {"heard": list(view.members)})  # this view may be long over: nobody has to yield to it
         # a Join may be read late, when a later incarnation is the member: one that has heard of this view is later
         if old is not None and message.told == view.name and not self.detection.bury(old.component, now):
             self.probe_at_once()

@@ -896,3 +896,19 @@ def test_a_majority_without_disks_is_reported(having: int) -> None:
         disks.start(node)
     assert disks.serve(*disks.nodes)
     assert any("does not survive a restart of all" in line for line in disks.lines) == (having == 1)
+
+
+@pytest.mark.parametrize("majority", [False, True])
+def test_a_node_that_wakes_in_an_old_view_yields_to_those_that_restart(majority: bool) -> None:
+    """They went on without it, and then stopped. It must neither keep them from beginning, nor give them its state."""
+    disks = Disks(majority=majority)
+    one, two, three = disks.nodes
+    disks.run(0.5)
+    disks.cluster.pause(one)
+    assert disks.serve(two, three)
+    disks.write(two, "key")
+    disks.crash(two, three)
+    disks.start(two, three)
+    disks.cluster.resume(one)
+    assert disks.serve(one, two, three, within=10.0)
+    assert disks.value(one, "key") == "value"
