@@ -26,7 +26,7 @@ from dida.disk.folder import sync_folder
 from dida.disk.log import Found, Rot, path_of, read, segments
 from dida.errors import BadRequest, UserError
 from dida.replication.config import Config
-from dida.replication.entries import Collected, Copied, Entry, FencedRun, Forgotten, Held, Logged, Refused
+from dida.replication.entries import Began, Collected, Copied, Entry, FencedRun, Forgotten, Held, Logged, Refused
 from dida.replication.executed import REMEMBERED, split
 from dida.replication.messages import Member, Prepared, Range, Record, View
 from dida.replication.recovery import Ghost, Recovery
@@ -74,6 +74,8 @@ class _Rest(Struct):
     held: tuple[Record, ...]
     prepared: tuple[Prepared, ...]
     highest_deleted: int = 0
+    ascii: bool = False
+    """False in older files, whose sums are of `repr`: that differs between releases of Python."""
 
 
 def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
@@ -121,6 +123,7 @@ class Checkpoint:
             self._connection = _for_reading(self._file)
         self._sums = {"records": 0, "sessions": 0}
         """For each table what `_sum` has found for its rows; the disk may rot."""
+        self._text_of = ascii
         self.recovery = Recovery(config, me, now)
         self._now = now
         self.position = 0
@@ -143,6 +146,7 @@ class Checkpoint:
         rest = grammar.decode_object(found[0].encode(), _Rest)
         self.position = rest.position
         self._sums = dict(rest.sums)
+        self._text_of = ascii if rest.ascii else repr
         ghost = self.recovery.ghost
         ghost.component, ghost.view, ghost.base, ghost.noted = rest.component, rest.view, rest.base, rest.noted
         ghost.complete, ghost.promised = rest.complete, rest.promised
@@ -187,9 +191,9 @@ class Checkpoint:
 
     def _summed(self, table: str, rows: Iterable[_Row]) -> Iterator[_Row]:
         """Return rows that are read or written, and change the sum of their table: a row that is replaced leaves it."""
-        found = 0
+        found, text_of = 0, self._text_of
         for row in rows:
-            found ^= crc32(repr(row).encode())
+            found ^= crc32(text_of(row).encode())
             yield row
         self._sums[table] ^= found
 
@@ -236,6 +240,9 @@ class Checkpoint:
                 case Copied():
                     records += entry.held
                     keys.update(entry.part.get("changed", ()))
+                case Began() if entry.versions < state.store.max_versions:
+                    longer = "SELECT key FROM records GROUP BY key HAVING count(*) > ?"
+                    keys.update(key for (key,) in self._connection.execute(longer, (entry.versions,)))
                 case Collected():
                     keys.update(entry.keys)
                 case Refused():
@@ -296,6 +303,7 @@ class Checkpoint:
             tuple(state.held.values()),
             tuple(state.prepared.values()),
             state.highest_deleted,
+            self._text_of is ascii,
         )
         value = grammar.encode_object(rest).decode()
         rows = {"rest": value, "crc": crc32(value.encode())}
@@ -338,8 +346,13 @@ def main(words: Sequence[str]) -> int:
     folder, upto = Path(words[0]), int(words[1])
     os.nice(10)
     threading.Thread(target=_end_with_node, daemon=True).start()
-    checkpoint = Checkpoint(folder, Config(), Member("", 0, "", ""), 0.0)
-    if checkpoint.advance(upto):
+    try:
+        checkpoint = Checkpoint(folder, Config(), Member("", 0, "", ""), 0.0)
+        advanced = checkpoint.advance(upto)
+    except Rot as problem:
+        sys.stderr.write(f"{problem}\n")
+        return os.EX_DATAERR
+    if advanced:
         sync_folder(folder)  # the file's journal is gone for good
         for start in segments(folder):
             if start < upto:

@@ -149,7 +149,9 @@ class _Checkpoints:
                 return ""
             assert self._process.stderr is not None
             lines = self._process.stderr.read().decode(errors="replace").splitlines()
-            if self._process.returncode:
+            if self._process.returncode == os.EX_DATAERR:
+                note = f"rot {lines[-1]}"
+            elif self._process.returncode:
                 note = f"note the log could not be shortened: {lines[-1] if lines else self._process.returncode}"
                 self._seen = self._seen if content else -1
             self._process = None

@@ -72,6 +72,8 @@ class DiskLog:
         """Called with the mark up to which all is written, and whether it is synced."""
         self.on_full: Callable[[bool], None] = lambda full: None
         """Called when the disk is full, and when there is room again."""
+        self.alone = False
+        """True if no other node is named that has this one's records."""
         self.full = False
         self.unsynced = 0
         """Entries that are not synced."""
@@ -83,7 +85,7 @@ class DiskLog:
         self._die = die
         self._found = Found()
         self._day = 0.0
-        self._writer = _Writer(self._done, self._failed, self._is_full)
+        self._writer = _Writer(self._done, self._failed, self._is_full, self._has_rot)
         self._content: list[bytes] = []
         """What waits to be written, in lines, and how many entries that are."""
         self._waiting = 0
@@ -218,6 +220,14 @@ class DiskLog:
             self._sync()
             self._reactor.callLater(LOOK_FOR_ROOM, self._look_for_room)
 
+    def _has_rot(self, problem: str) -> None:
+        """End, so that the next start gets the state from others; not if the only good copy is in this process."""
+        if self.alone:
+            text = "{problem}: this node will not start again: let another one join, which gets the records"
+            _log.critical(text, problem=problem)
+        else:
+            self._failed(problem)
+
     def _failed(self, problem: str) -> None:
         _log.critical("the disk of --data has failed, this node ends: {problem}", problem=problem)
         self._writer.kill()
@@ -284,12 +294,13 @@ def open_log(
     shard = shards.of_replica(me.replica)
     folder = _open_folder(path, me, config, f"{shard + 1} of {len(shards)}", replaces)
     log = DiskLog(reactor, folder, delay, longest)
+    log.alone = shards.replicas(shard) == [me.replica]
     try:
         return log, log.recover(config, me, reactor.seconds())
     except (OSError, sqlite3.Error) as problem:
         raise UserError(f"{path} can't be read: {problem}: look at its permissions, and at its disk") from None
     except Rot as problem:
-        if shards.replicas(shard) == [me.replica]:
+        if log.alone:
             raise UserError(f"{path} can't be read: {problem}: begin with a backup (dida restore)") from None
         text = str(problem)
     try:
@@ -304,7 +315,14 @@ def open_log(
 class _Writer(Protocol):
     """The process that writes, as `dida.disk.writer` describes it, at the other end of a socket."""
 
-    def __init__(self, done: Callable[[], None], failed: Callable[[str], None], full: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        done: Callable[[], None],
+        failed: Callable[[str], None],
+        full: Callable[[str], None],
+        rot: Callable[[str], None],
+    ) -> None:
+        self._rot = rot
         self._done = done
         self._failed = failed
         self._full = full
@@ -342,6 +360,8 @@ class _Writer(Protocol):
                 self._done()
             elif word in ("full", "room"):
                 self._full(text)
+            elif word == "rot":
+                self._rot(text)
             elif word == "note":
                 _log.warn("{text}", text=text)
             else:

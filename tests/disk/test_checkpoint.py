@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
+from zlib import crc32
 
 import pytest
 
@@ -14,7 +15,8 @@ from dida.disk import checkpoint
 from dida.disk.checkpoint import Checkpoint, recover
 from dida.disk.log import Found, Log, Rot, path_of, segments
 from dida.replication.config import Config
-from dida.replication.entries import Entered, Forgotten
+from dida.replication.entries import Began, Entered, Forgotten, Logged
+from dida.replication.messages import Record
 from dida.replication.recovery import Ghost, replay
 from dida.wire import grammar
 from tests.support.lives import ME, lives, records_of, write
@@ -99,6 +101,7 @@ os._exit(0)
 
 def _take_in(folder: Path) -> None:
     """Take all of the log into the checkpoint."""
+    write(folder, [])  # a start writes the last frame again, in its own segment
     write(folder, [])
     file = Checkpoint(folder, Config(), ME, 0.0)
     assert file.advance(segments(folder)[-1])
@@ -130,3 +133,24 @@ def test_rot_in_the_checkpoint(tmp_path: Path) -> None:
         path.write_bytes(good[:at] + bytes([good[at] ^ 1 << dice.randrange(8)]) + good[at + 1 :])
         with suppress(Rot):
             assert all_of(recover(tmp_path, config, ME, 0.0)[0]) == whole, at
+
+
+def _versions(*values: str) -> Logged:
+    return Logged(tuple(Record("1:x", n, {}, "key", n, 1, value, None, 0, None) for n, value in enumerate(values, 1)))
+
+
+def test_sums_do_not_depend_on_the_release_of_python(tmp_path: Path) -> None:
+    """What `repr` escapes does: after an upgrade all folders of a group would count as damaged."""
+    write(tmp_path, [Began("1:x", 10), _versions("é")])
+    _take_in(tmp_path)
+    expected = crc32(rb"('key', 1, 1, '\xe9', None)")
+    assert b'"records":%d' % expected in (tmp_path / checkpoint.FILE).read_bytes()
+
+
+def test_versions_beyond_a_lower_limit_do_not_come_back(tmp_path: Path) -> None:
+    """Not for keys that nobody has written since, either."""
+    write(tmp_path, [Began("1:x", 10), _versions(*"abcde")])
+    _take_in(tmp_path)
+    write(tmp_path, [Began("1:y", 2)])
+    _take_in(tmp_path)
+    assert [value for _, value, _ in records_of(recover(tmp_path, Config(), ME, 0.0)[0])["key"]] == ["e", "d"]

@@ -343,3 +343,14 @@ def test_all_nodes_are_killed_amid_a_checkpoint(cluster: StorageCluster) -> None
     cluster.kill_all()
     cluster.start_all()
     assert [node.status()["records"] for node in cluster.nodes.values()] == [count] * 3
+
+
+def test_rot_under_a_running_node(cluster: StorageCluster) -> None:
+    """The next checkpoint finds it. The node ends, for no start could read what it confirms, and is healed by one."""
+    fill(cluster)
+    _damage(cluster.data(1))
+    for count in range(290):
+        assert cluster.nodes[2].ask(f"write long {count}{'x' * 60_000}").startswith("ok")
+    until("it ends", lambda: cluster.nodes[2].ask("write more 1") and cluster.nodes[1].process.poll() == FAILED)
+    assert "can't be read" in cluster.nodes[1].output
+    assert cluster.start(1).ask("read counter").startswith("ok 6 ")
