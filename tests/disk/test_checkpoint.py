@@ -101,7 +101,7 @@ os._exit(0)
 
 def _take_in(folder: Path) -> None:
     """Take all of the log into the checkpoint."""
-    write(folder, [])  # a start writes the last frame again, in its own segment
+    write(folder, [Forgotten(())])  # the last frame moves to the next segment with each start
     write(folder, [])
     file = Checkpoint(folder, Config(), ME, 0.0)
     assert file.advance(segments(folder)[-1])
