@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from dida.disk.log import path_of, segments
+from dida.disk.log import path_of, read, segments
 from dida.disk.writer import FAILED
 from dida.simulate import checkers
 from dida.simulate.history import FOREVER, OK, UNKNOWN
@@ -305,6 +305,7 @@ def test_folders_of_shards(tmp_path: Path) -> None:
     """With other shards their records would not be found. And a node of another shard has no copy of a damaged one."""
     cluster = StorageCluster(tmp_path, 2, "--replication-factor", "1", disks=True)
     try:
+        until("both logs have something", lambda: all(read(cluster.data(number)).content for number in (1, 2)))
         cluster.kill_all()
         node = cluster.start(1, ready=False, options=("--replication-factor", "2"))
         assert node.wait_end() == 1
