@@ -72,8 +72,8 @@ class DiskLog:
         """Called with the mark up to which all is written, and whether it is synced."""
         self.on_full: Callable[[bool], None] = lambda full: None
         """Called when the disk is full, and when there is room again."""
-        self.alone = False
-        """True if no other node is named that has this one's records."""
+        self.is_alone: Callable[[], bool] = lambda: True
+        """Returns True if no other member has this node's records now."""
         self.full = False
         self.unsynced = 0
         """Entries that are not synced."""
@@ -222,7 +222,7 @@ class DiskLog:
 
     def _has_rot(self, problem: str) -> None:
         """End, so that the next start gets the state from others; not if the only good copy is in this process."""
-        if self.alone:
+        if self.is_alone():
             text = "{problem}: this node will not start again: let another one join, which gets the records"
             _log.critical(text, problem=problem)
         else:
@@ -294,13 +294,12 @@ def open_log(
     shard = shards.of_replica(me.replica)
     folder = _open_folder(path, me, config, f"{shard + 1} of {len(shards)}", replaces)
     log = DiskLog(reactor, folder, delay, longest)
-    log.alone = shards.replicas(shard) == [me.replica]
     try:
         return log, log.recover(config, me, reactor.seconds())
     except (OSError, sqlite3.Error) as problem:
         raise UserError(f"{path} can't be read: {problem}: look at its permissions, and at its disk") from None
     except Rot as problem:
-        if log.alone:
+        if shards.replicas(shard) == [me.replica]:
             raise UserError(f"{path} can't be read: {problem}: begin with a backup (dida restore)") from None
         text = str(problem)
     try:

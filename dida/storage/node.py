@@ -104,6 +104,7 @@ class StorageNode(NodeCommands):
         if self._disk is not None:
             self._disk.on_synced = self._on_synced
             self._disk.on_full = self.replica.on_full
+            self._disk.is_alone = lambda: not self.replica.context.others()
         self._views = 0
         self._view = ""
         self._fast_path = FastPath(self.replica, self._turn, reactor.seconds)

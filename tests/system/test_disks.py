@@ -355,3 +355,17 @@ def test_rot_under_a_running_node(cluster: StorageCluster) -> None:
     until("it ends", lambda: cluster.nodes[2].ask("write more 1") and cluster.nodes[1].process.poll() == FAILED)
     assert "can't be read" in cluster.nodes[1].output
     assert cluster.start(1).ask("read counter").startswith("ok 6 ")
+
+
+def test_rot_under_the_last_living_node(cluster: StorageCluster) -> None:
+    """Its memory has the only good copy: it stays, so that another node can get that."""
+    fill(cluster)
+    for number in (2, 3):
+        cluster.nodes[number].kill()
+    cluster.wait_members(1)
+    last = cluster.nodes[1]
+    _damage(cluster.data(1))
+    for count in range(290):
+        assert last.ask(f"write long {count}{'x' * 60_000}").startswith("ok")
+    until("it asks for another node", lambda: last.ask("write more 1") and "let another one join" in last.output)
+    assert cluster.start(2).ask("read long").startswith("ok 289x")
