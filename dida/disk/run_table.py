@@ -30,7 +30,7 @@ CREATE TABLE IF NOT EXISTS runs (
 _DROP_NAMES = """
 DELETE FROM runs WHERE number IN (SELECT number FROM runs WHERE run IS NULL ORDER BY number DESC LIMIT -1 OFFSET ?)
 """
-_DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}
+_DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
 _NOT_SYNCED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC} | _DAMAGED
 """Errors after which it can't be known what is on the disk. After all others it has what it had before."""
 
@@ -46,6 +46,12 @@ class Row(NamedTuple):
 
 class NotNow(Exception):
     """Nothing was saved, and it may be tried again; the text says why."""
+
+
+def _code(problem: Exception) -> int:
+    """Return SQLite's error code. Errors from decoding a row have none, and count as corruption."""
+    code: int = getattr(problem, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
+    return sqlite3.SQLITE_CORRUPT if code & 0xFF == sqlite3.SQLITE_CORRUPT else code
 
 
 class RunTable:
@@ -70,12 +76,15 @@ class RunTable:
             connection = self._open()
             self._drop(connection)
             for id, ended, run in connection.execute("SELECT id, ended, run FROM runs ORDER BY number"):
+                if not isinstance(id, str) or not isinstance(run, str | None):
+                    raise sqlite3.DataError
                 yield Row(id, bool(ended), run)
-        except sqlite3.Error as problem:
+        except (sqlite3.Error, UnicodeDecodeError) as problem:
             advice = "look at its permissions, and for room on its disk"
-            if problem.sqlite_errorcode in _DAMAGED:
+            if _code(problem) in _DAMAGED:
                 advice = "move it away, or put back a copy"
-            raise UserError(f"cannot use {self.path}: {problem}: {advice}") from None
+            what = "the file is corrupt" if _code(problem) == sqlite3.SQLITE_CORRUPT else problem
+            raise UserError(f"cannot use {self.path}: {what}: {advice}") from None
         finally:
             self._disconnect()  # the process may yet become a daemon, and a connection does not outlive that
 
@@ -92,7 +101,7 @@ class RunTable:
                 self._drop(connection)
         except sqlite3.Error as problem:
             self._disconnect()
-            if problem.sqlite_errorcode in _NOT_SYNCED:
+            if _code(problem) in _NOT_SYNCED:
                 raise
             raise NotNow(f"{self.path}: {problem}") from None
         if not is_still_there(self.path, self._opened):
@@ -118,6 +127,7 @@ class RunTable:
             self._connection = sqlite3.connect(self.path, timeout=WAIT, check_same_thread=False)
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute("PRAGMA synchronous = FULL")
+            self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere
             with self._connection:
                 self._connection.execute(_SCHEMA)
             self._opened = self.path.stat()

@@ -95,3 +95,21 @@ def test_a_file_that_somebody_removes(table: RunTable) -> None:
     table.path.unlink()
     with pytest.raises(sqlite3.Error, match="somebody has removed"):
         table.save([Row("r2", False, "b")])
+
+
+@pytest.mark.parametrize("near", [b"the input", b"CREATE TABLE", b"ended INTEGER"])
+def test_one_bad_byte(table, near):
+    """A bad byte in a row, its header or the schema is reported in one line, or is harmless."""
+    table.save([Row("r1", True, "the input")])
+    list(table.load())
+    good = table.path.read_bytes()
+    refusals = []
+    for at in range(good.index(near) - 8, good.index(near) + 3):
+        for byte in (0xFF, 0, good[at] ^ 1):
+            table.path.write_bytes(good[:at] + bytes([byte]) + good[at + 1 :])
+            try:
+                assert all(isinstance(row.id, str) and isinstance(row.run, str | None) for row in table.load())
+            except UserError as problem:
+                refusals.append(str(problem))
+    assert refusals
+    assert all("runs.sqlite" in text and "put back a copy" in text and text.isprintable() for text in refusals)
