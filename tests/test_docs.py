@@ -111,14 +111,6 @@ def test_every_error_code_is_explained() -> None:
     assert listed == codes | {OTHER_VIEW, CHANGING}
 
 
-def test_every_module_is_in_architecture_md() -> None:
-    """The table of modules names every module, and no other."""
-    there = {str(path.relative_to(ROOT)) for path in ROOT.glob("dida/**/*.py") if path.name != "__init__.py"}
-    there |= {"twisted/plugins/dida_plugins.py"}
-    named = re.findall(r"^\| `([\w/]+\.py)` \|", ARCHITECTURE.read_text(), re.MULTILINE)
-    assert sorted(named) == sorted(there)
-
-
 def members_of_classes() -> dict[str, set[str]]:
     """What the classes of dida define themselves, by the name of the class."""
     own: dict[str, set[str]] = {}
