@@ -2,28 +2,27 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from dida.cli.output import FORMS
-from dida.errors import UserError
+from dida.cli.state import CONFIG, FOLDER, read_state, running_pid
+from dida.errors import DidaError, Unavailable
 
 if TYPE_CHECKING:
     from dida.plain.blocking import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-FOLDER = ".dida"
-"""Of a system that `dida up` has started: its state and its logs."""
-STATE = "system.json"
 PROFILE = Path("~/.config/dida/profile.toml")
 DEFAULT = "localhost:2000"
+IDENTIFY_TIMEOUT = 2.0
+"""Seconds for a node to say which project it belongs to."""
 
 with_url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
 
@@ -39,27 +38,47 @@ def urls_of(given: str | None) -> list[str]:
     if given:
         return [given]
     here = Path.cwd()
-    for folder in (here, *here.parents):
-        state = folder / FOLDER / STATE
-        if state.is_file():
-            try:
-                found = json.loads(state.read_text())
-                urls = [str(url) for url in found["urls"]]
-            except (ValueError, TypeError, LookupError):
-                raise UserError(f"{state} is damaged: give --url, or end the system with dida down") from None
-            if "tls" in found:
-                os.environ.setdefault("DIDA_TLS", found["tls"])
-            return urls
+    root = next((each for each in (here, *here.parents) if (each / FOLDER).is_dir() or (each / CONFIG).is_file()), None)
+    if root is not None and (state := read_state(root / FOLDER)) is not None:
+        if state.tls:
+            os.environ.setdefault("DIDA_TLS", state.tls)
+        if running_pid(root / FOLDER) is not None:
+            _identify(state.urls, state.project, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
+        elif not _identify(state.urls, str(root), IDENTIFY_TIMEOUT):
+            raise Unavailable(f"the system of {root} is not running: start it with dida up, or give --url")
+        return state.urls
     profile = PROFILE.expanduser()
     if profile.is_file():
-        import tomllib
+        from dida.cli.config import Profile, load
 
-        try:
-            told = tomllib.loads(profile.read_text()).get("url", DEFAULT)
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError) as problem:
-            raise UserError(f"{profile} can't be read: {problem}") from None
-        return [str(told)]
+        if url := load(profile, Profile).url:
+            return [url]
+    if root is not None:
+        _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT)
     return [DEFAULT]
+
+
+def _identify(urls: list[str], project: str, timeout: float) -> bool:
+    """Return whether any of these nodes belongs to `project`. Raises Unavailable if one belongs to another project."""
+    from dida.addresses import Address
+    from dida.plain.sockets import Connections
+    from dida.security.client import Access
+    from dida.wire.messages import Status
+
+    found = False
+    with closing(Connections(Access.given())) as connections:
+        for url in urls:
+            try:
+                owner = connections.ask(Address.parse(url), Status(), timeout).object.get("project")
+            except DidaError:
+                continue
+            if owner not in (None, project):
+                raise Unavailable(
+                    f"{url} belongs to another project's system ({owner}), and this project's is not running there:"
+                    " start it with dida up, or give --url"
+                )
+            found = found or owner == project
+    return found
 
 
 @contextmanager

@@ -1,35 +1,36 @@
-"""Commands that start a system on this machine: `up`, `down`, `check`, `play`.
+"""Commands that start a system on this machine: `up`, `check`, `play`.
 
 `up` writes a script for the puppetmaster, and keeps that running: there is one way to start nodes.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import socket
 import subprocess
 import sys
 import webbrowser
-from collections.abc import Iterator
 from contextlib import suppress
-from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 from threading import Thread
-from typing import IO
+from typing import IO, Any
 
 import click
+from msgspec import json, structs
 
-from dida.cli.connection import FOLDER, STATE
+from dida.cli.config import Project, load, node_options
+from dida.cli.down import DISCARDED, STOP_TIMEOUT
+from dida.cli.inputs import read_input
+from dida.cli.output import warn
+from dida.cli.state import CONFIG, FOLDER, LAST_DATA, STATE, STOP_ERRORS, SystemState, claim, read_state
+from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import DidaError, UserError
 from dida.security.files import write
 
 TWISTD = "from twisted.scripts.twistd import run; run()"
 START = 60.0
 """Time-out for a system to start, in seconds."""
-END = 45.0
-"""Time-out for it to end, in seconds: longer than a node may take."""
 ENDING = (signal.SIGINT, signal.SIGTERM)
 PORTS = {"storage": 5001, "worker": 4001, "scheduler": 2000, "http": 8080}
 """Where each role begins to look for free ports."""
@@ -66,83 +67,55 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _running(folder: Path) -> int | None:
-    """Return the process whose system runs in a folder, or starts or ends there; None if there is none.
-
-    0: one begins this moment.
-    """
-    try:
-        with (folder / "lock").open() as lock:
-            flock(lock, LOCK_SH | LOCK_NB)
-    except FileNotFoundError:
-        return None
-    except BlockingIOError:
-        return int((folder / "lock").read_text() or 0)
-    return None
-
-
-def _lock(folder: Path) -> IO[str]:
-    """Claim a folder for one system, from before it starts until it has ended."""
-    folder.mkdir(exist_ok=True)
-    lock = (folder / "lock").open("a")
-    try:
-        flock(lock, LOCK_EX | LOCK_NB)
-    except BlockingIOError:
-        raise UserError("a system is running here already: dida down ends it") from None
-    lock.truncate(0)
-    (folder / STATE).unlink(missing_ok=True)  # of one that was killed
-    return lock
-
-
 @click.command()
 @click.argument("script", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--storage-nodes", type=click.IntRange(1, 99), default=3, help="number of storage nodes (default 3)")
-@click.option("--worker-nodes", type=click.IntRange(1, 99), default=2, help="number of workers (default 2)")
+@click.option("--storage-nodes", type=click.IntRange(1, 99), help="number of storage nodes (default 3)")
+@click.option("--worker-nodes", type=click.IntRange(1, 99), help="number of workers (default 2)")
 @click.option("--operators", type=click.Path(exists=True, file_okay=False), help="folder of operator files")
-@click.option("--data", type=click.Path(file_okay=False), help="folder for what shall survive a restart")
+@click.option("--data", type=click.Path(file_okay=False), help="directory for persistent data")
+@click.option("--memory", is_flag=True, help="keep data in memory only, even if dida.toml names a data directory")
 @click.option("--ports", type=click.IntRange(1024, 65_000), help="first port (default: 5001, 4001, 2000 and on)")
 @click.option("--http", type=click.IntRange(1, 65_535), help="port of the gateway (default: 8080 and on)")
-@click.option("--tls", is_flag=True, help="certificates for all nodes, and TLS between them")
+@click.option("--tls/--no-tls", default=None, help="certificates for all nodes, and TLS between them")
 @click.option("--open", "browser", is_flag=True, help="open the page in the browser when all nodes are ready")
 @click.option("--detach", is_flag=True, help="return when all nodes are ready; dida down ends them")
-def up(
-    script: Path | None,
-    storage_nodes: int,
-    worker_nodes: int,
-    operators: str | None,
-    data: str | None,
-    ports: int | None,
-    http: int | None,
-    tls: bool,
-    browser: bool,
-    detach: bool,
-) -> None:
+def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: Any) -> None:
     """Start a whole system on this machine; Ctrl-C ends it.
 
-    SCRIPT is played when the nodes are ready. State and logs are in the folder .dida.
+    Settings come from dida.toml in this directory, and flags override them. SCRIPT is checked first, and played when
+    the nodes are ready. State and logs are in the folder .dida.
     """
+    project = _settings(flags, memory)
+    options = node_options(project, CONFIG)
     folder = Path(FOLDER).absolute()
-    lock = _lock(folder)
+    options += [f"{role}.project={folder.parent}" for role in ("storage", "scheduler")]
+    lock = claim(folder)
+    if script is not None and not script.is_file():  # a pipe can be read only once
+        (folder / "script").write_bytes(read_input(str(script), MAX_SIZE))
+        script = folder / "script"
+    free = _Ports(project.ports)
+    storage = [f"localhost:{free.take('storage')}" for _ in range(project.storage_nodes)]
+    lines = [f"storage s{number} {url} 0" for number, url in enumerate(storage, 1)]
+    lines += [f"worker w{number} localhost:{free.take('worker')} 0" for number in range(1, project.worker_nodes + 1)]
+    scheduler = f"localhost:{free.take('scheduler')}"
+    lines.append(f"scheduler sc1 {scheduler}")
+    if project.http and not _is_free(project.http):
+        raise UserError(f"port {project.http} is in use, or may not be used: choose another --http")
+    gateway = project.http or free.take("http")
+    lines.append(f"http g1 localhost:{gateway}")
+    if script is not None:
+        _check_script(script, lines)
     if detach:
         _go_on_in_background(folder)
     print(os.getpid(), file=lock, flush=True)  # for dida down
-    free = _Ports(ports)
-    storage = [f"localhost:{free.take('storage')}" for _ in range(storage_nodes)]
-    lines = [f"storage s{number} {url} 0" for number, url in enumerate(storage, 1)]
-    lines += [f"worker w{number} localhost:{free.take('worker')} 0" for number in range(1, worker_nodes + 1)]
-    scheduler = f"localhost:{free.take('scheduler')}"
-    lines.append(f"scheduler sc1 {scheduler}")
-    if http and not _is_free(http):
-        raise UserError(f"port {http} is in use, or may not be used: choose another --http")
-    gateway = http or free.take("http")
-    lines.append(f"http g1 localhost:{gateway}")
     if free.taken:
         click.echo(f"ports    in use: {' '.join(map(str, free.taken))}; the next ones are taken")
     words = ["--stay", "--metrics", "0", "--logs", str(folder / "logs"), "--deadline", str(START)]
-    words += ["--operators", operators] if operators else []
-    words += ["--data", data] if data else []
+    words += ["--operators", project.operators] if project.operators else []
+    words += ["--data", project.data] if project.data else []
+    words += [f"--node-option={option}" for option in options]
     words += [f"--first={line}" for line in lines]
-    certificate = _certificates(folder / "tls", lines) if tls else None
+    certificate = _certificates(folder / "tls", lines) if project.tls else None
     early: list[int] = []
     for number in ENDING:  # while the process is being made nobody could end it
         signal.signal(number, lambda number, frame: early.append(number))
@@ -151,7 +124,8 @@ def up(
         stdin=script.open("rb") if script is not None else subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        text=True,
+        encoding="utf-8",
+        errors="replace",
         start_new_session=True,  # Ctrl-C is for this process, which ends that one in order
         env={**os.environ, **({"DIDA_TLS": str(certificate.parent)} if certificate is not None else {})},
     )
@@ -162,19 +136,56 @@ def up(
         if early:
             raise KeyboardInterrupt
         pcs = _await_ready(process.stdout, len(lines))
-        scheme = "https" if tls else "http"
-        state = {"pid": os.getpid(), "urls": [scheduler, *storage, *pcs], "http": f"{scheme}://localhost:{gateway}"}
-        if certificate is not None:
-            state["tls"] = str(certificate)
-        _say_next(operators, gateway, certificate)
-        write(folder / STATE, json.dumps(state).encode())
+        page = f"{'https' if project.tls else 'http'}://localhost:{gateway}"
+        urls = [scheduler, *storage, *pcs]
+        state = SystemState(urls, os.getpid(), page, str(certificate or ""), str(folder.parent), not project.data)
+        _report_data(project.data, folder)
+        if script is not None and detach:
+            click.echo(f"script   continues in the background; its results go to {FOLDER}/up.log")
+        _say_next(project.operators, gateway, certificate)
+        write(folder / STATE, json.encode(state))
         if browser:
-            webbrowser.open(str(state["http"]))
+            webbrowser.open(page)
         for line in process.stdout:
             click.echo(line, nl=False)
         sys.exit(process.wait())  # the script has a line quit, or the puppetmaster was ended
     finally:
         _end(process, folder)
+
+
+def _settings(flags: dict[str, Any], memory: bool) -> Project:
+    """Return the settings of dida.toml, overridden by the flags that were given."""
+    if memory and flags["data"]:
+        raise click.UsageError("--memory and --data exclude each other")
+    given = {name: value for name, value in flags.items() if value is not None}
+    project = structs.replace(load(Path(CONFIG), Project), **given)
+    data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
+    if operators and not os.path.isdir(operators):
+        raise UserError(f"{CONFIG}: invalid operators: {operators} is not a directory")
+    return structs.replace(project, data=None if memory else data, operators=operators)
+
+
+def _check_script(script: Path, nodes: list[str]) -> None:
+    """Raise UserError if the script has lines that cannot succeed after the lines that start the nodes."""
+    from dida.console.script import parse_script
+    from dida.puppetmaster import checking
+    from dida.services.stock import stock_folder
+
+    lines = parse_script("\n".join(nodes).encode()) + parse_script(read_input(str(script), MAX_SIZE), str(script))
+    if wrong := checking.check(lines, [stock_folder("pmscripts")], ()):
+        raise UserError("\n".join(f"{line}: {problem}" for line, problem in wrong))
+
+
+def _report_data(data: str | None, folder: Path) -> None:
+    """Warn if the system keeps nothing, or does not use the data directory that it used before."""
+    record = folder / LAST_DATA
+    previous = os.fsdecode(record.read_bytes()) if record.exists() else ""
+    if data:
+        write(record, os.fsencode(data))
+    else:
+        warn(f"this system is memory-only: records are lost when it stops; use --data DIR, or set data in {CONFIG}")
+    if os.path.isdir(previous) and not (data and os.path.realpath(data) == os.path.realpath(previous)):
+        warn(f"the previous system here used --data {previous}: those records are still there, but are not loaded")
 
 
 def _certificates(folder: Path, lines: list[str]) -> Path:
@@ -250,49 +261,34 @@ def _say_next(own: str | None, gateway: int, certificate: Path | None) -> None:
 
 
 def _end(process: subprocess.Popen[str], folder: Path) -> None:
-    """End the puppetmaster, which ends its nodes."""
+    """Stop the puppetmaster, which stops its nodes. Exit with status 1 if one of them fails to stop cleanly."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second dida down must not release the lock early
+    state = None
+    with suppress(UserError):
+        state = read_state(folder)
     (folder / STATE).unlink(missing_ok=True)
-    assert process.stdout is not None
-    if process.poll() is None:
-        process.send_signal(signal.SIGTERM)
-        Thread(target=_pass_on, args=(process.stdout,), daemon=True).start()
-        try:
-            process.wait(END)
-        except subprocess.TimeoutExpired:
-            process.kill()
-
-
-def _pass_on(output: IO[str]) -> None:
-    for line in _lines(output):
-        click.echo(line, nl=False)
-
-
-def _lines(output: IO[str]) -> Iterator[str]:
+    errors: list[str] = []
+    process.send_signal(signal.SIGTERM)
+    reader = Thread(target=_pass_on, args=(process.stdout, errors), daemon=True)
+    reader.start()
     try:
-        yield from output
-    except ValueError:  # it is closed
-        return
+        process.wait(STOP_TIMEOUT - 5)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        errors.append(f"the nodes did not stop in time: see the logs in {folder / 'logs'}\n")
+    reader.join(2)
+    if state is not None and state.memory_only:
+        warn(DISCARDED)
+    if errors:
+        write(folder / STOP_ERRORS, "".join(errors).encode())
+        sys.exit(1)
 
 
-@click.command()
-def down() -> None:
-    """End the system that `dida up --detach` has started in this folder."""
-    folder = Path(FOLDER).absolute()
-    if (pid := _running(folder)) is None:
-        raise UserError("no system of dida up runs in this folder")
-    from dida.protocols.clock import monotonic, sleep
-
-    told, give_up = False, monotonic() + END
-    while monotonic() < give_up:
-        if pid and not told:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
-            told = True
-        sleep(0.05)  # another session's process can't be waited for
-        if (pid := _running(folder)) is None:
-            click.echo("stopped")
-            return
-    raise DidaError("unavailable", f"process {pid} has not ended after {END:g} s")
+def _pass_on(output: IO[str], errors: list[str]) -> None:
+    for line in output:
+        if line.startswith(("failed ", "left ")):
+            errors.append(line.split(maxsplit=1)[1])
+        click.echo(line, nl=False)
 
 
 @click.command()
@@ -307,8 +303,9 @@ def check(file: Path) -> None:
         click.echo(f"{file}: ok, {' '.join(operators_in(file)) or 'no class with a method process_record'}")
         return
 
-    content = file.read_bytes()
-    if content.lstrip().startswith(b"operator "):
+    content = read_input(str(file), MAX_SIZE)
+    words = (word for _, text, _ in decoded_lines(content) for word in text.partition("#")[0].split())
+    if next(words, "") == "operator":
         names = Application.parse(content, str(file)).operators
         click.echo(f"{file}: ok, {' '.join(names)}")
         return

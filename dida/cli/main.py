@@ -18,7 +18,8 @@ from dida.errors import BAD_REQUEST, Damaged, DidaError, exit_status, plain
 
 INTERRUPTED = 130
 COMMANDS = {
-    "local": ("up", "down", "check", "play"),
+    "local": ("up", "check", "play"),
+    "down": ("down",),
     "runs": ("run", "map", "runs", "show", "cancel"),
     "records": ("get", "put", "cas", "delete", "history", "list", "watch"),
     "nodes": ("status", "workers", "operators", "drain", "top"),

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dida.text import escape_controls
+
 if TYPE_CHECKING:
     from dida.console.style import Page
 
@@ -24,6 +26,11 @@ def page() -> Page:
     if not sys.stdout.isatty():
         return Page()
     return Page(get_terminal_size().columns, Style(not os.environ.get("NO_COLOR")))
+
+
+def warn(text: str, prefix: str = "dida: ") -> None:
+    """Print a message on standard error, with any control characters escaped."""
+    click.echo(prefix + escape_controls(text), err=True)
 
 
 def emit(

@@ -9,6 +9,16 @@ import click
 from dida.errors import UserError
 
 FILES = {
+    "dida.toml": """# Settings for dida up. Its flags override them.
+data = "data"  # directory for records and runs; without it they are kept in memory only
+storage-nodes = 3
+worker-nodes = 2
+
+# Any node option can go in a table named storage, worker, scheduler or gateway:
+#
+# [worker]
+# threads = 64
+""",
     "operators/greet.py": '''"""Operators: each class is one step of a chain. Changes count at once."""
 
 
@@ -77,7 +87,7 @@ if __name__ == "__main__":
 @click.command()
 @click.argument("folder", default=".", type=click.Path(file_okay=False, path_type=Path))
 def init(folder: Path) -> None:
-    """Make a FOLDER to begin with: two operators, an application, inputs, a script, a test."""
+    """Make a FOLDER to begin with: settings, two operators, an application, inputs, a script, a test."""
     there = [name for name in FILES if (folder / name).exists()]
     if there:
         raise UserError(f"{folder / there[0]} exists already: choose another folder")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Protocol
 
 from attrs import frozen
@@ -18,6 +19,7 @@ from dida.pcs.messages import (
     Elsewhere,
     Know,
     NodeEntry,
+    Output,
     Own,
     Pause,
     Resume,
@@ -39,6 +41,9 @@ OWN_TIME = 60.0
 """Time that one `own` stays open, in seconds."""
 OWN_INTERVAL = 20.0
 """Time between two `own`, in seconds: one is always open."""
+
+_FAILED_EXIT = re.compile(r"exit status [1-9]|signal (?!SIGTERM)")
+_LOGGED_ERROR = re.compile(r'#(?:error|critical)\] (.*)|"level": "(?:error|critical)".*"event": "(.*)"')
 
 _log = Logger()
 
@@ -99,6 +104,16 @@ class Pcs:
     async def stop(self, id: str | None = None, seconds: float = STOP_DEADLINE, within: float | None = None) -> None:
         """End a node, or all, in order; at once after `within` seconds. Time out after `seconds`."""
         await self.ask(Stop(id=id, within=within, deadline=seconds))
+
+    async def exit_error(self, id: str) -> str:
+        """Describe how a node failed, with the last error it logged; empty if it exited cleanly."""
+        table = grammar.structure((await self.ask(WatchNodes())).object, NodeTable)
+        entry = next((entry for entry in table.nodes if entry.id == id), None)
+        if entry is None or not _FAILED_EXIT.match(entry.ended):
+            return ""
+        errors = _LOGGED_ERROR.findall("\n".join((await self.ask(Output(id))).object["lines"]))
+        reason = f": {''.join(errors[-1])}" if errors else ""
+        return f"{entry.role} {id} did not stop cleanly ({entry.ended}){reason}; see {entry.log}"
 
     async def pause(self, id: str) -> None:
         """Stop a node's process."""

@@ -86,6 +86,17 @@ def node_arguments(
     return [*words, *shared]
 
 
+def node_option(text: str) -> tuple[str, str]:
+    """Parse `ROLE.NAME[=VALUE]` into the role and the node's command-line argument."""
+    role, _, option = text.partition(".")
+    if role not in ROLES or not option:
+        raise UserError(f"invalid node option {text!r}: write ROLE.NAME=VALUE, as in worker.threads=64")
+    name, _, value = option.partition("=")
+    if name == "drain" and not value.replace(".", "", 1).isdecimal():  # the PCS reads this one too
+        raise UserError(f"invalid node option {text!r}: expected a number of seconds")
+    return role, f"--{option}"
+
+
 def data_folder(data: str, id: str) -> str:
     """Return the data folder of a node."""
     return os.path.join(data, quote(id, safe=" ")[:100])

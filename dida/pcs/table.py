@@ -76,13 +76,14 @@ class Processes:
         data: str | None = None,
         url: Address | None = None,
         shared: Sequence[str] = (),
+        node_options: Sequence[tuple[str, str]] = (),
     ) -> None:
         """`most`: running nodes; `keep`: leave nodes running at the end; `operators`: the workers' operators folder;
         `kept`: file with the table of running nodes; `max_memory`: memory of all storage nodes together, in bytes;
         `drain`: the nodes' `--drain`, None: their default; `restart`: restart nodes without an owner when they fail;
         `folder` keeps other PCSs out of `logs`, or chooses another folder; `command_line` returns a node's command;
         `data` is the folder with the data folders of nodes, None: they have none; `shared` are options
-        that all of them have."""
+        that all of them have; `node_options` are (role, argument) pairs, which override the others."""
         self.reactor = reactor
         self.logs = os.path.abspath(logs)
         self.most = most
@@ -98,6 +99,7 @@ class Processes:
         self.data = data
         self.url = url
         self.shared = shared
+        self.node_options = node_options
         self.running = False
         """Whether it has begun and not ended."""
         self._kept = KeptTable(os.path.join(self.logs, kept))
@@ -158,6 +160,7 @@ class Processes:
             self._put_aside(Path(data_folder(self.data, request.id)))
         if request.role == "storage":
             words.append(f"--max-memory={self._share(request)}")
+        words += [word for role, word in self.node_options if role == request.role]
         for old in [node for node in self._nodes.values() if not node.alive][: -MAX_ENDED or None]:
             del self._nodes[old.entry.id]
         url = f"http://{Address.parse(request.url)}"
@@ -197,7 +200,8 @@ class Processes:
 
     def _process(self, entry: NodeEntry, words: Sequence[str], drain: float | None = None) -> NodeProcess:
         if drain is None:
-            drain = DRAIN if self.drain is None else self.drain
+            given = (float(word.partition("=")[2]) for word in reversed(words) if word.startswith("--drain="))
+            drain = next(given, DRAIN if self.drain is None else self.drain)
         return NodeProcess(self.reactor, entry, self, words, drain, grace=self.timing.grace)
 
     def _enter(self, node: NodeProcess) -> None:

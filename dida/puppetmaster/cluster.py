@@ -21,7 +21,7 @@ from dida.client.scheduler_client import SchedulerClient
 from dida.console.commands import HttpCommand, NodeCommand, SchedulerCommand, StorageCommand, WorkerCommand
 from dida.errors import DidaError, UserError, plain
 from dida.pcs.client import Pcs
-from dida.pcs.messages import ROLES, Elsewhere, Start
+from dida.pcs.messages import ROLES, STOP_DEADLINE, Elsewhere, Start
 from dida.puppetmaster.attaching import RunningSystem
 from dida.puppetmaster.node_calls import CLOSE_TIME, NodeCalls
 from dida.puppetmaster.nodes import ENDED, FAILED, PLANNED, READY, STARTING, Node, Nodes
@@ -34,6 +34,8 @@ HURRIED = 1.0
 """Time for a worker to finish its current work when nobody waits for it any more, in seconds."""
 END_DEADLINE = 10.0
 """Time-out for a PCS to end a node, in seconds."""
+STOP_ORDER = ((("worker", "http"), END_DEADLINE), (("scheduler",), END_DEADLINE), (("storage",), STOP_DEADLINE))
+"""The roles that are stopped together, each with its time-out."""
 
 _log = Logger()
 
@@ -70,6 +72,7 @@ class Cluster:
         debug_url: Callable[[str, Callable[[], Ok]], str] | None = None,
         who_listens: Callable[[Address], Coroutine[Any, Any, str]] | None = None,
         fresh: bool = False,
+        private_pcs: bool = False,
     ) -> None:
         """`name`: of the puppetmaster; `owner`: the name that nodes end with, empty if they are left running;
         `debug_url` opens the debug port on an address of this machine; `who_listens` describes the node that listens
@@ -78,7 +81,9 @@ class Cluster:
         self.deadline = deadline
         self.owner = owner
         self.nodes = Nodes()
-        self.pcs_directory = PcsDirectory(reactor, pcs, self, name=name or owner, owner=owner, local_pcs=local_pcs)
+        self.pcs_directory = PcsDirectory(
+            reactor, pcs, self, name=name or owner, owner=owner, local_pcs=local_pcs, private=private_pcs
+        )
         self.calls = NodeCalls(reactor)
         self.scheduler = SchedulerClient(reactor, self.nodes.scheduler_address, deadline)
         self._listener = listener
@@ -300,6 +305,17 @@ class Cluster:
         node = self.nodes.running(id)
         await self._pcs_that_started(node).stop(id, self.deadline)
         self._lose(node, STOPPED, expected=True)
+        if error := await self.stop_error(node):
+            raise UserError(error)
+
+    async def stop_error(self, node: Node) -> str:
+        """Describe the failure of a stopped node that held data; empty if it stopped cleanly."""
+        if node.pcs is None or node.role not in ("storage", "scheduler"):
+            return ""
+        try:
+            return await node.pcs.exit_error(node.id)
+        except DidaError as problem:
+            return f"cannot tell whether {node.id} stopped cleanly: {plain(problem)}"
 
     async def pause(self, id: str, paused: bool) -> None:
         """Stop a node's process, or continue it."""
@@ -353,17 +369,29 @@ class Cluster:
     # --- the end --------------------------------------------------------------------------------
 
     async def stop_nodes(self) -> list[Node]:
-        """Shut down all nodes started here; return those whose PCS does not answer."""
+        """Shut down all nodes started here; return those whose PCS does not answer.
+
+        Workers go first and storage nodes last, so that a step that finishes meanwhile can write and is recorded.
+        """
         living = [node for node in self.started_here() if node.pcs is not None]
+        left: list[Node] = []
+        for roles, seconds in STOP_ORDER:
+            silent = {node.pcs for node in left if node.pcs and not node.pcs.answers}
+            batch = [node for node in living if node.role in roles]
+            left += [node for node in batch if node.pcs in silent]
+            left += await self._stop_all([node for node in batch if node.pcs not in silent], seconds)
+        return [node for node in living if node in left]
+
+    async def _stop_all(self, nodes: list[Node], seconds: float) -> list[Node]:
         stopped = await DeferredList(
             [
-                Deferred.fromCoroutine(node.pcs.stop(node.id, END_DEADLINE, HURRIED if node.role == "worker" else None))
-                for node in living
+                Deferred.fromCoroutine(node.pcs.stop(node.id, seconds, HURRIED if node.role == "worker" else None))
+                for node in nodes
                 if node.pcs
             ],
             consumeErrors=True,
         )
-        return [node for node, (success, _) in zip(living, stopped, strict=True) if not success]
+        return [node for node, (success, _) in zip(nodes, stopped, strict=True) if not success]
 
     def started_here(self) -> list[Node]:
         """Return the running nodes that end with the puppetmaster."""

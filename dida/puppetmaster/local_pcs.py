@@ -49,6 +49,7 @@ class LocalPcs:
         keep: bool,
         wanted: Mapping[str, str | None],
         say: Callable[[str], None],
+        node_options: Sequence[str] = (),
     ) -> None:
         self.reactor = reactor
         self.name = name
@@ -56,6 +57,7 @@ class LocalPcs:
         self.keep = keep
         self._wanted = wanted
         self._say = say
+        self._node_options = node_options
         self._process: PcsProcess | None = None
         self._stopping = False
 
@@ -100,6 +102,7 @@ class LocalPcs:
             for name in ("operators", "data", "metrics")
             if self._wanted[name] is not None
         ]
+        words += [f"--node-option={option}" for option in self._node_options]
         log = os.path.join(self.logs, "pcs.log")
         process = self._process = PcsProcess(self.reactor, address, self.name, log, self.keep, words, self._ended)
         try:

@@ -39,7 +39,7 @@ class PcsDirectory:
     """The PCSs by host; `listener` hears what happens at each.
 
     `name` is the puppetmaster's: the PCSs that it starts serve that name for as long as it sends `own` to them. `owner`
-    is the name that nodes end with, empty if they are left running.
+    is the name that nodes end with, empty if they are left running. `private`: never use a shared PCS on this machine.
     """
 
     def __init__(
@@ -51,12 +51,14 @@ class PcsDirectory:
         name: str,
         owner: str,
         local_pcs: LocalPcsStarter | None = None,
+        private: bool = False,
     ) -> None:
         self.reactor = reactor
         self.name = name
         self.owner = owner
         self._listener = listener
         self._local_pcs = local_pcs
+        self._private = private
         self._addresses = {HERE: Address(HERE, 10_000)}
         self._addresses.update((address.machine, address) for address in pcs)
         self._pcs: dict[str, Pcs] = {}
@@ -135,6 +137,8 @@ class PcsDirectory:
             if key != HERE or self._local_pcs is None:
                 raise UserError(f"{taken}: start one for all there with twistd dida-pcs, at another port")
             return await self._local_pcs.start(address, taken)
+        if self._private and key == HERE and self._local_pcs is not None:
+            return await self._local_pcs.start(address, f"the PCS at {address} has its own settings")
         self._found(address, reply.object)
         return address
 

@@ -73,7 +73,9 @@ class Session(ConsoleListener):
             "metrics": options["metrics"],
             "logs": None if options["logs"] == DEFAULT_LOGS else options["logs"],
         }
-        self.local_pcs = LocalPcs(reactor, self.name, self.logs, options["keep"], wanted, self.console.say_aside)
+        self.local_pcs = LocalPcs(
+            reactor, self.name, self.logs, options["keep"], wanted, self.console.say_aside, options["node-option"]
+        )
         self.debug_ports = DebugPorts(reactor, int(options["debug-port"]), self.console.say)
         self.runner = ScriptRunner(self._cluster, folders, self.console)
         self.cluster = self.runner.cluster
@@ -97,6 +99,7 @@ class Session(ConsoleListener):
             local_pcs=self.local_pcs,
             debug_url=self.debug_ports.url,
             fresh=bool(self.options["fresh"]),
+            private_pcs=bool(self.options["node-option"]),
             who_listens=partial(who_listens, self.reactor),
         )
 
@@ -164,8 +167,12 @@ class Session(ConsoleListener):
 
     async def _stop_nodes(self, running: Sequence[Node]) -> None:
         left = await self.cluster.stop_nodes()
-        await self.local_pcs.stop()
         paint = self.console.page.paint
+        for node in running:
+            if node not in left and (error := await self.cluster.stop_error(node)):
+                self.console.say(paint.word(BAD, printable(f"failed   {error}")))
+                atexit.register(_exit, 1)
+        await self.local_pcs.stop()
         if len(running) > len(left):
             self.console.say(paint.word(FAINT, f"stopped  {counted(len(running) - len(left), 'node')}"))
         if left:

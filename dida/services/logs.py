@@ -8,14 +8,24 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import stat
 from threading import Lock
 from typing import Any
 
-from twisted.logger import FileLogObserver, ILogObserver, LogEvent, Logger, formatEvent, formatTime, textFileLogObserver
+from twisted.logger import (
+    FileLogObserver,
+    ILogObserver,
+    LogEvent,
+    Logger,
+    formatEvent,
+    formatEventAsClassicLogText,
+    formatTime,
+)
 
 from dida.errors import UserError
 from dida.pcs.log_folder import KEPT_LOGS
+from dida.text import escape_controls
 
 LOG_FORMATS = ("text", "json")
 LOG_SIZE = 5_000_000
@@ -35,7 +45,7 @@ def log_format(text: str) -> str:
 def observer(out: Any, node: str, form: str) -> ILogObserver:
     """Return what writes events of the log of `node` to a file: as text, or as one JSON object a line."""
     if form == "text":
-        return textFileLogObserver(out)
+        return FileLogObserver(out, lambda event: escape_controls(formatEventAsClassicLogText(event) or ""))
 
     def line(event: LogEvent) -> str:
         members: dict[str, Any] = {
@@ -47,7 +57,8 @@ def observer(out: Any, node: str, form: str) -> ILogObserver:
         }
         if "log_failure" in event:
             members["traceback"] = event["log_failure"].getTraceback()
-        return f"{json.dumps(members, ensure_ascii=False, default=str)}\n"
+        text = json.dumps(members, ensure_ascii=False, default=str)  # escapes only the controls below 0x20
+        return re.sub(r"[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text) + "\n"
 
     return FileLogObserver(out, line)
 

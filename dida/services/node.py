@@ -119,7 +119,7 @@ class Options(usage.Options):
         super().__init_subclass__()
         for name, method in list(vars(cls).items()):
             if name.startswith("opt_"):
-                setattr(cls, name, _named_option(name.removeprefix("opt_"), method))
+                setattr(cls, name, _named_option(name.removeprefix("opt_").replace("_", "-"), method))
         for option in cls.__dict__.get("optParameters", ()):
             if len(option) > 4:
                 option[4] = _named(option[0], option[4])
@@ -206,6 +206,7 @@ class NodeOptions(Options):
             coerced(metrics_address),
         ],
         ["log-format", None, "text", "text, or json: one object a line", coerced(log_format)],
+        ["project", None, None, "project directory to report in status; set by dida up"],
     ]
     optParameters += security.PARAMETERS
     optFlags = [["debug", None, "log what goes on, line by line"], *security.FLAGS]
@@ -353,8 +354,9 @@ def serve(node: Node, options: NodeOptions, reactor: Any) -> NodeService:
     port = listening(node, options, reactor)
     service = NodeService(options["id"], node, port, options.process)
     metrics = metrics_port(options, reactor, Exposition(reactor, port.factory.metrics))
+    extra = {"project": options["project"]} if options["project"] else {}
+    node.about_port = lambda: {**security.status(), **extra}
     if metrics is not None:
-        at = metrics.address(options.address)
-        node.about_port = lambda: {**security.status(), "metrics": at}
+        extra["metrics"] = metrics.address(options.address)
         metrics.setServiceParent(service)
     return service

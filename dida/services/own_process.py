@@ -97,7 +97,7 @@ class OwnProcess:
 
     def log_to(self, application: Any) -> None:
         """The log of a twistd application is this process's."""
-        if self._log is not None or (self.log_format != "text" and self._to_console):
+        if self._log is not None or self._to_console:
             application.setComponent(ILogObserver, observer(self._log or sys.stdout, self.name, self.log_format))
 
     def write_pid(self) -> None:

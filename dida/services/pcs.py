@@ -23,6 +23,7 @@ from twisted.python import usage
 from twisted.python.failure import Failure
 
 from dida.addresses import Address, node_id
+from dida.pcs.launch import node_option
 from dida.pcs.log_folder import LogFolder
 from dida.pcs.node import PcsNode
 from dida.pcs.processes import LineWriter
@@ -83,6 +84,14 @@ class Options(NodeOptions):
         ["attached", None, "end with standard input, for a PCS that another program starts"],
     ]
 
+    def __init__(self) -> None:
+        super().__init__()
+        self["node-option"] = []
+
+    def opt_node_option(self, text: str) -> None:
+        """ROLE.NAME=VALUE: an option for every node of that role, as in worker.threads=64; repeatable"""
+        self["node-option"].append(node_option(text))
+
     def postOptions(self) -> None:
         super().postOptions()
         if self["restart"] not in ("never", "on-failure"):
@@ -126,6 +135,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         data=os.path.abspath(options["data"]) if options["data"] is not None else None,
         url=options.address,
         shared=_shared(options),
+        node_options=options["node-option"],
     )
     if options["attached"]:
         _attach(reactor)

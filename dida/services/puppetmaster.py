@@ -9,13 +9,14 @@ from typing import Any, cast
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
-from twisted.logger import ILogObserver, textFileLogObserver
+from twisted.logger import ILogObserver
 
 from dida.addresses import Address
 from dida.errors import UserError
+from dida.pcs.launch import node_option
 from dida.puppetmaster.session import DEFAULT_LOGS, Session
 from dida.services import security
-from dida.services.logs import NodeLog
+from dida.services.logs import NodeLog, observer
 from dida.services.node import Options as CommonOptions
 from dida.services.node import number
 from dida.services.own_process import shared_reactor
@@ -59,6 +60,7 @@ class Options(CommonOptions):
         self["attach"] = []
         self["files"] = []
         self["first"] = []
+        self["node-option"] = []
 
     def opt_pcs(self, url: str) -> None:
         """URL of a PCS, http://HOST:PORT; repeatable, one per machine. [default: http://localhost:10000]"""
@@ -77,6 +79,11 @@ class Options(CommonOptions):
             raise UserError(f"--files {folder}: no such folder")
         self["files"].append(folder)
 
+    def opt_node_option(self, text: str) -> None:
+        """ROLE.NAME=VALUE: an option for this machine's nodes of that role, which get a private PCS; repeatable."""
+        node_option(text)
+        self["node-option"].append(text)
+
     def opt_first(self, line: str) -> None:
         """Line to play before the script; repeatable."""
         self["first"].append(line)
@@ -93,7 +100,7 @@ class PuppetMasterService(Service):
         super().setServiceParent(parent)
         if not any(self._twistd.get(option) for option in ("logfile", "logger", "syslog")):
             log = cast(Any, NodeLog(os.path.join(self.session.logs, "puppetmaster.log")))
-            parent.setComponent(ILogObserver, textFileLogObserver(log))
+            parent.setComponent(ILogObserver, observer(log, "puppetmaster", "text"))
 
     def startService(self) -> None:
         super().startService()

@@ -9,11 +9,16 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import contextmanager
+from fcntl import LOCK_EX, flock
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from dida.cli.main import main
 from tests.support.nodes import environment, free_port, until
+from tests.support.whole import OPERATORS
 
 pytestmark = pytest.mark.system
 DIDA = [sys.executable, "-m", "dida.cli.main"]
@@ -28,7 +33,7 @@ def dida(folder: Path, *words: str) -> tuple[int, str]:
 def test_one_system_in_a_folder(tmp_path: Path) -> None:
     """A second one is refused while the first still starts; and that can be ended already, at any moment."""
     lock = tmp_path / ".dida/lock"
-    words = [*DIDA, "up", "--detach", "--storage-nodes", "1", "--ports", str(free_port())]
+    words = [*DIDA, "up", "--detach", "--data", "data", "--storage-nodes", "1", "--ports", str(free_port())]
     with subprocess.Popen(words, cwd=tmp_path, env=environment(), stdout=subprocess.DEVNULL) as first:
         until("it has claimed the folder", lock.exists)
         refusal = "dida: a system is running here already: dida down ends it\n"
@@ -75,3 +80,94 @@ def test_the_script_to_begin_with(tmp_path: Path) -> None:
     script.write_text(re.sub(r":\d+", lambda port: f":{free_port()}", script.read_text()))
     status, text = dida(tmp_path, "play", "script")
     assert status == 0 and "2 runs: 2 done" in text, text
+
+
+SMALL = "--detach", "--storage-nodes", "1", "--worker-nodes", "1"
+
+
+@contextmanager
+def running(folder, *words, port=None):
+    """Run a small system in the folder; yields what `dida up` printed."""
+    folder.mkdir(exist_ok=True)
+    status, text = dida(folder, "up", *SMALL, "--ports", str(port or free_port()), *words)
+    try:
+        assert status == 0, text
+        yield text
+    finally:
+        dida(folder, "down")
+
+
+def nodes_of(folder):
+    return {node["id"]: node for node in json.loads(dida(folder, "status", "-o", "json")[1])["nodes"]}
+
+
+def test_a_new_project_is_persistent(tmp_path):
+    """dida.toml supplies the data directory and node options, and flags override it."""
+    dida(tmp_path, "init")
+    with (tmp_path / "dida.toml").open("a") as file:
+        file.write('[storage]\nmax_memory = "300M"\n')
+    with running(tmp_path) as text:
+        assert "memory-only" not in text
+        nodes = nodes_of(tmp_path)
+        assert "s2" not in nodes and nodes["s1"]["max_memory"] == 300 * 2**20
+        dida(tmp_path, "put", "k", "v")
+        assert dida(tmp_path, "down") == (0, "stopped\n")
+    with running(tmp_path, "--memory") as text:
+        assert "memory-only" in text and "used --data data" in text
+        assert "memory-only" in dida(tmp_path, "down")[1]
+    with running(tmp_path):
+        assert dida(tmp_path, "get", "k") == (0, "v\n")
+
+
+def test_commands_do_not_reach_another_project(tmp_path, monkeypatch):
+    """Not through a stale state file, a dead node's port, or the default address."""
+    mine, other, port = tmp_path / "mine", tmp_path / "other", free_port()
+    state = mine / ".dida/system.json"
+    with running(mine, port=port):
+        stale = state.read_bytes()
+    state.write_bytes(stale)
+    assert "is not running" in dida(mine, "get", "k")[1]
+    with running(other, port=port):
+        dida(other, "put", "k", "v")
+        status, text = dida(mine, "delete", "k")
+        assert status == 3 and str(other) in text
+        with (mine / ".dida/lock").open() as lock:
+            flock(lock, LOCK_EX)
+            assert dida(mine, "delete", "k")[0] == 3
+        state.unlink()
+        monkeypatch.chdir(mine)
+        monkeypatch.setenv("HOME", str(tmp_path))
+        monkeypatch.setattr("dida.cli.connection.DEFAULT", nodes_of(other)["sc1"]["url"])
+        assert CliRunner().invoke(main, ["delete", "k"]).exit_code == 3
+        assert dida(other, "get", "k") == (0, "v\n")
+
+
+@pytest.mark.parametrize(
+    ("seconds", "flags", "interrupted"), [(25, (), 1), (25, ("--wait", "0.3"), 1), (2, ("--wait",), 0)]
+)
+def test_down_names_or_awaits_unfinished_runs(tmp_path, seconds, flags, interrupted):
+    (tmp_path / "operators").mkdir()
+    (tmp_path / "operators/ops.py").write_text(OPERATORS)
+    with running(tmp_path):
+        run = dida(tmp_path, "run", str(seconds), "Sleeps", "--detach")[1].strip()
+        status, text = dida(tmp_path, "down", *flags)
+    assert (status, text.count(f"{run}  Sleeps")) == (0, interrupted), text
+
+
+def test_down_reports_a_storage_node_that_fails_to_stop(tmp_path):
+    """The node is paused with a fatal signal pending, which arrives when the shutdown resumes it."""
+    with running(tmp_path):
+        pid = nodes_of(tmp_path)["s1"]["pid"]
+        os.kill(pid, signal.SIGSTOP)
+        until("it is paused", lambda: ") T " in Path(f"/proc/{pid}/stat").read_text())
+        os.kill(pid, signal.SIGUSR2)
+        status, text = dida(tmp_path, "down")
+    assert status == 1 and "storage s1 did not stop cleanly (signal SIGUSR2)" in text, text
+
+
+@pytest.mark.parametrize("line", ["clinet 1 app", "populate missing", "crash s9"])
+def test_a_bad_script_starts_nothing(tmp_path, line):
+    (tmp_path / "bad").write_text(f"status\n{line}\n")
+    status, text = dida(tmp_path, "up", "bad", *SMALL, "--ports", str(free_port()))
+    assert dida(tmp_path, "down")[0] == 2
+    assert status == 2 and text.startswith(f"dida: bad line 2: {line}: ")

@@ -1,0 +1,105 @@
+"""`dida down`: stop the system of `dida up`, and report what that interrupts or discards."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dida.cli.connection import system
+from dida.cli.output import warn
+from dida.cli.state import FOLDER, STOP_ERRORS, read_state, running_pid
+from dida.errors import DidaError, Unavailable, UserError, plain
+from dida.protocols.clock import monotonic, sleep
+
+STOP_TIMEOUT = 120.0
+"""Seconds for a system to stop: longer than its nodes and its PCS may take, one after the other."""
+QUERY_TIMEOUT = 3.0
+"""Seconds for the scheduler to list its runs."""
+MAX_LISTED = 20
+"""Interrupted runs that are named; the rest are counted."""
+DISCARDED = "this system was memory-only: its records and runs are discarded"
+
+
+@click.command()
+@click.option(
+    "--wait",
+    type=click.FloatRange(0),
+    is_flag=False,
+    flag_value=600.0,
+    default=0.0,
+    metavar="[SECONDS]",
+    help="let unfinished runs finish first, for at most this long (600 if no number is given)",
+)
+def down(wait: float) -> None:
+    """Stop the system that `dida up` started in this directory, and list the runs that this interrupts."""
+    folder = Path(FOLDER).absolute()
+    if running_pid(folder) is None:
+        raise UserError("no system of dida up runs in this folder")
+    state = None
+    try:
+        if (state := read_state(folder)) is not None:
+            _report(_wait_for_runs(wait), state.memory_only)
+    except DidaError as problem:
+        if wait:
+            raise Unavailable(f"cannot wait for runs ({plain(problem)}): leave out --wait to stop anyway") from None
+        if state is not None:
+            warn(f"cannot tell which runs are interrupted: {plain(problem)}")
+    _stop(folder)
+    click.echo("stopped")
+    if state is not None and state.memory_only:
+        warn(DISCARDED)
+    if (folder / STOP_ERRORS).exists():
+        for line in (folder / STOP_ERRORS).read_text("utf-8").splitlines():
+            warn(line)
+        sys.exit(1)
+
+
+def _wait_for_runs(seconds: float) -> list[dict[str, Any]]:
+    """Wait until no run is unfinished, or the time is up; return those that remain."""
+    from dida.wire.runs import ListRuns
+
+    give_up = monotonic() + seconds
+    with system(None, deadline=max(QUERY_TIMEOUT, min(seconds, 30.0))) as client:
+        any_run = ListRuns(state="going on", limit=1)
+        if seconds and client.runs(any_run)["runs"]:
+            warn(f"waiting up to {seconds:g} s for runs to finish")
+            while monotonic() < give_up and client.runs(any_run)["runs"]:
+                sleep(0.2)
+        runs: list[dict[str, Any]] = []
+        cursor: str | None = ""
+        while cursor is not None:
+            page = client.runs(ListRuns(state="going on", from_=cursor))
+            runs += page["runs"]
+            cursor = page.get("next")
+        return runs
+
+
+def _report(runs: list[dict[str, Any]], memory_only: bool) -> None:
+    from dida.console.tables import counted
+
+    if not runs:
+        return
+    fate = "will be lost" if memory_only else "will resume at the next dida up"
+    click.echo(f"interrupting {counted(len(runs), 'run')}, which {fate} (--wait SECONDS lets runs finish):")
+    for run in runs[::-1][:MAX_LISTED]:
+        click.echo(f"  {run['run']}  {' '.join(run['operators'])}")
+    if len(runs) > MAX_LISTED:
+        click.echo(f"  and {len(runs) - MAX_LISTED} more")
+
+
+def _stop(folder: Path) -> None:
+    signalled, give_up = False, monotonic() + STOP_TIMEOUT
+    while (pid := running_pid(folder)) is not None:
+        if monotonic() > give_up:
+            raise Unavailable(f"process {pid} has not ended after {STOP_TIMEOUT:g} s")
+        if pid and not signalled:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+            signalled = True
+        sleep(0.05)  # it is not our child, so we cannot wait for it

@@ -1,0 +1,38 @@
+"""dida.toml and the profile."""
+
+import pytest
+
+from dida.cli.config import Project, load, node_options
+from dida.errors import UserError
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_node_options(tmp_path, encoding):
+    text = (
+        'worker_nodes = 4\r\n[worker]\r\nthreads = 8\r\ndebug = true\r\n[gateway]\r\nhost = ["a", "b"]\r\ndebug = false'
+    )
+    (tmp_path / "f").write_bytes(text.encode(encoding))
+    project = load(tmp_path / "f", Project)
+    assert project.worker_nodes == 4
+    assert node_options(project, "f") == ["worker.threads=8", "worker.debug", "http.host=a", "http.host=b"]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (b'Data = "d"', "unknown setting 'Data': did you mean data"),
+        (b"storage-nodes = 0", "invalid storage-nodes: expected int >= 1"),
+        (b"worker-nodes = 1\nworker_nodes = 2", "set twice"),
+        (b"\ndata = d", "line 2"),
+        (b"\n# caf\xe9", "line 2"),
+        (b"[worker]\nthread = 1", "did you mean threads"),
+        (b"[worker]\nthreads = 0", r"f \[worker\]: threads: invalid number '0'"),
+        (b'[worker]\ndebug = "no"', "expected true or false"),
+        (b'[storage]\ndata = "d"', "move it above the first table"),
+        (b'[storage]\nid = "s"', "set by dida up"),
+    ],
+)
+def test_mistakes(tmp_path, text, message):
+    (tmp_path / "f").write_bytes(text)
+    with pytest.raises(UserError, match=message):
+        node_options(load(tmp_path / "f", Project), "f")
