@@ -10,8 +10,11 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from dida.compat import MovedModules
 
 if TYPE_CHECKING:
     from dida.plain import aio
@@ -19,6 +22,8 @@ if TYPE_CHECKING:
 
 __all__ = ["aio", "connect"]
 __version__ = "0.1.0"
+
+sys.meta_path.insert(0, MovedModules())  # first: a leftover __pycache__ directory would pass for an empty package
 
 
 def __getattr__(name: str) -> Any:

@@ -10,6 +10,7 @@ from functools import lru_cache
 
 from msgspec import Struct
 
+from dida.compat import attrs_compatible
 from dida.errors import UserError, shown
 from dida.versions import MAX_REPLICA
 
@@ -32,6 +33,7 @@ def node_id(text: str) -> str:
     return text
 
 
+@attrs_compatible
 class Address(Struct, frozen=True):
     """Host and TCP port; `str` returns `host:port`."""
 
@@ -71,6 +73,7 @@ def host_and_port(text: str) -> tuple[str, int | None]:
     return match[1].strip("[]").lower(), None if match[2] is None else int(match[2])
 
 
+@attrs_compatible
 class NodeAddress(Struct, frozen=True):
     """The id and the address of a node."""
 
@@ -89,6 +92,7 @@ class NodeAddress(Struct, frozen=True):
         return f"{self.id}={self.address}"
 
 
+@attrs_compatible
 class StorageAddress(Struct, frozen=True):
     """The replica number, the node id and the address of a storage node."""
 

@@ -6,6 +6,7 @@ from keyword import iskeyword
 
 from msgspec import Struct
 
+from dida.compat import attrs_compatible
 from dida.versions import Version
 
 MAX_OPERATORS = 1000
@@ -17,6 +18,7 @@ def is_class_name(name: str) -> bool:
     return name.isidentifier() and not iskeyword(name)
 
 
+@attrs_compatible
 class Record(Struct, frozen=True, weakref=True):
     """The result of a read: a key, its value and the version of the value."""
 
@@ -25,6 +27,7 @@ class Record(Struct, frozen=True, weakref=True):
     version: Version
 
 
+@attrs_compatible
 class Change(Struct, frozen=True, weakref=True):
     """A change of a record: its new version. `value` is None if the record was deleted."""
 
@@ -33,6 +36,7 @@ class Change(Struct, frozen=True, weakref=True):
     version: Version
 
 
+@attrs_compatible
 class Access(Struct, frozen=True):
     """One access of a step to a record."""
 

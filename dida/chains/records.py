@@ -7,12 +7,13 @@ execution, its outcome. The line of a request is `dida.chains.messages.Execute`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated
+from typing import Annotated, Self
 
 import msgspec
 from attrs import frozen
 from msgspec import Struct
 
+from dida.compat import attrs_compatible
 from dida.records import MAX_OPERATORS, Access
 from dida.versions import Version
 from dida.wire.messages import Counter, Digest, Name, Timestamp
@@ -27,6 +28,7 @@ Position = Annotated[int, msgspec.Meta(ge=0, lt=MAX_OPERATORS)]
 Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
 
+@attrs_compatible
 class Meta(Struct, omit_defaults=True, gc=False):
     """What a run carries along: its id, the addresses of nodes, and what it has seen of the storage."""
 
@@ -44,6 +46,10 @@ class Meta(Struct, omit_defaults=True, gc=False):
     traceparent: TraceParent = ""
     """Of the trace to which the run belongs, for operators that call other systems; empty if there is none."""
 
+    def copy(self) -> Self:
+        """Return a copy that can be changed without affecting this one."""
+        return msgspec.structs.replace(self, versions=dict(self.versions), after=dict(self.after))
+
     def of_step(self, position: int) -> StepMeta:
         """Return a copy for an operator, which may change it."""
         mine = dict(self.versions), dict(self.after)
@@ -57,6 +63,7 @@ class StepMeta(Meta):
     """The operator's place in the chain, from 0."""
 
 
+@attrs_compatible
 class Mark(Struct, frozen=True, array_like=True, gc=False):
     """What a run has done by a moment: equal marks are of equal executions (`dida.chains.journal`)."""
 
@@ -79,6 +86,7 @@ class KnownValue(Struct, frozen=True, array_like=True, gc=False):
     value: str
 
 
+@attrs_compatible
 class Assignment(Struct, frozen=True, omit_defaults=True, gc=False):
     """One operator of a chain and its worker; after the execution, also the outcome."""
 

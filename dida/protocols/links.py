@@ -503,3 +503,7 @@ class ReconnectingClient(LineClientListener):
             self._listener.on_down(self, False)
         self._broke = False
         return RETRY_DELAYS[min(max(failures, 1), len(RETRY_DELAYS)) - 1]
+
+
+Link = ReconnectingClient
+"""Its name in the first release."""

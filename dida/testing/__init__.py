@@ -4,7 +4,26 @@ moment.
     from dida.testing import every_crash, run_chain
 """
 
-from dida.testing.chains import Crash, Execution, NotDeterministic, every_crash, execute_chain, run_chain
+from dida.testing.chains import (
+    Crash,
+    Execution,
+    NotDeterministic,
+    Operators,
+    Records,
+    every_crash,
+    execute_chain,
+    run_chain,
+)
 from dida.testing.memory import MemoryStorage
 
-__all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
+__all__ = [
+    "Crash",
+    "Execution",
+    "MemoryStorage",
+    "NotDeterministic",
+    "Operators",
+    "Records",
+    "every_crash",
+    "execute_chain",
+    "run_chain",
+]

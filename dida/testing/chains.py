@@ -53,14 +53,19 @@ STOPS_WITHIN = 10.0
 
 @frozen
 class Crash:
-    """The worker of the step at `position` dies once: right after its storage call number `call` (from 1), or at its
-    end.
+    """The worker of the step at `position` dies once: right after its storage call number `call` (from 1), or its
+    update number `update` (reads do not count), or else at its end.
 
     What the step has done by then stays, but its outcome is lost; another worker executes it again.
     """
 
     position: int
     call: int | None = None
+    update: int | None = None
+
+    def __attrs_post_init__(self) -> None:
+        if self.call is not None and self.update is not None:
+            raise ValueError("give Crash either call or update, not both")
 
 
 @frozen
@@ -142,13 +147,16 @@ class _Died(BaseException):
 class _Mortal:
     """The storage of a step whose worker may die right after a call: `die` is called then, and raises or returns."""
 
-    def __init__(self, storage: StepView, call: int | None, die: Callable[[], None]) -> None:
+    def __init__(self, storage: StepView, crash: Crash | None, die: Callable[[], None]) -> None:
         self.deadline = storage.deadline
         self._storage = storage
-        self._left = call
+        self._left = (crash.call or crash.update) if crash is not None else None
+        self._reads_count = crash is not None and crash.update is None
         self._die = die
 
     def read(self, key: str, version: Version | None = None) -> Record:
+        if not self._reads_count:
+            return self._storage.read(key, version)
         return self._called(self._storage.read, key, version)
 
     def write(self, key: str, value: str) -> Version:
@@ -236,17 +244,17 @@ class _Chain:
         history = History(request)
         while True:
             kind = self._kinds[request.next]
-            before = replace(request, meta=_copied(request.meta))
+            before = replace(request, meta=request.meta.copy())
             view = StepView(self._storage, request.meta, history, request.known)
             dies = self._crash if self._crash is not None and self._crash.position == request.next else None
             go_on: Callable[[], None] | None = None
             try:
-                if dies is not None and dies.call is not None and self._zombie:
-                    output, go_on = self._paused(request, kind, view, dies.call)
+                if dies is not None and (dies.call or dies.update) and self._zombie:
+                    output, go_on = self._paused(request, kind, view, dies)
                     if go_on is not None:
                         raise _Died
                 else:
-                    output = await _output(request, kind, _Mortal(view, dies.call if dies else None, _die))
+                    output = await _output(request, kind, _Mortal(view, dies, _die))
                 if view.run.differs:
                     raise NotDeterministic(_text(request, view.run.differs))
                 mark = history.end(output)
@@ -261,11 +269,9 @@ class _Chain:
                 if go_on is not None:
                     go_on()
                 history = History(request, known)
-            except DidaError as problem:
-                if problem.code != NOT_DETERMINISTIC:
-                    raise
-                raise NotDeterministic(_text(request, view.run.differs or problem.words[0])) from None
-            except Exception:  # whatever an operator raises is its failure, as at a worker
+            except Exception as problem:  # whatever an operator raises is its failure, as at a worker
+                if isinstance(problem, DidaError) and problem.code == NOT_DETERMINISTIC:
+                    raise NotDeterministic(_text(request, view.run.differs or problem.words[0])) from None
                 if view.run.differs:
                     raise NotDeterministic(_text(request, view.run.differs)) from None
                 if tries >= getattr(kind, "retries", 0):
@@ -288,9 +294,9 @@ class _Chain:
         return resume(request, await self._client.fence(request.meta.run, epoch, self._storage.deadline))
 
     def _paused(
-        self, request: Execute, kind: type[Any], view: StepView, call: int
+        self, request: Execute, kind: type[Any], view: StepView, crash: Crash
     ) -> tuple[str, Callable[[], None] | None]:
-        """Execute the step in a thread, up to that call. Return its output, or how to let it go on to its end."""
+        """Execute the step in a thread, up to the crash. Return its output, or how to let it go on to its end."""
         news: SimpleQueue[Any] = SimpleQueue()
         resumed = Event()
 
@@ -300,7 +306,7 @@ class _Chain:
 
         def work() -> None:
             try:
-                news.put((_driven(_output(request, kind, _Mortal(view, call, pause))), None))
+                news.put((_driven(_output(request, kind, _Mortal(view, crash, pause))), None))
             except BaseException as problem:  # noqa: BLE001 - it is raised below, or of a zombie
                 news.put(("", problem))
 
@@ -326,10 +332,6 @@ class _Chain:
 
 def _die() -> None:
     raise _Died
-
-
-def _copied(meta: Meta) -> Meta:
-    return replace(meta, versions=dict(meta.versions), after=dict(meta.after))
 
 
 def _text(request: Execute, what: str) -> str:

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dida.addresses import Address, NodeAddress, node_id
+from dida.compat import attrs_compatible
 from dida.errors import BadRequest, UserError
 from dida.permissions import Permission
 from dida.versions import MAX_NUMBER, Version
@@ -84,6 +85,7 @@ class Journal(Struct, frozen=True, array_like=True, gc=False):
         return Epoch(self.number, self.by)
 
 
+@attrs_compatible
 class Ok(Struct, frozen=True, gc=False):
     """`ok WORD… {object}`"""
 
@@ -91,6 +93,7 @@ class Ok(Struct, frozen=True, gc=False):
     object: Mapping[str, Any] = {}
 
 
+@attrs_compatible
 class No(Struct, frozen=True, gc=False):
     """`no WORD… {object}`: a plain reply, not a failure."""
 
@@ -98,6 +101,7 @@ class No(Struct, frozen=True, gc=False):
     object: Mapping[str, Any] = {}
 
 
+@attrs_compatible
 class Error(Struct, frozen=True, gc=False):
     """`error CODE WORD… {object}`; the codes are in `dida.errors`."""
 
@@ -114,6 +118,7 @@ def _on_the_wire(attribute: str) -> str:
     return attribute.rstrip("_")
 
 
+@attrs_compatible
 class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_the_wire, gc=False):
     """The base of all requests: `deadline` is the time for which the reply is useful, in seconds.
 

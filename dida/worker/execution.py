@@ -140,6 +140,8 @@ class ExecutionPolicy:
     """`process`: it is executed in a separate process."""
     engine: str = ""
     """The engine that executes it, in place of the worker."""
+    pass_env: tuple[str, ...] = ()
+    """The secret environment variables that its separate process gets."""
 
     def own_thread(self, asynchronous: bool) -> bool:
         """Return True if it is executed in a thread of the worker."""
@@ -265,8 +267,8 @@ class Operators:
             known = self._described(await self.find(name, left))
             left -= self._reactor.seconds() - began
         kind, policy, asynchronous = known.kind, known.policy, known.asynchronous
-        if request.apart and not asynchronous:
-            policy = evolve(policy, isolation="process")
+        if request.apart and not asynchronous and policy.isolation != "process":
+            policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
         limit = min(policy.timeout, left)
         if limit <= 0:
             raise StepFailed("was not executed: the run is past its deadline")
@@ -320,7 +322,7 @@ class Operators:
         if policy.engine:
             work = Deferred.fromCoroutine(self._on_engine(policy.engine, request, storage, limit, left, printed))
         elif policy.isolation == "process":
-            bounds = evolve(self._bounds, trusted=policy_of(kind, self.timeout).isolation != "process")
+            bounds = evolve(self._bounds, pass_env=policy.pass_env)
             work = Deferred.fromCoroutine(self._in_process(request, storage, limit, left, printed, bounds))
         elif loop is not None:
             work = self.loops.run(loop, call, limit, printed)
@@ -537,10 +539,13 @@ def policy_of(kind: type[Any], timeout: float) -> ExecutionPolicy:
         raise StepFailed(f'has loop = {shown(loop)}: give it "asyncio", or leave it out')
     if isinstance(engine, str) and engine not in ("", *ENGINES):
         raise StepFailed(_no_engine(engine))
+    pass_env = getattr(kind, "pass_env", ())
+    if not (isinstance(pass_env, list | tuple | set | frozenset) and all(isinstance(name, str) for name in pass_env)):
+        raise StepFailed(f'has pass_env = {shown(pass_env)}: give it a list of variable names, such as ["API_KEY"]')
     loop = loop if isinstance(loop, str) else ""
     engine = engine if isinstance(engine, str) else ""
     limit = float(own) if own is not None else timeout
-    return ExecutionPolicy(limit, own is not None, retries, float(backoff), loop, isolation, engine)
+    return ExecutionPolicy(limit, own is not None, retries, float(backoff), loop, isolation, engine, tuple(pass_env))
 
 
 def _no_engine(engine: object) -> str:

@@ -7,6 +7,7 @@ import re
 import signal
 import sys
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from tempfile import mkdtemp
 from threading import Thread
 from typing import Any
@@ -40,6 +41,12 @@ MAX_CALLS = 100
 """The most calls of one operator that wait: its own code makes one after the other."""
 CALLS = ("read", "write", "update_if_value_is", "replace", "create", "delete")
 SECRET = re.compile(r"(^|_)(TOKEN|AUTH|PASS)(_|$)|_PWD$|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
+ORDINARY_WORD = re.compile(
+    r"(MON|DON|TUR|HOC|JOC|WHIS)KEY|SECRET(AR(Y|I)|ION)|(BY|COM)PASS(?!W(OR)?D)"
+    r"|(?<![A-Z])(HOT|TURN|LOW|LAC|MIC|HIC|SMO|FLUN|MALAR|SAN|VAL|SORT)KEY",
+    re.IGNORECASE,
+)
+"""Words that only look like secrets. They are exceptions, so that an unknown name such as STRIPEKEY stays filtered."""
 URL_WITH_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
 WITH_VERSION = ("read", "replace", "delete")
 """Those whose second argument is a version."""
@@ -69,7 +76,7 @@ def _variables(secret: bool) -> dict[str, str]:
     return {
         name: os.environ[name]
         for name in names
-        if bool(SECRET.search(name) or URL_WITH_PASSWORD.search(os.environ[name])) == secret
+        if bool(SECRET.search(ORDINARY_WORD.sub("x", name)) or URL_WITH_PASSWORD.search(os.environ[name])) == secret
     }
 
 
@@ -99,8 +106,8 @@ class Bounds:
     """Bytes of address space."""
     sandbox: str = ""
     """`landlock` or `bwrap`: no files but its own, and no connections; empty: none."""
-    trusted: bool = False
-    """True for an operator that would run in the worker itself, had it not been in one that died: it gets secrets."""
+    pass_env: tuple[str, ...] = ()
+    """Names or glob patterns of the secret environment variables that the process gets."""
 
 
 class OperatorProcess(ProcessProtocol):
@@ -158,7 +165,12 @@ class OperatorProcess(ProcessProtocol):
 
     def connectionMade(self) -> None:
         self._pid = self.transport.pid if self.transport is not None else None
-        secrets = _variables(secret=True) if self._bounds.trusted else {}
+        secrets = {
+            name: value
+            for pattern in self._bounds.pass_env
+            for name, value in _variables(secret=True).items()
+            if fnmatchcase(name, pattern)
+        }
         self._send(**task_of(self._request, self._module, self._storage.deadline), secrets=secrets)
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:

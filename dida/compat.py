@@ -1,0 +1,133 @@
+"""Aliases that keep programs written for earlier releases working. DIDA's own code never imports an old path.
+
+To move a module, add one line to `MOVED`. A name that leaves a module which still exists is aliased in that module.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, TypeVar
+
+MOVED = {
+    "batches": "replication.batches",
+    "chain": "chains.records records console.application Touch=Access",
+    "chain_messages": "chains.messages wire.runs wire.messages Runs=ListRuns Workers=ListWorkers",
+    "checking": "puppetmaster.refusals puppetmaster.checking",
+    "commit": "replication.coordinator",
+    "completion": "console.completion puppetmaster.files",
+    "control_messages": "pcs.messages pcs.launch",
+    "detection": "replication.detection",
+    "editing": "console.editing",
+    "executed": "replication.executed Executed=ReplyCache",
+    "failpoints": "replication.failpoints",
+    "files": "console.data_files errors puppetmaster.files",
+    "frontend": "client.operations Operation=ClientOperation",
+    "gossip": "replication.gossip replication.snapshot Replication=ReplicaState Copy=Snapshot",
+    "groups": "placement Groups=Shards",
+    "guide": "console.guide",
+    "joining": "replication.joining",
+    "loading": "worker.loading worker.sources",
+    "locks": "replication.participant",
+    "log": "replication.log",
+    "membership": "replication.membership",
+    "memory": "testing.memory",
+    "messages": "wire.messages",
+    "operations": "replication.operations Waiting=PendingRequest",
+    "outputs": "replication.outputs replication.config",
+    "palette": "console.style Palette=Style",
+    "peer_messages": "replication.messages replication.streams",
+    "protocols.batch": "puppetmaster.batch",
+    "protocols.collector": "worker.collector Collector=DebugReporter",
+    "protocols.console": "protocols.terminal",
+    "protocols.data_files": "puppetmaster.populate",
+    "protocols.departure": "worker.departure Departure=Draining",
+    "protocols.execution": "worker.execution chains.texts Terms=ExecutionPolicy",
+    "protocols.frontend": "client.blocking client.storage_client wire.texts worker.run_storage FrontEnd=StorageClient",
+    "protocols.handover": "chains.messages worker.handover HandOver=Handoff",
+    "protocols.isolated": "worker.isolated",
+    "protocols.isolation": "worker.isolation",
+    "protocols.machines": "puppetmaster.pcs_directory Machines=PcsDirectory",
+    "protocols.named_nodes": "puppetmaster.nodes Once=Event",
+    "protocols.pcs": "pcs.client pcs.node PcsCommands=PcsNode",
+    "protocols.peers": "protocols.link_pool Peers=ConnectionPool",
+    "protocols.player": "puppetmaster.script_runner Player=ScriptRunner",
+    "protocols.puppetmaster": "protocols.stdio puppetmaster.debug_port",
+    "protocols.questions": "puppetmaster.commands.queries",
+    "protocols.reports": "worker.reports Reports=ReportQueue",
+    "protocols.scheduler": "scheduler.node",
+    "protocols.storage": "storage.node",
+    "protocols.system": "puppetmaster.cluster System=Cluster",
+    "protocols.threads": "worker.threads client.blocking Late=TimedOut Job=Task",
+    "protocols.trials": "puppetmaster.commands.expectations puppetmaster.client_runs",
+    "protocols.worker": "worker.node worker.attempts",
+    "protocols.workers": "scheduler.workers",
+    "redo": "chains.redo chains.records",
+    "replica": "replication.replica",
+    "replicas": "client.replicas Replicas=ReplicaDirectory",
+    "requests": "replication.requests",
+    "ring": "placement",
+    "run_record": "chains.run_record wire.runs",
+    "runs": "chains.runs chains.catalog",
+    "scheduling": "chains.scheduling",
+    "script": "console.script console.commands console.fields",
+    "services.launch": "pcs.launch",
+    "services.node_process": "pcs.node_process pcs.kept_table",
+    "services.own_pcs": "puppetmaster.local_pcs OwnPcs=PcsProcess",
+    "services.processes": "pcs.processes services.logs TakenUp=AdoptedProcess",
+    "services.terminal": "puppetmaster.tty",
+    "sessions": "client.sessions UpdateIds=RequestIds Seen=CausalContext",
+    "steps": "chains.steps",
+    "store": "replication.store",
+    "story": "console.run_report",
+    "tables": "console.tables",
+}
+"""Each former module of `dida`: the modules that hold its names now, in search order, then any `OldName=NewName`."""
+
+_Class = TypeVar("_Class", bound=type)
+
+
+class MovedModules:
+    """An import hook that serves the paths in `MOVED`. Their names are the very objects of the new modules."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        package, _, old = name.partition(".")
+        if package != "dida" or old not in MOVED:
+            return None
+        loader: Any = self
+        return ModuleSpec(name, loader, is_package=any(each.startswith(f"{old}.") for each in MOVED))
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Use a plain module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        words = MOVED[module.__name__.removeprefix("dida.")].split()
+        names = vars(module)
+        for source in (import_module(f"dida.{word}") for word in words if "=" not in word):
+            for name, value in list(vars(source).items()):
+                if not name.startswith("_") and not isinstance(value, ModuleType):
+                    names.setdefault(name, value)
+        for old, new in (word.split("=") for word in words if "=" in word):
+            names[old] = names[new]
+
+
+def attrs_compatible(struct: _Class) -> _Class:
+    """Let `attrs.asdict`, `attrs.evolve` and the like accept a msgspec Struct and its subclasses."""
+    struct.__attrs_attrs__ = _AttrsFields()  # type: ignore[attr-defined]
+    return struct
+
+
+class _AttrsFields:
+    """Computed on first use, so that clients start without importing attrs."""
+
+    def __get__(self, instance: object, owner: Any) -> Any:
+        return _attrs_fields(owner.__struct_fields__)
+
+
+@cache
+def _attrs_fields(names: tuple[str, ...]) -> Any:
+    import attrs
+
+    return attrs.fields(attrs.make_class("Fields", list(names)))
