@@ -24,9 +24,10 @@ from dida.disk.folder import FIRST, IDENTITY, OF_THE_DISK, DataFolder, put_aside
 from dida.disk.log import ALIGNMENT, Rot, path_of
 from dida.errors import Damaged, UserError
 from dida.replication.config import Config
-from dida.replication.gossip import with_found
+from dida.replication.gossip import ReplicaState, with_found
 from dida.replication.messages import Member, View
-from dida.replication.recovery import Ghost
+from dida.replication.recovery import Ghost, Recovery
+from dida.replication.snapshot import Snapshot, parts_of
 
 NOBODY = Member("", 0, "", "")
 NOWHERE = "nowhere"
@@ -80,6 +81,22 @@ def backup(folder: Path, file: Path) -> Saved:
     with _explained(folder):
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
     older = _older(ghost)
+    _save(ghost, owner, file)
+    return Saved(owner["id"], owner["replica"], len(ghost.state.store), older)
+
+
+def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: float) -> None:
+    """Save the in-memory state of a running node, which stays unchanged. Raises UserError."""
+    snapshot = Snapshot.for_state(state)
+    for part in parts_of(state, now):
+        snapshot.take(part, part.get("held", ()), 0.0)
+    ghost = Recovery(Config(), NOBODY, 0.0).ghost
+    snapshot.install(ghost.state, 0.0)
+    ghost.state.prepared = dict(state.prepared)
+    _save(ghost, owner, file)
+
+
+def _save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
     new = file.with_name(f"{file.name}.new")
     with _explained(file):
         new.unlink(missing_ok=True)
@@ -90,7 +107,6 @@ def backup(folder: Path, file: Path) -> Saved:
         checkpoint.close()
         new.rename(file)
         sync_folder(file.absolute().parent)
-    return Saved(owner["id"], owner["replica"], len(ghost.state.store), older)
 
 
 def _older(ghost: Ghost) -> str:

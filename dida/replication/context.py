@@ -43,6 +43,8 @@ class ReplicaContext:
     """Members that leave, perhaps with this node, and since when this node knows."""
     full: set[str] = Factory(set)
     """Other members whose disks are full."""
+    log_corrupt: bool = False
+    """True if the log on disk cannot be read back."""
     refused_for_room: bool = False
     """True if a write was refused for lack of memory, and the log does not say so yet."""
     ring: Ring = Ring(())

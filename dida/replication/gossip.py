@@ -39,6 +39,8 @@ TRUNCATED = 100
 """Truncated records after which the log on disk says so: those are not read again after a restart."""
 COLLECTED = 1000
 """The most deleted records that are forgotten at once."""
+SHORT_RETENTION = 1.0
+"""Seconds, beyond the gossip delay, that a deleted record is kept while memory is short."""
 FETCH_AGAIN = 0.3
 """Time after which updates that a client waits for are fetched again, in seconds."""
 
@@ -69,6 +71,8 @@ class ReplicaState:
     """The highest number of a tombstone that is collected: the first version of a record has a higher one."""
     recent: Recent = field(factory=Recent)
     """The newest updates, for clients that wait for changes."""
+    memory_short_until: float = float("-inf")
+    """Until then deleted records are collected early."""
     _deleted: deque[tuple[float, str]] = field(factory=deque)
     """Deleted records, and since when."""
     _collecting: tuple[Timestamp, dict[str, Version]] = field(factory=lambda: ({}, {}))
@@ -211,17 +215,20 @@ class ReplicaState:
         """Forget deleted records for good, when nobody can have an older version that would come back.
 
         That is, when every member has had the tombstone for the ttl, on its disk if it has one, and what those wrote
-        before they had it is applied here.
+        before they had it is applied here. While memory is short, a much shorter time replaces the ttl.
         """
+        retention = self.executed.ttl
+        if now < self.memory_short_until:
+            retention = min(retention, SHORT_RETENTION + self.context.config.gossip_delay)
         if self.store.deleted_lately:
             self._deleted.extend((now, key) for key in self.store.deleted_lately)
             self.store.deleted_lately.clear()
         needed, waiting = self._collecting
-        if not waiting and self._deleted and now >= self._deleted[0][0] + self.executed.ttl:
+        if not waiting and self._deleted and now >= self._deleted[0][0] + retention:
             needed = {}
             for known in self.table.values():
                 needed = merged(needed, known)
-            while len(waiting) < COLLECTED and self._deleted and now >= self._deleted[0][0] + self.executed.ttl:
+            while len(waiting) < COLLECTED and self._deleted and now >= self._deleted[0][0] + retention:
                 _, key = self._deleted.popleft()
                 newest = self.store.newest(key)
                 if newest is not None and newest.value is None:

@@ -93,6 +93,8 @@ class Joining:
     """The highest era and number of the views that nodes remember which have asked to be taken in: the next view is
     higher, so that none of those counts as newer after a restart of all."""
     _urls: dict[str, None] = Factory(dict)
+    stopped: set[str] = Factory(set)
+    """URLs of nodes that have announced their shutdown or refused a connection, and have not come back."""
     _probed: float = -FOREVER
     asked_at: float = -FOREVER
     """In a view: when a node asked last to be taken in, perhaps before the view began."""
@@ -121,6 +123,11 @@ class Joining:
     def knows_others(self) -> bool:
         """True if there is, or was, any other storage node."""
         return bool(self._addresses())
+
+    @property
+    def expects_others(self) -> bool:
+        """True if another storage node may still be running, however slow or silent it is."""
+        return not self.stopped.issuperset(self._addresses())
 
     @property
     def damaged(self) -> bool:
@@ -175,6 +182,7 @@ class Joining:
 
     def drop(self, url: str) -> None:
         """Forget nodes at `url`, where nobody listens."""
+        self.stopped = {url, *self.stopped}.intersection(self._addresses())
         self.waiting = {r: (m, at) for r, (m, at) in self.waiting.items() if m.url != url}
         self.ghosts = {r: (join, at) for r, (join, at) in self.ghosts.items() if join.member.url != url}
         self.joiners = {r: j for r, j in self.joiners.items() if j.member.url != url}
@@ -190,6 +198,7 @@ class Joining:
                 Address.parse(other.url)
             except UserError as problem:
                 return Error(BAD_REQUEST, (str(problem),))
+        self.stopped.discard(member.url)
         if view is None:
             if member.replica == self.context.me.replica and member.url != self.context.me.url:
                 return self._same_number(member, self.context.me, "")

@@ -80,6 +80,8 @@ class Leaving:
         """Note that a member of the view leaves."""
         self._look_at_view()
         self._heard.add(message.sender)
+        if (member := self.context.member(message.sender)) is not None:
+            self.joining.stopped.add(member.url)
         self.context.stops.setdefault(message.sender, now)
         self.state.confirm(message.sender, message.have)
         return Ok((), {"have": self.state.log.have})
@@ -178,8 +180,16 @@ class Leaving:
             self.left = Left(kept, f"ends: {text}")
 
     def _end(self, kept: bool, why: str) -> None:
+        rescue = not kept and self._has_only_copy() and self.joining.expects_others
         ends = "" if kept else self._what_ends()
-        self.left = Left(kept, f"ends: {why}{ends}")
+        self.left = Left(kept, f"ends: {why}{ends}", rescue)
+
+    def _has_only_copy(self) -> bool:
+        """Return True if some records are neither on a disk nor known to be at a running member that stays."""
+        if self.context.disk is not None or self.context.view is None or not len(self.state.store):
+            return False
+        stay = [m for m in self.context.others() if self.stays(m) and m.url not in self.joining.stopped]
+        return not any(covers(self.state.table[m.component], self._have) for m in stay)
 
     def _what_ends(self) -> str:
         """Return what no other node has, as far as this one knows."""
@@ -187,7 +197,7 @@ class Leaving:
         stay = [m for m in self.context.others() if self.stays(m)]
         if not records:
             return "; it had no records"
-        if self.context.disk is not None:
+        if self.context.disk is not None and not self.context.log_corrupt:
             return "; what it has is on its disk"
         if not stay:
             return f"; what it has ends with it, unless another node has it: {_count(records, 'record')}"

@@ -420,6 +420,8 @@ class Membership:
             self.joining.remember(member)
         for member in view.members:
             self.departed.pop(member.replica, None)
+            if member.component not in self.context.stops:
+                self.joining.stopped.discard(member.url)
             self.joining.remember(member)
         found = self._left_to_commit(view)
         self._note_away(old, view)

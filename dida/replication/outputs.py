@@ -66,11 +66,13 @@ class Persist(Struct, frozen=True):
 class Left(Struct, frozen=True):
     """This node has left, in order or as far as it could: end it when the replies before are on their way.
 
-    `kept`: another member, which stays, has the whole state.
+    `kept`: another member, which stays, has the whole state. `rescue`: a successor was expected, but this node's memory
+    may hold the only copy, which the owner must save.
     """
 
     kept: bool
     text: str
+    rescue: bool = False
 
 
 Output = Send | Answer | LogMessage | FlushRequested | Persist | Left | GivenUp

@@ -53,7 +53,7 @@ from dida.replication.participant import Locks
 from dida.replication.peer_replies import PeerReplies
 from dida.replication.recovery import Ghost
 from dida.replication.requests import Requests
-from dida.replication.room import Gauge, used, warns
+from dida.replication.room import SHORTAGE, Gauge, used, warns
 from dida.replication.store import Entry, Store
 from dida.wire import grammar
 from dida.wire.messages import (
@@ -360,6 +360,8 @@ class Replica:
         self._check_concerns(now)
         self._take_back(now)
         self._say_due(now)
+        if warns(self.state):
+            self.state.memory_short_until = now + SHORTAGE
         if text := self._gauge.look(self.state):
             self.context.note(text)
         self.directory.tick(now)
@@ -407,6 +409,10 @@ class Replica:
         """Take no more writes while the disk is full."""
         assert self.context.disk is not None
         self.context.disk.full = full
+
+    def on_corrupt(self) -> None:
+        """Take no more updates: a restart could not read them from the log on disk."""
+        self.context.log_corrupt = True
 
     def on_stop(self, drain: float, now: float) -> list[Output]:
         """Shut down in order, within `drain` seconds; then an output is a `Left`."""

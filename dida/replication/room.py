@@ -21,6 +21,8 @@ OVERWRITING = 1.05
 """Share of the limit up to which writes go on that only replace a version: the log has both for a while."""
 DELETING = 1.25
 """Share of the limit up to which records can be deleted: their memory is free some time later."""
+SHORTAGE = 60.0
+"""Seconds that memory still counts as short after it was above `WARN_AT`, so that a bulk delete frees all of it."""
 LOGGED = 500
 """Bytes that a record in the log takes beside its key, its value and the 100 bytes that the log counts."""
 ANSWERED = 600
@@ -39,6 +41,8 @@ def used(state: ReplicaState) -> int:
 
 def refusal(state: ReplicaState, key: str, value: str | None) -> str:
     """Return why there is no room for another version of a record; empty if there is."""
+    if state.context.log_corrupt:
+        return "the log in --data is corrupt, so this node is read-only: see its output for how to recover"
     if state.context.is_full:
         return "the disk of --data is full: make room on it"
     most = state.context.config.max_memory

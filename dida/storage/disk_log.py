@@ -72,8 +72,9 @@ class DiskLog:
         """Called with the mark up to which all is written, and whether it is synced."""
         self.on_full: Callable[[bool], None] = lambda full: None
         """Called when the disk is full, and when there is room again."""
-        self.is_alone: Callable[[], bool] = lambda: True
-        """Returns True if no other member has this node's records now."""
+        self.on_corrupt: Callable[[str], None] = self.fail
+        """Called with the problem when a checkpoint cannot read what was synced."""
+        self.path = folder.path
         self.full = False
         self.unsynced = 0
         """Entries that are not synced."""
@@ -85,7 +86,7 @@ class DiskLog:
         self._die = die
         self._found = Found()
         self._day = 0.0
-        self._writer = _Writer(self._done, self._failed, self._is_full, self._has_rot)
+        self._writer = _Writer(self._done, self.fail, self._is_full, lambda problem: self.on_corrupt(problem))
         self._content: list[bytes] = []
         """What waits to be written, in lines, and how many entries that are."""
         self._waiting = 0
@@ -171,7 +172,7 @@ class DiskLog:
         """A batch has taken so many seconds; a pause of this process counts as one."""
         self._watch = None
         if seconds >= self._longest:
-            self._failed(f"a sync has taken {seconds} s")
+            self.fail(f"a sync has taken {seconds} s")
             return
         if seconds == SLOW and self.synced_at is not None:  # at first the process has to start
             _log.warn("the disk of --data is slow: a sync takes longer than {seconds} s", seconds=SLOW)
@@ -220,15 +221,8 @@ class DiskLog:
             self._sync()
             self._reactor.callLater(LOOK_FOR_ROOM, self._look_for_room)
 
-    def _has_rot(self, problem: str) -> None:
-        """End, so that the next start gets the state from others; not if the only good copy is in this process."""
-        if self.is_alone():
-            text = "{problem}: this node will not start again: let another one join, which gets the records"
-            _log.critical(text, problem=problem)
-        else:
-            self._failed(problem)
-
-    def _failed(self, problem: str) -> None:
+    def fail(self, problem: str) -> None:
+        """End this process, because its disk cannot be trusted."""
         _log.critical("the disk of --data has failed, this node ends: {problem}", problem=problem)
         self._writer.kill()
         self._die(FAILED)
@@ -300,7 +294,8 @@ def open_log(
         raise UserError(f"{path} can't be read: {problem}: look at its permissions, and at its disk") from None
     except Rot as problem:
         if shards.replicas(shard) == [me.replica]:
-            raise UserError(f"{path} can't be read: {problem}: begin with a backup (dida restore)") from None
+            command = " ".join(["dida restore", *map(str, folder.path.glob("*.backup"))][:2])
+            raise UserError(f"{path} can't be read: {problem}: begin with a backup ({command})") from None
         text = str(problem)
     try:
         aside = put_aside(folder.path, "bad")

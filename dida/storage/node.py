@@ -31,6 +31,7 @@ from dida.replication.outputs import Answer, FlushRequested, GivenUp, LogMessage
 from dida.replication.recovery import Ghost
 from dida.replication.replica import Replica
 from dida.storage.fast_path import FastPath, Token
+from dida.storage.rescue import rescue
 from dida.wire import grammar
 from dida.wire.messages import (
     NODE,
@@ -104,7 +105,8 @@ class StorageNode(NodeCommands):
         if self._disk is not None:
             self._disk.on_synced = self._on_synced
             self._disk.on_full = self.replica.on_full
-            self._disk.is_alone = lambda: not self.replica.context.others()
+            self._disk.on_corrupt = self._on_corrupt
+        self._corruption = ""
         self._views = 0
         self._view = ""
         self._fast_path = FastPath(self.replica, self._turn, reactor.seconds)
@@ -113,6 +115,18 @@ class StorageNode(NodeCommands):
 
     def _on_synced(self, mark: int, for_certain: bool) -> None:
         self._turn(lambda: self.replica.on_synced(mark, self._reactor.seconds(), for_certain))
+
+    def _on_corrupt(self, problem: str) -> None:
+        """End, so that the next start gets the state from another member. Until there is one, stay read-only."""
+        assert self._disk is not None
+        context = self.replica.context
+        if context.others() and context.complete:
+            self._disk.fail(problem)
+        elif not self._corruption:
+            self._corruption = problem
+            self.replica.on_corrupt()
+            why = f"{problem}: this node refuses writes and cannot restart: let another one join, or use the backup"
+            rescue(self.replica.state, why, self._reactor.seconds(), self._disk.path)
 
     # --- metrics --------------------------------------------------------------------------------
 
@@ -215,6 +229,8 @@ class StorageNode(NodeCommands):
                 gone, self._gone = self._gone, set()
                 self._turn(lambda: self.replica.give_up(gone, self._reactor.seconds()))
             self._turn(lambda: self.replica.tick(self._reactor.seconds()))
+            if self._corruption:
+                self._on_corrupt(self._corruption)
             if self.replica.context.view_name != self._view:
                 self._view = self.replica.context.view_name
                 self._views += self._view != ""
@@ -248,6 +264,9 @@ class StorageNode(NodeCommands):
                 assert self._disk is not None
                 self._disk.keep(output.versions)
             elif self._leaving is not None:
+                if output.rescue:
+                    rescue(self.replica.state, "no other node took over in time", self._reactor.seconds())
+                    self._reactor.addSystemEventTrigger("after", "shutdown", self._die, os.EX_TEMPFAIL)
                 # the replies go out in the turn between these two
                 self._reactor.callLater(0, self._reactor.callLater, 0, self._leaving.callback, None)
 

@@ -123,3 +123,19 @@ def test_a_full_node_lets_records_be_deleted() -> None:
         assert isinstance(hand.answer(1, Delete(f"k{number}")), Ok)
     hand.run(2.0)
     assert isinstance(hand.answer(1, Write("new", "x" * 1000)), Ok)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_deleting_frees_a_full_store_within_seconds(members):
+    """It does not wait for the session ttl, and no version number is used twice."""
+    hand = Hand(members, max_memory=100_000)
+    count = 0
+    while isinstance(hand.answer(1, Write(f"k{count}", "x" * 2000)), Ok):
+        count += 1
+        hand.run(0.05)
+    for number in range(count):
+        assert isinstance(hand.answer(1, Delete(f"k{number}")), Ok)
+        hand.run(0.1)
+    hand.run(2.0)
+    assert {replica.state.store.bytes for replica in hand.replicas.values()} == {0}
+    assert words(hand.answer(1, Write("k0", "x" * 2000))) == "ok 3.1"

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
+from dida.disk import archive
 from dida.disk.log import path_of, read, segments
 from dida.disk.writer import FAILED
 from dida.simulate import checkers
@@ -358,7 +359,7 @@ def test_rot_under_a_running_node(cluster: StorageCluster) -> None:
 
 
 def test_rot_under_the_last_living_node(cluster: StorageCluster) -> None:
-    """Its memory has the only good copy: it stays, so that another node can get that."""
+    """Its memory has the only good copy: it refuses writes, saves a backup, and ends once another node has joined."""
     fill(cluster)
     for number in (2, 3):
         cluster.nodes[number].kill()
@@ -366,6 +367,13 @@ def test_rot_under_the_last_living_node(cluster: StorageCluster) -> None:
     last = cluster.nodes[1]
     _damage(cluster.data(1))
     for count in range(290):
-        assert last.ask(f"write long {count}{'x' * 60_000}").startswith("ok")
-    until("it asks for another node", lambda: last.ask("write more 1") and "let another one join" in last.output)
-    assert cluster.start(2).ask("read long").startswith("ok 289x")
+        last.ask(f"write long {count}{'x' * 60_000}")
+    until("it refuses writes", lambda: "corrupt" in last.ask("write more 1"))
+    assert "corrupt" in last.ask("delete long")
+    value, version = last.ask("read long").split()[1:3]
+    (backup,) = cluster.data(1).glob("*.backup")
+    assert f"dida restore {backup}" in last.output
+    assert archive.restore(backup, cluster.data(9)).records == last.status()["records"]
+    cluster.start(2)
+    assert last.wait_end() == FAILED
+    assert cluster.start(1).ask("read long").startswith(f"ok {value} {version} ")

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from pathlib import Path
 
+import pytest
+
+from dida.disk import archive
 from tests.support.clusters import StorageCluster
 
 
@@ -31,3 +35,38 @@ def test_told_to_end(tmp_path: Path) -> None:
         assert "go on with its state" not in second.output
     finally:
         cluster.end()
+
+
+@pytest.mark.parametrize("options", [("--drain", "0.3"), ("--ping-interval", "100", "--ping-timeout", "800")])
+def test_the_only_copy_is_saved(options, tmp_path, start_node, port):
+    """The successor stalls until --drain expires, or until it counts as dead: the records go into a backup."""
+    cluster = StorageCluster(tmp_path, 2, "--gossip-delay", "60000", *options)
+    try:
+        first, second = cluster.nodes.values()
+        assert first.ask('write key value {"id": "a:1", "retry": false}').startswith("ok 1.1 ")
+        second.pause()
+        first.ask_to_end()
+        assert first.wait_end() == os.EX_TEMPFAIL
+        second.kill()
+    finally:
+        cluster.end()
+    (backup,) = tmp_path.glob("*/*.backup")
+    assert f"dida restore {backup}" in first.output
+    archive.restore(backup, tmp_path / "restored")
+    node = start_node("dida-storage", "--id", "s1", "--replica", "1", "--data", "restored", port=port)
+    assert node.ask("read key").startswith("ok value 1.1 ")
+    assert node.ask('write key value {"id": "a:1"}').startswith("ok 1.1 ")
+
+
+@pytest.mark.parametrize("turns", [[(1, 2)], [(1,), (2,)]])
+def test_an_ordinary_shutdown_saves_nothing(turns, tmp_path):
+    """Nodes that have stopped or crashed are not expected to take over."""
+    cluster = StorageCluster(tmp_path, 3)
+    try:
+        assert cluster.nodes[1].ask("write key value").startswith("ok")
+        cluster.nodes[3].kill()
+        for numbers in turns:
+            cluster.stop(*numbers)
+    finally:
+        cluster.end()
+    assert not list(tmp_path.glob("*/*.backup"))

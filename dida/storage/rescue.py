@@ -1,0 +1,33 @@
+"""The emergency backup of a storage node whose memory may hold the only good copy of its records."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+
+from twisted.logger import Logger
+
+from dida.errors import UserError
+from dida.replication.gossip import ReplicaState
+
+_log = Logger()
+
+
+def rescue(state: ReplicaState, why: str, now: float, *preferred: Path) -> None:
+    """Write a backup into the first usable directory (`preferred`, current, temporary) and log where. It blocks."""
+    from dida.disk.archive import backup_state  # a node without --data starts without SQLite
+
+    me = state.context.me
+    owner = {"id": me.id, "replica": me.replica, "cluster": state.context.config.cluster}
+    name = f"{me.id}-{me.component.partition(':')[2]}.backup".replace(os.sep, "_")
+    for directory in (*preferred, os.curdir, os.environ.get("TMPDIR", "/var/tmp")):  # noqa: S108 - a random name
+        try:
+            file = Path(directory, name).absolute()
+            backup_state(state, owner, file, now)
+        except (UserError, OSError) as problem:
+            _log.critical("{why}, and a backup failed: {problem}", why=why, problem=problem)
+        else:
+            text = "{why}; saved a backup of {records:,} records. To recover them: dida restore {file} NEW_DIRECTORY"
+            _log.critical(text, why=why, records=len(state.store), file=shlex.quote(str(file)))
+            return
