@@ -1,12 +1,45 @@
-"""Bounded reading of the files that commands name."""
+"""What users pass to commands: arguments that begin with a minus sign, and files of bounded size."""
 
 from __future__ import annotations
 
+import re
+
 import click
 
+from dida.cli.output import FORMS
 from dida.errors import UserError
 
 CHUNK = 2**20
+
+
+class TakesNumbers(click.Command):
+    """A command whose arguments may be negative numbers, which click would take for options."""
+
+    argument = re.compile(r"-\.?\d")
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Hide such arguments from the parser behind a NUL, which no real argument can contain."""
+        valued = {
+            name for each in self.params if isinstance(each, click.Option) and not each.is_flag for name in each.opts
+        }
+        pairs = zip(["", *args], args, strict=False)
+        hidden = [f"\0{word}" if self.argument.match(word) and before not in valued else word for before, word in pairs]
+        try:
+            rest = super().parse_args(ctx, hidden)
+        except click.UsageError as problem:
+            raise click.UsageError(problem.format_message().replace("\0", ""), ctx) from None
+        for name, value in ctx.params.items():
+            if isinstance(value, str):
+                ctx.params[name] = value.removeprefix("\0")
+            elif type(value) is tuple:
+                ctx.params[name] = tuple(each.removeprefix("\0") for each in value)
+        return rest
+
+
+class TakesValues(TakesNumbers):
+    """A command whose arguments may be any text that begins with one minus sign, apart from its own options."""
+
+    argument = re.compile(rf"-(?!-|h$|o({'|'.join(FORMS)})?$)")
 
 
 def read_input(file: str, limit: int) -> bytes:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -116,6 +117,8 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
     words += [f"--node-option={option}" for option in options]
     words += [f"--first={line}" for line in lines]
     certificate = _certificates(folder / "tls", lines) if project.tls else None
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        os.environ.setdefault("MALLOC_ARENA_MAX", "2")  # else glibc reserves 64 MiB for each thread of a worker
     early: list[int] = []
     for number in ENDING:  # while the process is being made nobody could end it
         signal.signal(number, lambda number, frame: early.append(number))

@@ -14,7 +14,9 @@ from typing import Any, NoReturn
 import click
 
 from dida import __version__
+from dida.cli.output import warn
 from dida.errors import BAD_REQUEST, Damaged, DidaError, exit_status, plain
+from dida.text import escape_controls
 
 INTERRUPTED = 130
 COMMANDS = {
@@ -52,18 +54,22 @@ class _Main(click.Group):
         try:
             super().main(*arguments, **{**named, "prog_name": "dida", "standalone_mode": False})
         except click.ClickException as problem:
+            vars(problem)["message"] = escape_controls(problem.message)
             problem.show()
             status = problem.exit_code
         except DidaError as problem:
-            click.echo(f"dida: {plain(problem)}", err=True)
+            warn(plain(problem))
             status = 1 if isinstance(problem, Damaged) else exit_status(problem.code)
+        except MemoryError:
+            warn("out of memory: use a smaller input, or raise the limit (ulimit -v)")
+            status = exit_status(BAD_REQUEST)
         except click.Abort:
             status = INTERRUPTED
         except OSError as problem:
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             if not isinstance(problem, BrokenPipeError):  # then who reads the output has seen enough
                 what = problem.filename or "cannot write the output"
-                click.echo(f"dida: {what}: {(problem.strerror or '').lower()}", err=True)
+                warn(f"{what}: {(problem.strerror or '').lower()}")
                 status = exit_status(BAD_REQUEST)
         sys.exit(status)
 

@@ -42,11 +42,14 @@ def emit(
     """
     from dida.wire.grammar import encode_object, unstructure
 
-    if form == "json":
-        click.echo(encode_object(unstructure(found)).decode())
-    elif form == "ndjson":
-        for each in found[rows] if rows else [found]:
-            click.echo(encode_object(unstructure(each)).decode())
+    if form in ("json", "ndjson"):
+        for each in found[rows] if rows and form == "ndjson" else [found]:
+            click.echo(encode_object(unstructure(each)))
     else:
         for line in values if form == "value" else lines(page()):
-            click.echo(line)
+            click.echo(line.encode(errors="surrogateescape"))  # click would strip escape codes from a str
+
+
+def displayed(value: str) -> str:
+    """Return a user's value for standard output: exact in a pipe, with control characters escaped on a terminal."""
+    return escape_controls(value) if sys.stdout.isatty() else value

@@ -7,8 +7,10 @@ from typing import Any
 import click
 
 from dida.cli.connection import asks, system
-from dida.cli.output import emit
+from dida.cli.inputs import TakesNumbers, TakesValues
+from dida.cli.output import displayed, emit, warn
 from dida.errors import NO_SUCH_RECORD, DidaError
+from dida.text import escape_controls
 from dida.versions import Version
 
 
@@ -27,7 +29,7 @@ VERSION = _VersionType()
 
 def _written(form: str, key: str, version: Version, value: str | None) -> None:
     members = {"key": key, "version": version, "value": value}
-    emit(form, members, lambda page: [f"{key} {version}"], [str(version)])
+    emit(form, members, lambda page: [escape_controls(f"{key} {version}")], [str(version)])
 
 
 def _refused(url: Any, key: str, version: Version | None, expected: str) -> None:
@@ -41,7 +43,7 @@ def _refused(url: Any, key: str, version: Version | None, expected: str) -> None
     raise click.ClickException(f"{key} {record.version} is {record.value}, not {expected}: nothing was changed")
 
 
-@click.command()
+@click.command(cls=TakesNumbers)
 @click.argument("key")
 @click.option("--version", "version", type=VERSION, help="that version (default: the newest)")
 @asks
@@ -50,10 +52,10 @@ def get(key: str, version: Version | None, url: str | None, form: str) -> None:
     with system(url) as d:
         record = d.storage.read(key, version)
     members = {"key": key, "version": record.version, "value": record.value}
-    emit(form, members, lambda page: [record.value], [record.value])
+    emit(form, members, lambda page: [displayed(record.value)], [record.value])
 
 
-@click.command(context_settings={"ignore_unknown_options": True})
+@click.command(cls=TakesValues, context_settings={"ignore_unknown_options": True})
 @click.argument("key")
 @click.argument("value")
 @asks
@@ -63,7 +65,7 @@ def put(key: str, value: str, url: str | None, form: str) -> None:
         _written(form, key, d.storage.write(key, value), value)
 
 
-@click.command()
+@click.command(cls=TakesValues)
 @click.argument("key")
 @click.argument("values", nargs=-1, required=True, metavar="[OLD] NEW")
 @click.option("--version", "version", type=VERSION, help="replace that version, whatever its value")
@@ -90,7 +92,7 @@ def cas(key: str, values: tuple[str, ...], version: Version | None, create: bool
             _written(form, key, written, new)
 
 
-@click.command()
+@click.command(cls=TakesNumbers)
 @click.argument("key")
 @click.option("--version", "version", type=VERSION, help="only if that is the newest version")
 @asks
@@ -104,7 +106,7 @@ def delete(key: str, version: Version | None, url: str | None, form: str) -> Non
             _written(form, key, deleted, None)
 
 
-@click.command()
+@click.command(cls=TakesNumbers)
 @click.argument("key")
 @asks
 def history(key: str, url: str | None, form: str) -> None:
@@ -120,7 +122,7 @@ def history(key: str, url: str | None, form: str) -> None:
     emit(form, found, lambda page: table(rows, page.width, page.paint), [v for _, v in versions], "versions")
 
 
-@click.command("list")
+@click.command("list", cls=TakesNumbers)
 @click.argument("prefix", default="")
 @click.option("--limit", type=click.IntRange(1), default=1000, help="the most records that are listed")
 @asks
@@ -139,20 +141,24 @@ def list_(prefix: str, limit: int, url: str | None, form: str) -> None:
     emit(
         form,
         {"records": records, **({"next": start} if start is not None else {})},
-        lambda page: [*table(rows, page.width, page.paint), *(["  … more: --limit"] if start is not None else [])],
+        lambda page: table(rows, page.width, page.paint),
         [record["key"] for record in records],
         "records",
     )
+    if start is not None:
+        warn(f"the list was cut at {limit}: raise --limit to see more records")
 
 
-@click.command()
+@click.command(cls=TakesNumbers)
 @click.argument("key")
 @asks
 def watch(key: str, url: str | None, form: str) -> None:
     """Print the changes of a record, or with 'P*' of all whose keys begin with P, until Ctrl-C (verb: watch-key)."""
+    from dida.console.tables import printable
+
     with system(url) as d:
         for change in d.storage.watch(key):
             members = {"key": change.key, "version": change.version, "value": change.value}
             text = "deleted" if change.value is None else f"-> {change.value}"
-            line = f"{change.key} {change.version} {text}"
+            line = printable(f"{change.key} {change.version} {text}")
             emit(form if form != "json" else "ndjson", members, lambda page: [line], [change.value or ""])  # noqa: B023

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING
 import click
 
 from dida.cli.connection import asks, system
-from dida.cli.output import emit
-from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError, UserError
+from dida.cli.inputs import TakesNumbers, input_name, read_input
+from dida.cli.output import displayed, emit, warn
+from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError
+from dida.text import decode_text
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -25,26 +27,18 @@ STARTING = 10.0
 """Longest time for a run to be accepted, in seconds."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
+MAX_INPUT = 2**28
+"""Maximum size of an input file, in bytes."""
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 def _text(word: str) -> str:
     """Return an input: `-` is the standard input, `@FILE` a file's content."""
-    if word == "-":
-        return sys.stdin.read().removesuffix("\n")
-    if word.startswith("@"):
-        try:
-            return _content(word[1:]).decode().removesuffix("\n")
-        except UnicodeDecodeError:
-            raise UserError(f"{word[1:]} is not text in UTF-8, as an input must be") from None
-    return word
-
-
-def _content(file: str) -> bytes:
-    try:
-        return Path(file).read_bytes()
-    except OSError as problem:
-        raise UserError(f"cannot read {file}: {(problem.strerror or '').lower()}") from None
+    if word != "-" and not word.startswith("@"):
+        return word
+    file = word.removeprefix("@")
+    text = decode_text(read_input(file, MAX_INPUT), input_name(file))
+    return text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
 
 
 def _chain(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], str]:
@@ -56,7 +50,7 @@ def _chain(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], st
     from dida.console.application import Application
     from dida.puppetmaster.files import find_file
 
-    return Application.parse(_content(find_file(app, ())), app).operators, Path(app).name
+    return Application.parse(read_input(find_file(app, ()), MAX_INPUT), app).operators, Path(app).name
 
 
 def _report(outcome: Outcome, page: Page) -> list[str]:
@@ -68,7 +62,7 @@ def _report(outcome: Outcome, page: Page) -> list[str]:
     return run_report(outcome.state, text, structure(outcome.members, Shown), page.width)
 
 
-@click.command()
+@click.command(cls=TakesNumbers)
 @click.argument("input")
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
@@ -108,9 +102,9 @@ def run(
     if outcome.reason:
         if form in ("json", "ndjson"):
             emit(form, outcome.shown, lambda page: [])
-        click.echo(f"dida: run {outcome.id} failed: {outcome.reason}", err=True)
+        warn(f"run {outcome.id} failed: {outcome.reason}")
         sys.exit(FAILED)
-    emit(form, outcome.shown, lambda page: [outcome.output], [outcome.output])
+    emit(form, outcome.shown, lambda page: [displayed(outcome.output)], [outcome.output])
 
 
 @click.command("map")
@@ -125,11 +119,12 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
     A summary goes to the standard error, with the lines that have failed.
     """
     from dida.console.data_files import parse_inputs
-    from dida.console.tables import counted
+    from dida.console.tables import counted, printable
     from dida.protocols.clock import monotonic
 
     chain, application = _chain(operators, app)
-    lines = parse_inputs(sys.stdin.buffer.read() if inputs == "-" else _content(inputs), inputs)
+    lines = parse_inputs(read_input(inputs, MAX_INPUT), input_name(inputs))
+    _shrink_threads()
     failed: list[tuple[int, str, str]] = []
     begun = monotonic()
     with system(url) as d:
@@ -138,7 +133,7 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
                 if outcome.reason:
                     failed.append((number, input, outcome.reason))
-                text = outcome.output if not outcome.reason else f"failed: {outcome.reason}"
+                text = displayed(outcome.output) if not outcome.reason else f"failed: {printable(outcome.reason)}"
                 members = {"line": number, "input": input, **outcome.shown}
                 emit(form if form != "json" else "ndjson", members, lambda page: [text], [outcome.output])  # noqa: B023
         except KeyboardInterrupt:
@@ -148,11 +143,24 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
     summary = f"{counted(len(lines), 'run')}, {len(lines) - len(failed)} done, {len(failed) or 'none'} failed"
     click.echo(f"{summary}, {took:.1f} s, {len(lines) / max(took, 0.001):.0f}/s", err=True)
     for number, input, reason in failed[:MAX_SHOWN]:
-        click.echo(f"  {inputs} line {number} ({input[:40]}): {reason}", err=True)
+        warn(f"{inputs} line {number} ({input[:40]}): {reason}", "  ")
     if len(failed) > MAX_SHOWN:
         click.echo(f"  {len(failed) - MAX_SHOWN} more failed", err=True)
     if failed:
         sys.exit(FAILED)
+
+
+def _shrink_threads() -> None:
+    """Fit many threads under `ulimit -v`: by default each reserves an 8 MiB stack and, in glibc, a 64 MiB arena."""
+    import resource
+
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        import ctypes
+        import threading
+
+        threading.stack_size(2**19)
+        if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+            mallopt(-8, 1)  # M_ARENA_MAX
 
 
 def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
@@ -198,6 +206,8 @@ def runs(
         [each["run"] for each in shown],
         "runs",
     )
+    if found.get("next"):
+        warn(f"the list was cut at {len(shown)}: raise --limit to see more runs")
 
 
 @click.command()

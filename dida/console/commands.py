@@ -15,7 +15,6 @@ from attrs import frozen
 
 from dida.addresses import Address
 from dida.console import fields
-from dida.console.fields import JSON
 from dida.errors import UserError, shown
 from dida.versions import Version
 
@@ -126,10 +125,11 @@ class CancelCommand(Command):
 
 @frozen
 class PopulateCommand(Command):
-    usage: ClassVar[str] = "populate DATA_FILE"
+    usage: ClassVar[str] = "populate DATA_FILE [--csv]"
     about: ClassVar[str] = "write each key,value line of a file into the storage"
-    parsers = (str,)
+    parsers = (str, fields.data_format)
     file: str
+    form: str = ""
 
 
 @frozen
@@ -360,7 +360,7 @@ def command_class(name: str) -> type[Command]:
 def command_of(name: str, words: Sequence[str]) -> Command:
     """Make the command `name` from the words after it; UserError says what to write."""
     kind = command_class(name)
-    given = sorted(words, key=lambda word: word == JSON and JSON in kind.usage)  # the flag may stand anywhere
+    given = sorted(words, key=lambda word: word.startswith("--") and "[--" in kind.usage)  # the flag may stand anywhere
     places = attrs.fields(kind)
     if kind.rest and len(given) > len(places):
         given[len(places) - 1 :] = [" ".join(given[len(places) - 1 :])]

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+import csv
+import re
 from collections.abc import Iterator
-from contextlib import suppress
+from io import StringIO
 from typing import NamedTuple
 
 from dida.errors import UserError, shown
+from dida.text import decode_text, without_bom
 
 MAX_SIZE = 2**24
 """Maximum size of a script, or of a file that a command names, in bytes."""
+RAW = "--raw"
+CSV_SEPARATORS = {"--csv": ",", "--csv=;": ";", "--csv=tab": "\t"}
+_CSV_QUOTING = re.compile(r'"(?:[^"]|"")*"\s*,.*|[^,]*,\s*"[^"\\]*(?:""[^"]*)+"')
+"""A line with a quoted key, or with a quoted value that has doubled quotes and so is not JSON."""
 
 
 def decoded_lines(data: bytes) -> Iterator[tuple[int, str, str]]:
@@ -18,10 +24,7 @@ def decoded_lines(data: bytes) -> Iterator[tuple[int, str, str]]:
 
     A byte-order mark indicates UTF-16.
     """
-    if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        with suppress(UnicodeDecodeError):
-            data = data.decode("utf-16").encode()
-    for number, raw in enumerate(data.removeprefix(b"\xef\xbb\xbf").splitlines(), start=1):
+    for number, raw in enumerate(without_bom(data).splitlines(), start=1):
         try:
             yield number, raw.decode(), ""
         except UnicodeDecodeError as problem:
@@ -36,22 +39,57 @@ class Row(NamedTuple):
     value: str
 
 
-def parse_data(data: bytes, name: str) -> tuple[Row, ...]:
-    """Return the rows of a data file: lines `key,value`, split at the first comma.
+def parse_data(data: bytes, name: str, form: str = "") -> tuple[Row, ...]:
+    """Return the rows of a data file, skipping empty ones. UserError names file and line.
 
-    Skip blanks around a line, and blank lines. UserError names file and line.
+    `form` is a key of `CSV_SEPARATORS` for CSV. Otherwise each line is split at its first comma, and a file that looks
+    like CSV is refused unless `form` is `RAW`.
     """
-    rows: list[Row] = []
+    lines = []
     for number, text, problem in decoded_lines(data):
         if problem:
             raise UserError(f"{name} line {number}: {problem}")
-        if not text.strip():
-            continue
+        if text.replace(",", "").strip():
+            lines.append((number, text.strip()))
+    if lines and form in ("", "--csv"):
+        _check_separator(lines, name)
+    if form in CSV_SEPARATORS:
+        return tuple(_csv_rows(decode_text(data, name), name, CSV_SEPARATORS[form]))
+    rows: list[Row] = []
+    for number, text in lines:
+        if form != RAW and _CSV_QUOTING.fullmatch(text):
+            advice = f"add --csv to read the file as CSV, or {RAW} to keep the quotes"
+            raise UserError(f"{name} line {number}: {shown(text)} has CSV quotes: {advice}")
         key, comma, value = text.partition(",")
         if not comma:
-            raise UserError(f"{name} line {number}: missing comma in {shown(text.strip())}: write key,value")
+            raise UserError(f"{name} line {number}: missing comma in {shown(text)}: write key,value")
         rows.append(Row(number, key.strip(), value.strip()))
     return tuple(rows)
+
+
+def _check_separator(lines: list[tuple[int, str]], name: str) -> None:
+    """Refuse a file in which every line has another separator before its first comma."""
+    for form, separators in (("--csv=;", "semicolons"), ("--csv=tab", "tabs")):
+        keys = (re.sub(r'^"[^"]*"', "", text).partition(",")[0].rstrip() for _, text in lines)
+        if all(CSV_SEPARATORS[form] in key for key in keys):
+            advice = f"add {form} to read it that way, or {RAW} to split at the first comma"
+            raise UserError(f"{name} line {lines[0][0]}: the file seems to be separated by {separators}: {advice}")
+
+
+def _csv_rows(text: str, name: str, separator: str) -> Iterator[Row]:
+    csv.field_size_limit(MAX_SIZE)
+    reader = csv.reader(StringIO(text, newline=""), delimiter=separator, skipinitialspace=True, strict=True)
+    number = 1
+    try:
+        for cells in reader:
+            if "".join(cells).strip() and (number, cells) != (1, ["sep=", ""]):  # Excel's separator hint
+                if len(cells) < 2 or any(cells[2:]):
+                    advice = f"write a key and a value, in double quotes if they contain {separator!r}"
+                    raise UserError(f"{name} line {number}: expected 2 columns, got {len(cells)}: {advice}")
+                yield Row(number, cells[0], cells[1])
+            number = reader.line_num + 1
+    except csv.Error as problem:
+        raise UserError(f"{name} line {number}: invalid CSV ({problem}): check its double quotes") from None
 
 
 def parse_inputs(data: bytes, name: str) -> tuple[tuple[int, str], ...]:

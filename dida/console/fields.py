@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dida.addresses import Address
+from dida.console.data_files import CSV_SEPARATORS, RAW
 from dida.errors import SHOWN, UserError, shown
 from dida.records import is_class_name
 from dida.versions import Version
@@ -40,6 +41,13 @@ def fresh(word: str) -> bool:
     if word != "--fresh":
         raise UserError(f"unexpected {shown(word)}: only --fresh may follow")
     return True
+
+
+def data_format(word: str) -> str:
+    """Accept a flag that says how to read a data file."""
+    if word != RAW and word not in CSV_SEPARATORS:
+        raise UserError(f"unexpected {shown(word)}: only {', '.join(CSV_SEPARATORS)} or {RAW} may follow")
+    return word
 
 
 def ignored_number(word: str) -> str:

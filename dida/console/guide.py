@@ -55,7 +55,8 @@ DETAILS: dict[str, str] = {
     "show": "The beginning of a run's id is enough. A run that goes on is reported when it has ended.",
     "cancel": "The beginning of a run's id is enough. The current step is abandoned, and no further step begins.",
     "debug": "Workers that start later report, too.",
-    "populate": "The file has lines `key,value`; it is sought as applications are.",
+    "populate": "The file has lines `key,value`; it is sought as applications are. --csv reads quoted CSV"
+    " (--csv=; and --csv=tab for other separators); --raw keeps quotes and semicolons as they are.",
     "status": "A table: the nodes that each considers alive or dead, its view, how many of its updates others still"
     " lack (lag), its counters. --json prints all of it on one line.",
     "listServer": "The newest version of a record has a star. --json prints one line.",

@@ -15,7 +15,7 @@ from dida.records import Access
 MAX_KEY = 40
 """Longest part of a key that is shown, in characters."""
 MAX_TEXT = 2000
-"""Longest part of a text that is shown, in characters, over several lines."""
+"""Longest part of a text that a terminal shows, in characters, over several lines."""
 INDENT = "      "
 
 
@@ -62,14 +62,14 @@ def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDT
         if step.why:
             lines += _paragraph("why", step.why, width, INDENT)
         for how, touches in groupby(step.records, lambda touch: touch.how):
-            lines += _paragraph(how, ", ".join(_record(touch) for touch in touches), width, INDENT)
+            lines += _paragraph(how, ", ".join(_record(touch, width) for touch in touches), width, INDENT)
         if step.printed:
             lines += _paragraph("printed", step.printed, width, INDENT)
     return lines
 
 
-def _record(touch: Access) -> str:
-    return f"{cut(touch.key, MAX_KEY) or repr('')} {touch.version}"
+def _record(touch: Access, width: int | None) -> str:
+    return f"{cut(touch.key, width and MAX_KEY) or repr('')} {touch.version}"
 
 
 def _right(rows: list[list[str]], *columns: int) -> Iterable[list[str]]:
@@ -81,7 +81,7 @@ def _right(rows: list[list[str]], *columns: int) -> Iterable[list[str]]:
 def _paragraph(name: str, text: str, width: int | None, indent: str = "  ") -> list[str]:
     """Return the text after its name, over as many lines as it needs."""
     start = f"{indent}{name:<9} "
-    text = cut(printable(text) or '""', MAX_TEXT)
+    text = printable(text) or '""'
     if width is None:
         return [start + text]
-    return wrapped(text, max(width, 40), start, " " * len(start))
+    return wrapped(cut(text, MAX_TEXT), max(width, 40), start, " " * len(start))

@@ -8,6 +8,8 @@ Words are those of `dida.console.words`. A byte-order mark, CRLF, blank lines, a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from json import JSONDecoder
 
 from attrs import frozen
 
@@ -22,16 +24,41 @@ from dida.console.commands import (
     command_of,
 )
 from dida.console.data_files import MAX_SIZE, decoded_lines
-from dida.console.words import Word, words_of
+from dida.console.words import Word, literal_words, words_of
 from dida.errors import SHOWN, UserError
+from dida.text import escape_controls
 
 SCRIPT = "script"
 """Name of a script whose file is unknown."""
+_TEXT_BEGINS = {"expect": 2, "expect-run": 3}
+"""The index of the word at which a command's free text begins."""
 
 
 def parse_command(text: str) -> Command | None:
     """Parse a line; None for a blank or a comment. UserError says what to write."""
-    return _parsed(words_of(text))
+    return _parsed(_words(text))
+
+
+def _words(text: str) -> list[Word]:
+    """Split a line. Quotes are kept as written in expected JSON, and where they cannot be delimiting a word."""
+    words = words_of(text)
+    if not words:
+        return words
+    at = _TEXT_BEGINS.get(words[0].text.lower(), len(words))
+    if at < len(words):
+        start = words[at].start
+        if text[start] in "{[":
+            with suppress(ValueError, RecursionError):
+                end = JSONDecoder().raw_decode(text, start)[1]
+                if not text[end : end + 1].strip() and not literal_words(text, end):
+                    return words[:at] + literal_words(text[:end], start, comments=False)
+        if words[-1].problem:
+            return words[:at] + literal_words(text, start)
+    elif words[-1].problem and words[0].text.lower() not in ("write", "updateif"):  # never store a quoting mistake
+        literal = literal_words(text, words[-1].start)
+        if all(word.text.count('"') % 2 == 0 for word in literal) and not words[-1].written.count("\\"):
+            return words[:-1] + literal
+    return words
 
 
 def _parsed(words: Sequence[Word]) -> Command | None:
@@ -56,13 +83,13 @@ class Line:
 
     def __str__(self) -> str:
         """Return the line as messages name it."""
-        text = self.text if len(self.text) <= SHOWN else self.text[:SHOWN] + "…"
+        text = escape_controls(self.text if len(self.text) <= SHOWN else self.text[:SHOWN] + "…")
         return f"{self.file} line {self.number}: {text}" if self.number else text
 
 
 def parse_line(text: str, number: int = 0, file: str = SCRIPT) -> Line | None:
     """Parse a line; None for a blank or a comment."""
-    words = words_of(text)
+    words = _words(text)
     written = " ".join(word.written for word in words)
     try:
         command = _parsed(words)

@@ -7,6 +7,7 @@ words are taken as they stand. A word that begins with `#` begins a comment.
 from __future__ import annotations
 
 import re
+from itertools import takewhile
 
 import msgspec
 from attrs import frozen
@@ -42,6 +43,12 @@ def words_of(line: str) -> list[Word]:
         if word.problem:
             break
     return words
+
+
+def literal_words(line: str, start: int, comments: bool = True) -> list[Word]:
+    """Return the words from `start` on, with quotes as ordinary characters."""
+    words = (Word(found.start(), found[0], found[0]) for found in re.compile(r"\S+").finditer(line, start))
+    return list(takewhile(lambda word: not (comments and word.text.startswith("#")), words))
 
 
 def _string(start: int, written: str) -> Word:

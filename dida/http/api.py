@@ -22,6 +22,7 @@ from dida.errors import BadRequest, DidaError
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, problem_response
 from dida.http.relay import NodeLine, pass_line
+from dida.records import Record
 from dida.versions import Version
 from dida.wire.messages import Create, Delete, Replace
 from dida.wire.runs import TRACE_PARENT, ListRuns, Operators
@@ -199,6 +200,14 @@ def _matching(headers: Mapping[str, str]) -> Version | None:
         raise BadRequest(f"invalid If-Match: {problem}") from None
 
 
+def _only_if_absent(headers: Mapping[str, str]) -> bool:
+    """Return whether the request has `If-None-Match: *`, the only form that updates support."""
+    given = headers.get("if-none-match")
+    if given is not None and (given.strip() != "*" or "if-match" in headers):
+        raise BadRequest("invalid If-None-Match: only * is supported, and not together with If-Match")
+    return given is not None
+
+
 def read_record(request: Exchange) -> Call[Response]:
     (key,) = request.words
     record = yield from request.talk.read(key, request.query.version)
@@ -208,12 +217,10 @@ def read_record(request: Exchange) -> Call[Response]:
 def write_record(request: Exchange) -> Call[Response]:
     (key,) = request.words
     value, match = request.body.value, _matching(request.headers)
-    unless = request.headers.get("if-none-match")
-    if unless is not None and (unless.strip() != "*" or match is not None):
-        raise BadRequest("If-None-Match is * alone: write the record if there is none")
+    absent = _only_if_absent(request.headers)
     if match is not None:
         version = yield from request.talk.swap(Replace, key, match, value)
-    elif unless is not None:
+    elif absent:
         version = yield from request.talk.swap(Create, key, value)
     else:
         version = yield from request.talk.write(key, value, 1)
@@ -225,6 +232,8 @@ def write_record(request: Exchange) -> Call[Response]:
 def delete_record(request: Exchange) -> Call[Response]:
     (key,) = request.words
     match = _matching(request.headers)
+    if _only_if_absent(request.headers):  # either the condition fails, or there is nothing to delete
+        return _exists(MOVED_ON, key, (yield from request.talk.read(key, None)))
     version = yield from request.talk.swap(Delete, key, match)
     if version is None and match is None:
         raise DidaError(errors.NO_SUCH_RECORD, key)
@@ -242,6 +251,10 @@ def _refused(request: Exchange, key: str) -> Call[Response]:
         if problem.code != errors.NO_SUCH_RECORD:
             raise
         return problem_response(status, "no", f"there is no record {key}")
+    return _exists(status, key, record)
+
+
+def _exists(status: int, key: str, record: Record) -> Response:
     text = f"{key} is at version {record.version}"
     return problem_response(status, "no", text, _etag(record.version), version=record.version, value=record.value)
 
@@ -369,7 +382,7 @@ ROUTES = (
         "Delete a record; with `If-Match` only that version.",
         delete_record,
         statuses={200: "the version that says so", MOVED_ON: "another version is there"},
-        headers={"If-Match": ETAG},
+        headers={"If-Match": ETAG, "If-None-Match": r"^\*$"},
     ),
     Route("GET", "/v1/records/*/versions", "The kept versions, newest first.", list_versions, statuses={200: "they"}),
     Route("GET", "/v1/nodes", "Every node and its state.", list_nodes, statuses={200: "the nodes"}),

@@ -41,6 +41,7 @@ from dida.permissions import NOTHING, Permission
 from dida.protocols.exposition import TEXT, Exposition
 from dida.protocols.gate import LOOK_AGAIN, MAX_BYTES, Visit
 from dida.protocols.refusals import Refusals
+from dida.text import without_bom
 from dida.wire import grammar
 
 MAX_BODY = 2**20
@@ -415,7 +416,7 @@ def _query(request: Request) -> dict[str, str]:
 
 def _json(content: bytes) -> Any:
     try:
-        return msgspec.json.decode(content)
+        return msgspec.json.decode(without_bom(content))
     except (ValueError, RecursionError) as problem:
         raise BadRequest(f"invalid JSON: {problem}") from None
 

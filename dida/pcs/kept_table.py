@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 from attrs import field, frozen
 from twisted.logger import Logger
 
 from dida.pcs.messages import NodeEntry
+from dida.security.files import replace_file
 from dida.wire.messages import DRAIN
 
 _log = Logger()
@@ -36,10 +38,7 @@ class KeptTable:
 
     def write(self, entries: Sequence[KeptEntry]) -> None:
         """Replace the content. OSError when that fails; the old content then stays."""
-        new = self.path + ".new"
-        with open(new, "wb") as file:
-            file.write(msgspec.json.encode(entries))
-        os.replace(new, self.path)
+        replace_file(Path(self.path), msgspec.json.encode(entries))
 
     def remove(self) -> None:
         """Remove the file, as no node runs."""

@@ -25,6 +25,7 @@ from dida.pcs.owners import Owners
 from dida.pcs.processes import LineWriter
 from dida.pcs.restarts import FIRST_DELAY, Restarts
 from dida.protocols import tls
+from dida.text import escape_controls
 from dida.wire.messages import DRAIN, Reply, Request
 
 MAX_ENDED = 200
@@ -381,4 +382,4 @@ class Processes:
 
     def show(self, id: str, line: bytes) -> None:
         if self.console is not None:
-            self.console.say(f"{id} | ".encode() + line)
+            self.console.say(escape_controls(f"{id} | {line.decode(errors='backslashreplace')}").encode())

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from difflib import get_close_matches
+from functools import partial
 
 from dida.console.application import Application
-from dida.console.data_files import MAX_SIZE, parse_data, parse_inputs
+from dida.console.data_files import MAX_SIZE, RAW, parse_data, parse_inputs
 from dida.errors import UserError, shown
 
 MAX_FILES = 500
@@ -15,7 +16,7 @@ MAX_FILES = 500
 MAX_BYTES = 65_536
 _FORMS: dict[str, Callable[[bytes, str], object]] = {
     "APP_FILE": Application.parse,
-    "DATA_FILE": parse_data,
+    "DATA_FILE": partial(parse_data, form=RAW),
     "FILE_OF_INPUTS": parse_inputs,
 }
 """The parser of each form of file that commands name."""

@@ -83,6 +83,8 @@ class Session(ConsoleListener):
         self._typed_lines: DeferredQueue[Line | None] = DeferredQueue(size=MAX_TYPED_AHEAD)
         self._keys: DeferredQueue[None] = DeferredQueue()
         self._stopping = False
+        self._finished = False
+        """Whether the session ended by itself rather than by a signal."""
         self._playing: Deferred[None] | None = None
         self._current: Deferred[None] | None = None
         """The typed command for which those after it wait."""
@@ -132,7 +134,7 @@ class Session(ConsoleListener):
     def _end(self, failed: bool) -> None:
         """End the process, with exit status 1 if anything failed."""
         if not self._stopping:
-            self._stopping = True
+            self._stopping = self._finished = True
             if failed:
                 # twistd itself always ends with status 0 when the reactor was stopped.
                 atexit.register(_exit, 1)
@@ -163,7 +165,8 @@ class Session(ConsoleListener):
             await self._stop_nodes(running)
         await self.cluster.close()
         await self.debug_ports.close()
-        await self.console.close()
+        if not await self.console.close(patient=self._finished):
+            atexit.register(_exit, 1)
 
     async def _stop_nodes(self, running: Sequence[Node]) -> None:
         left = await self.cluster.stop_nodes()
@@ -323,7 +326,7 @@ class Session(ConsoleListener):
         wrong = check(lines, self.runner.folders, machines, operators, there)
         paint = self.console.page.paint
         for line, problem in wrong:
-            self.console.say(paint(BAD, f"{line}: {problem}"))
+            self.console.say(paint(BAD, printable(f"{line}: {problem}")))
         found = f"wrong: {len(wrong)}" if wrong else "nothing is wrong"
         tone = BAD if wrong else GOOD
         self.console.say(paint.word(tone, f"checked  {counted(len(lines), 'command')}: {found}"))

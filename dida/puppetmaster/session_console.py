@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, cast
 
 from twisted.internet.defer import Deferred
@@ -19,7 +20,9 @@ from dida.protocols.terminal import EditedConsole
 from dida.puppetmaster.tty import HistoryFile, TerminalMode, is_dumb, page_of, width_of
 
 OUTPUT_DEADLINE = 2.0
-"""Time-out for a slow reader of the last lines, in seconds."""
+"""Time-out for a slow reader of the last lines after a signal, in seconds."""
+PAGER_DEADLINE = 600.0
+"""The same at the normal end of a script, when the reader may be a person with a pager."""
 PROGRESS_INTERVAL = 0.2
 """Time between two updates of the progress line, in seconds."""
 
@@ -117,12 +120,21 @@ class SessionConsole:
         if self._terminal is not None:
             self._terminal.restore()
 
-    async def close(self) -> None:
-        """Flush the output, and restore standard input and output."""
+    async def close(self, patient: bool = False) -> bool:
+        """Flush the output, and restore standard input and output. Return False if the reader was too slow."""
         if self.protocol.transport is not None:
             cast(Any, self.protocol.transport).loseConnection()
             gone: Deferred[None] = self.protocol.gone
-            await gone.addTimeout(OUTPUT_DEADLINE, self.reactor, lambda result, seconds: None)
+            for number in (signal.SIGINT, signal.SIGTERM) if patient else ():
+                signal.signal(number, lambda number, frame: self.reactor.callFromThread(gone.cancel))
+            await gone.addTimeout(PAGER_DEADLINE if patient else OUTPUT_DEADLINE, self.reactor).addErrback(
+                lambda _: None
+            )
+        complete = self.protocol.transport is None
+        if not complete:
+            with suppress(OSError):  # standard error may be the same full pipe
+                os.write(2, b"puppetmaster: the output was cut short, because it was not read in time\n")
         for stream, blocking in self._streams:
             os.set_blocking(stream, blocking)
             os.close(stream)
+        return complete

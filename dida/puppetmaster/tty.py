@@ -8,10 +8,12 @@ import signal
 import termios
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import IO
 
 from dida.console.editing import MAX_HISTORY, MAX_TYPED
 from dida.console.style import PLAIN, Page, Style
+from dida.security.files import replace_file
 
 KNOWN_WIDTHS = range(20, 10_000)
 """Plausible widths of a terminal, in columns."""
@@ -102,10 +104,7 @@ class HistoryFile:
             found = [line.rstrip("\n")[:MAX_TYPED] for line in file]
         lines = [line for line in found if line.isprintable() and line.strip()][-MAX_HISTORY:]
         if len(found) > 2 * MAX_HISTORY:
-            new = f"{self.path}.new"
-            with self._open(new, os.O_TRUNC) as file:
-                file.writelines(f"{line}\n" for line in lines)
-            os.replace(new, self.path)
+            replace_file(Path(self.path), "".join(f"{line}\n" for line in lines).encode(), 0o600)
         return lines
 
     def append(self, line: str) -> None:

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from dida.disk.folder import sync_folder
 from dida.errors import UserError, shown
 from dida.security.files import write
 from dida.security.identity import Identity, cluster_in
@@ -66,7 +67,10 @@ def create(folder: Path, cluster: str, now: datetime) -> Path:
     """Make an authority in a folder; UserError if there is one."""
     if (folder / f"{CA}.key").exists() or (folder / f"{CA}.pem").exists():
         raise UserError(f"{folder} has an authority already: dida ca show lists what it has issued")
+    missing = [each for each in (folder, *folder.parents) if not each.exists()]
     folder.mkdir(parents=True, exist_ok=True)
+    for each in missing:
+        sync_folder(each.parent)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])
     builder = _builder(name, name, key, now, AUTHORITY_DAYS).add_extension(

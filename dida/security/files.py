@@ -9,6 +9,7 @@ from fcntl import LOCK_EX, flock
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from dida.disk.folder import sync_folder
 from dida.errors import UserError
 
 T = TypeVar("T")
@@ -51,15 +52,23 @@ class Watched(Generic[T]):
 
 
 def write(path: Path, text: bytes, mode: int = 0o644) -> None:
-    """Write a file at once or not at all; only its owner may ever read one of mode 0600."""
-    new = path.with_name(f"{path.name}.new")
-    new.unlink(missing_ok=True)
+    """Write a file atomically and durably; only its owner may ever read one of mode 0600."""
     try:
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(text)
-        new.replace(path)
+        replace_file(path, text, mode)
     except OSError as problem:
         raise UserError(f"cannot write {path}: {(problem.strerror or '').lower()}") from None
+
+
+def replace_file(path: Path, content: bytes, mode: int = 0o666) -> None:
+    """Like `write`, but raises OSError. After a power cut the file has either its old or its new content."""
+    new = path.with_name(f"{path.name}.new")
+    new.unlink(missing_ok=True)
+    with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    new.replace(path)
+    sync_folder(path.parent)
 
 
 @contextmanager

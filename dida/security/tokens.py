@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from datetime import date
 from hashlib import sha256
 from hmac import compare_digest
 from pathlib import Path
@@ -19,6 +20,7 @@ from attrs import frozen
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission, granted
 from dida.security.files import Watched, alone_in, write
+from dida.text import without_bom
 
 BYTES = 32
 """Random bytes in a token."""
@@ -57,9 +59,14 @@ def parse(text: str, path: Path) -> tuple[Token, ...]:
         words = line.split()
         if not words or line.startswith("#"):
             continue
-        good = len(words) == 4 and len(words[0]) == 64 and words[1] in OF_PEOPLE
+        good = len(words) == 4 and len(words[0]) == 64 and words[0].isascii() and words[1] in OF_PEOPLE
         if not good or not (words[3] == NEVER or _DAY.fullmatch(words[3])):
             raise UserError(f"{path}, line {number}: expected HASH PERMISSION NAME DAY, as dida token new writes it")
+        try:
+            if words[3] != NEVER:
+                date.fromisoformat(words[3])
+        except ValueError:
+            raise UserError(f"{path}, line {number}: {words[3]} is not a date: write YYYY-MM-DD, or {NEVER}") from None
         found.append(Token(words[0], Permission(words[1]), words[2], words[3]))
     return tuple(found)
 
@@ -69,7 +76,7 @@ class Tokens:
 
     def __init__(self, path: Path) -> None:
         """UserError if the file can't be read."""
-        self._file = Watched(path, lambda text: parse(text.decode(errors="replace"), path))
+        self._file = Watched(path, lambda text: parse(without_bom(text).decode(errors="replace"), path))
 
     @property
     def problem(self) -> str:
@@ -120,7 +127,7 @@ def revoke(path: Path, name: str) -> None:
 def entries(path: Path) -> tuple[Token, ...]:
     """Return the tokens of a file; none if there is no file."""
     try:
-        return parse(path.read_text(errors="replace"), path)
+        return parse(without_bom(path.read_bytes()).decode(errors="replace"), path)
     except FileNotFoundError:
         return ()
     except OSError as problem:

@@ -97,13 +97,83 @@ def test_history_by_the_url_of_the_profile(url: str, tmp_path: Path, monkeypatch
     assert run("", "history", "past", "-o", "value") == (0, "b\na\n")
 
 
-@pytest.mark.parametrize(("words", "shown"), [(("top",), "sc1"), (("watch", "seen"), "-> new")])
+@pytest.mark.parametrize(("words", "shown"), [(("top",), "sc1"), (("watch", "seen"), r"-> new\x1b]0;")])
 def test_what_goes_on_until_ctrl_c(url: str, tmp_path: Path, words: tuple[str, ...], shown: str) -> None:
     output = tmp_path / "output"
     command = [sys.executable, "-m", "dida.cli.main", *words, "--url", url]
     with output.open("w") as file, subprocess.Popen(command, env=environment(), stdout=file) as process:
         try:
-            until("it is shown", lambda: run(url, "put", "seen", "new") and shown in output.read_text())
+            until("it is shown", lambda: run(url, "put", "seen", "new\x1b]0;") and shown in output.read_text())
         finally:
             process.send_signal(signal.SIGINT)
         assert process.wait(10) == 130
+
+
+def shell(url, script):
+    """Run a shell script in which `dida` is the real command."""
+    script = f'dida() {{ "{sys.executable}" -m dida.cli.main "$@"; }}; {script}'
+    return subprocess.run(["bash", "-c", script], env={**environment(), "DIDA_URL": url}, capture_output=True)
+
+
+def test_piped_values_are_exact(url):
+    value = "\x1b[31mréd €\x1b[0m\r\n "
+    run(url, "put", "c", value)
+    done = shell(url, "dida get c; PYTHONIOENCODING=latin-1 dida get c -o value; dida run c ReaderOperator")
+    assert done.stdout == f"{value}\n".encode() * 3
+
+
+@pytest.mark.parametrize("words", [("get", "\x1b]0;"), ("cas", "\x1b]0;", "a", "b"), ("run", "\x1b]0;", "Fails")])
+def test_messages_escape_control_characters(url, words):
+    text = run(url, *words)[1]
+    assert "\x1b" not in text and r"\x1b]0;" in text
+
+
+def test_a_cut_listing_says_so_on_standard_error(url):
+    for key in ("cut/1", "cut/2"):
+        run(url, "put", key, "v")
+        run(url, "run", "0", "Sleeps")
+    for command in ("list cut/", "runs"):
+        done = shell(url, f"dida {command} --limit 1 -o value")
+        assert done.stdout.count(b"\n") == 1 and b"--limit" in done.stderr
+
+
+def test_show_prints_a_long_output_in_full(url):
+    run(url, "put", "long", "x" * 5000)
+    id = run(url, "run", "long", "ReaderOperator", "--detach")[1].strip()
+    assert f"output    {'x' * 5000}\n" in run(url, "show", id, "--wait", "10")[1]
+
+
+def test_arguments_with_a_minus_sign(url):
+    run(url, "put", "-7", "-1")
+    assert run(url, "cas", "-7", "-1", "-2", "-ojson")[0] == 0
+    assert run(url, "cas", "-7", "-2", "--craete")[0] == 2
+    assert run(url, "run", "-7", "ReaderOperator") == (0, "-2\n")
+    run(url, "put", "-7", "-hello")
+    assert run(url, "get", "-7") == (0, "-hello\n")
+
+
+def test_files_saved_by_notepad(url, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    profile = tmp_path / ".config/dida/profile.toml"
+    profile.parent.mkdir(parents=True)
+    profile.write_bytes(b'\xef\xbb\xbfurl = "%s"\r\n' % url.encode())
+    assert run("", "put", "stock", "12")[0] == 0
+    Path("input").write_bytes(b"\xef\xbb\xbfstock\r\n")
+    assert run("", "run", "@input", "ReaderOperator") == (0, "12\n")
+    assert run("", "run", "-", "ReaderOperator", input="stock\r\n".encode("utf-16")) == (0, "12\n")
+    profile.write_text(f'URL = "{url}"')
+    assert run("", "get", "stock") == (2, f"dida: {profile}: unknown setting 'URL': did you mean url?\n")
+
+
+@pytest.mark.parametrize("command", ["run @", "run - <", "map ", "run x --app "])
+def test_a_huge_input_is_refused_in_one_line(url, tmp_path, command):
+    with (tmp_path / "huge").open("wb") as file:
+        file.truncate(1_200_000_000)
+    done = shell(url, f"ulimit -v 1000000; dida {command}{tmp_path}/huge {'' if 'app' in command else 'Sleeps'}")
+    assert (done.returncode, done.stderr.count(b"\n")) == (2, 1) and b"too large" in done.stderr
+
+
+def test_map_with_limited_address_space(url):
+    done = shell(url, "ulimit -v 1000000; yes 0 | head -200 | dida map - Sleeps --at-once 200")
+    assert (done.returncode, done.stdout) == (0, b"0\n" * 200), done.stderr

@@ -263,3 +263,19 @@ def test_help_of_a_command() -> None:
         commands.HelpCommand(),
         commands.HelpCommand("listGlobal"),
     ]
+
+
+@pytest.mark.parametrize(
+    "value", ['{"a": "b", "c": 1}', '[ "a" , "b" ]', '{"a": "b #1"}', '"a", "b"', 'say "hi" or "ho"!']
+)
+def test_expected_values_keep_their_quotes(value):
+    assert parse_command(f'expect "a key" {value} # note').value == value
+    assert parse_command(f"expect-run LAST done {value}").text == value
+
+
+def test_a_word_with_balanced_quotes_is_literal():
+    assert parse_command('client "a","b" app').input == '"a","b"'
+
+
+def test_the_format_of_populate_may_come_first():
+    assert parse_command("populate --csv f") == parse_command("populate f --csv") != parse_command("populate f")

@@ -43,7 +43,7 @@ def ask(
     """Return status, members and headers of the response to a request."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
-        data = json.dumps(body).encode() if body is not None else None
+        data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
         connection.request(method, path, data, {**(JSON if body is not None else {}), **(headers or {})})
         response = connection.getresponse()
         return response.status, json.loads(response.read() or b"null"), dict(response.getheaders())
@@ -236,3 +236,17 @@ def test_any_request(
     assert status < 500 or (status == 503 and "Retry-After" in headers), status
     operation = DOCUMENT["paths"][path].get(method.lower())
     assert str(status) in operation["responses"] if operation is not None else status in (200, 400, 404, 405, 503)
+
+
+def test_delete_honours_if_none_match(port):
+    path = "/v1/records/guarded"
+    assert ask(port, "DELETE", path, None, {"If-None-Match": "*"})[0] == 404
+    etag = ask(port, "PUT", path, {"value": "1"})[2]["ETag"]
+    assert ask(port, "DELETE", path, None, {"If-None-Match": "*"})[0] == 412
+    assert ask(port, "DELETE", path, None, {"If-None-Match": etag})[0] == 400
+    assert ask(port, "GET", path)[0] == 200
+
+
+def test_a_body_with_a_byte_order_mark(port):
+    assert ask(port, "PUT", "/v1/records/bom", b'\xef\xbb\xbf{"value": "3"}\r\n')[0] == 200
+    assert ask(port, "GET", "/v1/records/bom")[1]["value"] == "3"

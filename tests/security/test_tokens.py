@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from threading import Thread
 
@@ -77,3 +78,20 @@ def test_mistakes(file: Path) -> None:
         tokens.new(file, Permission.VIEWER, "c i")
     with pytest.raises(UserError, match="there is no token cj"):
         tokens.revoke(file, "cj")
+
+
+def test_a_file_edited_by_hand(file):
+    """A byte-order mark and CRLF are accepted; an impossible date is not."""
+    secret = tokens.new(file, Permission.RUNNER, "ci", "2026-01-31")
+    file.write_bytes(b"\xef\xbb\xbf" + file.read_bytes().replace(b"\n", b"\r\n"))
+    assert Tokens(file).find(secret, "2026-01-01") == tokens.entries(file)[0]
+    file.write_bytes(file.read_bytes().replace(b"2026-01-31", b"2026-31-01"))
+    with pytest.raises(UserError, match=r"line 1: .*2026-31-01.*YYYY-MM-DD"):
+        Tokens(file)
+
+
+def test_the_file_is_synced_before_the_rename_and_its_directory_after(file, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, file.exists())))
+    tokens.new(file, Permission.RUNNER, "ci")
+    assert synced == [(file.stat().st_ino, False), (file.parent.stat().st_ino, True)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 from datetime import datetime
@@ -127,3 +128,10 @@ def test_a_log_of_json(tmp_path: Path) -> None:
     assert first == {"level": "info", "node": "w1", "event": event, "run": "r1", "position": 2, "operator": "Adds"}
     assert (second["level"], second["event"]) == ("critical", "a bug")
     assert "ValueError: x" in second["traceback"]
+
+
+@pytest.mark.parametrize("form", ["text", "json"])
+def test_control_characters_are_escaped(form):
+    out = io.StringIO()
+    Logger(observer=observer(out, "w1", form)).info("printed {text}", text="\x1b[2J\r\x9bé")
+    assert out.getvalue().removesuffix("\n").isprintable() and "é" in out.getvalue()

@@ -171,3 +171,21 @@ def test_a_bad_script_starts_nothing(tmp_path, line):
     status, text = dida(tmp_path, "up", "bad", *SMALL, "--ports", str(free_port()))
     assert dida(tmp_path, "down")[0] == 2
     assert status == 2 and text.startswith(f"dida: bad line 2: {line}: ")
+
+
+def test_a_slow_reader_gets_all_output_of_a_script(tmp_path):
+    (tmp_path / "script").write_text("help\n" * 100)
+    with subprocess.Popen([*DIDA, "play", "script"], cwd=tmp_path, env=environment(), stdout=subprocess.PIPE) as play:
+        play.stdout.readline()
+        with pytest.raises(subprocess.TimeoutExpired):
+            play.wait(3)
+        assert play.stdout.read().splitlines()[-1].startswith(b"played ")
+
+
+def test_populate_from_a_script(tmp_path):
+    """Without --csv a quoted value keeps its quotes, with a note; escape codes are not echoed."""
+    (tmp_path / "f").write_bytes(b'city,"Lisbon, PT"\r\nc,\x1b[2J\r\n')
+    lines = "populate f", "expect c \x1b[2J", "populate f --csv", "expect city Lisbon, PT"
+    (tmp_path / "script").write_text("\n".join([f"storage s1 localhost:{free_port()}", *lines]))
+    status, text = dida(tmp_path, "play", "script")
+    assert status == 0 and text.count("note: f line 1") == 1 and "\x1b" not in text, text

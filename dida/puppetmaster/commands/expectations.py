@@ -10,6 +10,7 @@ from twisted.internet.task import deferLater
 
 from dida.client.storage_client import StorageClient
 from dida.console.commands import ExpectCommand, ExpectRunCommand
+from dida.console.tables import printable
 from dida.errors import LOST_UPDATE, NO_SUCH_RECORD, DidaError, UserError, plain
 from dida.puppetmaster.client_runs import ClientRun
 from dida.puppetmaster.commands.base import Action
@@ -43,7 +44,7 @@ class Expect(Action[ExpectCommand]):
             if left <= 0:
                 raise UserError(difference(f"not within {seconds:g} s", value, why if found is None else found))
             await deferLater(reactor, min(POLL_INTERVAL, left))
-        context.say(f"expected {key} {value}  {(reactor.seconds() - began) * 1000:.0f} ms")
+        context.say(printable(f"expected {key} {value}  {(reactor.seconds() - began) * 1000:.0f} ms"))
 
     async def _found(self, client: StorageClient, seconds: float) -> tuple[str | None, str]:
         """Return the record's value, or None and why there is none."""
@@ -76,7 +77,7 @@ class ExpectRun(Action[ExpectRunCommand]):
             expected, found = f"{state} {text}".strip(), f"{run.state} {run.text}"
             raise UserError(difference(f"the run of {run.line} ended otherwise", expected, found))
         context.work.forgive(run.line)
-        context.say(f"expected {run.run or 'no run'} {run.state} {run.text}")
+        context.say(printable(f"expected {run.run or 'no run'} {run.state} {run.text}"))
 
 
 def difference(problem: str, expected: str, found: str) -> str:

@@ -32,6 +32,7 @@ from dida.puppetmaster.nodes import Node
 from dida.puppetmaster.refusals import no_records
 from dida.puppetmaster.script_state import ScriptState
 from dida.wire import messages as wire
+from dida.wire.runs import ListRuns as RunsRequest
 
 STATUS_TIME = 5.0
 """Time-out for a node's status, or a page of its records, in seconds; a node that is silent may be paused."""
@@ -107,7 +108,12 @@ class ListRuns(Action[ListRunsCommand]):
         state.need("scheduler")
 
     async def run(self, context: Context) -> None:
-        runs = await context.cluster.scheduler.runs()
+        runs: list[dict[str, Any]] = []
+        cursor: str | None = ""
+        while cursor is not None:
+            found = (await context.cluster.scheduler.ask(RunsRequest(from_=cursor))).object
+            runs += found.get("runs", [])
+            cursor = found.get("next")
         page = context.output.page
         if self.command.json:
             _say_json(context, runs=runs)

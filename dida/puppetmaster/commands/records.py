@@ -34,7 +34,7 @@ class Populate(Action[PopulateCommand]):
 
     def _read(self, folders: Sequence[str]) -> None:
         self.path, data = read_file(self.command.file, folders)
-        self.rows = parse_data(data, self.path)
+        self.rows = parse_data(data, self.path, self.command.form)
 
     def check(self, state: ScriptState) -> None:
         self._read(state.folders)
@@ -44,12 +44,18 @@ class Populate(Action[PopulateCommand]):
         self._read(context.folders)
 
     async def run(self, context: Context) -> None:
+        quoted = next((row for row in self.rows if row.value.startswith('"')), None)
+        if quoted and not self.command.form:  # a JSON string, or CSV quoting
+            context.say(
+                printable(f"note: {self.path} line {quoted.line}: the value keeps its quotes; --csv removes them")
+            )
         began = context.cluster.reactor.seconds()
         client = context.storage.client()
         await context.storage.drop_lost()
         await populate(client, self.path, self.rows)
+        name = printable(os.path.basename(self.path))
         ms = (context.cluster.reactor.seconds() - began) * 1000
-        context.say(f"populate {os.path.basename(self.path)}: {counted(len(self.rows), 'record')} written, {ms:.0f} ms")
+        context.say(f"populate {name}: {counted(len(self.rows), 'record')} written, {ms:.0f} ms")
 
 
 class Read(Action[ReadCommand]):

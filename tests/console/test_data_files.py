@@ -1,0 +1,47 @@
+"""Data files as people and spreadsheets save them."""
+
+import pytest
+
+from dida.console.data_files import parse_data
+from dida.errors import UserError
+
+QUOTED = b'"name","Ada"\r\n"Smith, John",42\r\ncity,"Lisbon, PT"\r\n'
+SEMICOLONS = b"apples;3,50\r\npears;2,25\r\n"
+
+
+@pytest.mark.parametrize(
+    ("data", "form", "records"),
+    [
+        (b"stock,12\r\n,\r\n,,\r\n", (), {"stock": "12"}),
+        (
+            b'k,a,b\nj,{"a": "b"}\ns,"x"\ne,""\na;b,1',
+            (),
+            {"k": "a,b", "j": '{"a": "b"}', "s": '"x"', "e": '""', "a;b": "1"},
+        ),
+        (QUOTED, ("--csv",), {"name": "Ada", "Smith, John": "42", "city": "Lisbon, PT"}),
+        (b'\xef\xbb\xbfk,"a\r\n""b""",,\r\n,\r\ne,', ("--csv",), {"k": 'a\r\n"b"', "e": ""}),
+        pytest.param(b"k," + b"x" * 200_000, ("--csv",), {"k": "x" * 200_000}, id="long"),
+        (b"sep=;\r\n" + SEMICOLONS, ("--csv=;",), {"apples": "3,50", "pears": "2,25"}),
+        ("k\té\r\n".encode("utf-16"), ("--csv=tab",), {"k": "é"}),
+        (b'"a";1,2', ("--raw",), {'"a";1': "2"}),
+    ],
+)
+def test_records(data, form, records):
+    assert [(row.key, row.value) for row in parse_data(data, "f", *form)] == list(records.items())
+
+
+@pytest.mark.parametrize(
+    ("data", "form", "message"),
+    [
+        (QUOTED, (), "f line 1: .*quotes.*--csv"),
+        (b'a,1\nk,"{""a"": 1}"', (), "f line 2: .*quotes"),
+        (SEMICOLONS, (), "f line 1: .*semicolons"),
+        (SEMICOLONS, ("--csv",), "semicolons"),
+        (b"a\t1,5", (), "tabs"),
+        (b'a,"1\n2"\nk,a,b', ("--csv",), "f line 3: expected 2 columns"),
+        (b'a,1\nk,"open\nb,2', ("--csv",), "f line 2: invalid CSV"),
+    ],
+)
+def test_ambiguous_files_are_refused(data, form, message):
+    with pytest.raises(UserError, match=message):
+        parse_data(data, "f", *form)
