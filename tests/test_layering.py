@@ -24,7 +24,7 @@ TIME_OF_DAY = {"dida.cli.runs", "dida.scheduler.admission", "dida.services.stora
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
-DATES = {"dida.cli.protect", "dida.security.authority", "dida.security.credentials"}
+DATES = {"dida.cli.protect", "dida.security.authority", "dida.security.credentials", "dida.security.tokens"}
 """Who computes with dates that come in: certificates begin and end."""
 
 

@@ -146,6 +146,8 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
         if script is not None and detach:
             click.echo(f"script   continues in the background; its results go to {FOLDER}/up.log")
         _say_next(project.operators, gateway, certificate)
+        if script is None:
+            click.echo(process.stdout.readline(), nl=False)  # the summary, before --detach returns
         write(folder / STATE, json.encode(state))
         if browser:
             webbrowser.open(page)

@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 from attrs import field, frozen
 from twisted.logger import Logger
 
 from dida.pcs.messages import NodeEntry
-from dida.security.files import replace_file
 from dida.wire.messages import DRAIN
 
 _log = Logger()
@@ -38,7 +36,12 @@ class KeptTable:
 
     def write(self, entries: Sequence[KeptEntry]) -> None:
         """Replace the content. OSError when that fails; the old content then stays."""
-        replace_file(Path(self.path), msgspec.json.encode(entries))
+        new = self.path + ".new"
+        with open(new, "wb") as file:
+            file.write(msgspec.json.encode(entries))
+            file.flush()
+            os.fsync(file.fileno())  # else a power cut could leave an empty table
+        os.replace(new, self.path)
 
     def remove(self) -> None:
         """Remove the file, as no node runs."""
