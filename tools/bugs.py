@@ -113,8 +113,8 @@ def _answers_before_applying(self: ReplicaState, ranges: Any, now: float) -> Non
 ACCEPT_ALL = ReplicaState.accept
 
 
-def _table_says_what_was_sent(self: ReplicaState, peer: str) -> None:
-    PUSH(self, peer)
+def _table_says_what_was_sent(self: ReplicaState, peer: str, hurry: bool = False) -> None:
+    PUSH(self, peer, hurry)
     self.table[peer] = merged(self.table[peer], self.log.have)
 
 
@@ -1044,10 +1044,14 @@ BUGS = (
 )
 
 
+class BrokenPatch(Exception):
+    """A deliberate bug raised an exception instead of being caught by an invariant or a checker."""
+
+
 def seeds_needed(bug: Bug, most: int = MOST) -> tuple[int, str] | None:
     """How many seeds until the simulator finds the bug, and what it says; None when it does not.
 
-    A seed that fails without the bug, too, has not found it, and is named on standard error.
+    A seed that fails without the bug, too, has not found it, and is named on standard error. Raises BrokenPatch.
     """
     for seed in range(most):
         with bug.in_force():
@@ -1055,13 +1059,19 @@ def seeds_needed(bug: Bug, most: int = MOST) -> tuple[int, str] | None:
         if wrong:
             anyway = Simulation(seed, plan=plan_of(seed, bug.plan)).run()
             if not anyway:
+                if wrong[-1].startswith("a bug: "):
+                    raise BrokenPatch(f"BROKEN PATCH, seed {seed}: {wrong[-1]}")
                 return seed + 1, wrong[0]
             sys.stderr.write(f"seed {seed} with the plan of {bug.name!r} fails without it: {anyway[0]}\n")
     return None
 
 
-def _measure(number: int, most: int) -> tuple[int, tuple[int, str] | None]:
-    return number, seeds_needed(BUGS[number], most)
+def _measure(number: int, most: int) -> tuple[int, tuple[int, str]]:
+    """Return the bug's number with its row of the table; 0 seeds if it fails the check."""
+    try:
+        return number, seeds_needed(BUGS[number], most) or (0, f"NOT FOUND in {most}")
+    except BrokenPatch as problem:
+        return number, (0, str(problem))
 
 
 def main() -> int:
@@ -1079,10 +1089,9 @@ def main() -> int:
     out(f"| {'deliberate bug':45} | seeds | what the simulator says |\n| --- | ---: | --- |\n")
     with ProcessPoolExecutor(given.jobs) as pool:
         for done in as_completed([pool.submit(_measure, number, given.most) for number in chosen]):
-            number, found = done.result()
-            seeds, says = found if found is not None else ("-", f"NOT FOUND in {given.most}")
-            missed += found is None
-            out(f"| {BUGS[number].name:45} | {seeds:5} | {says[:110]} |\n")
+            number, (seeds, says) = done.result()
+            missed += not seeds
+            out(f"| {BUGS[number].name:45} | {seeds or '-':5} | {says[:110]} |\n")
             sys.stdout.flush()
     return 1 if missed else 0
 

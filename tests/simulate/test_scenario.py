@@ -8,10 +8,11 @@ import sys
 import pytest
 
 from dida.replication.failpoints import FAILPOINTS
+from dida.replication.gossip import ReplicaState
 from dida.simulate.__main__ import main
 from dida.simulate.scenario import Simulation, plan_of
 from tests.support.nodes import ROOT, environment
-from tools.bugs import BUGS, seeds_needed
+from tools.bugs import BUGS, BrokenPatch, seeds_needed
 from tools.deliberate import Bug
 
 QUICK = (
@@ -95,3 +96,9 @@ def test_options_of_the_command(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_seed_that_fails_without_a_bug_has_not_found_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Simulation, "run", lambda self: ["wrong either way"])
     assert seeds_needed(BUGS[0], 2) is None
+
+
+def test_a_broken_patch_is_not_a_finding():
+    """An exception from a patch proves nothing about the simulator's checkers."""
+    with pytest.raises(BrokenPatch, match="TypeError"):
+        seeds_needed(Bug("outdated signature", ((ReplicaState, "tick", lambda self: None),)), 2)
