@@ -15,6 +15,9 @@ import msgspec
 from dida.worker import loaded
 from dida.worker.temporary import own_folder
 
+BY_VALUE = "__main__"
+"""Part of the directory's path, and so of its modules' names, which other machines cannot import. Dask sends a task
+graph with cloudpickle, and so by value, only if its plain pickle has this word (`distributed.protocol.pickle`)."""
 MAX_KEPT = 20
 """The most sets of files that are kept when no step uses them: an operator that was edited has a new one."""
 
@@ -44,7 +47,7 @@ class Unpacked:
     def _written(self, files: Mapping[str, bytes]) -> str:
         """Write those that are not there: a cleaner of temporary files may have taken some."""
         if not os.path.isdir(self._place):
-            self._place = mkdtemp(dir=own_folder())
+            self._place = mkdtemp(prefix=BY_VALUE, dir=own_folder())
         folder = os.path.join(self._place, sha256(msgspec.json.encode(sorted(files.items()))).hexdigest())
         for name, content in files.items():
             path = os.path.join(folder, name)

@@ -9,7 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
@@ -74,7 +74,9 @@ class DaskCluster:
     variables: Mapping[str, str] = {}
     """What clients need in their environment."""
 
-    def __init__(self, folder: Path, workers: int = 2, threads: int = 8) -> None:
+    def __init__(self, folder: Path, workers: int = 2, threads: int = 8, before: Sequence[str] = ()) -> None:
+        """`before` is a command that wraps each process."""
+        self._before = before
         self.port = free_port()
         self.address = f"tcp://127.0.0.1:{self.port}"
         self._folder = folder
@@ -84,7 +86,7 @@ class DaskCluster:
 
     def _start(self, *words: str) -> subprocess.Popen[bytes]:
         with (self._folder / f"dask-{words[0]}.output").open("ab") as output:
-            command = [sys.executable, "-m", "dask", *words, "--host", "127.0.0.1", "--no-dashboard"]
+            command = [*self._before, sys.executable, "-m", "dask", *words, "--host", "127.0.0.1", "--no-dashboard"]
             more = {"DASK_DISTRIBUTED__COMM__TIMEOUTS__CONNECT": "30s", "PYTHONWARNINGS": "ignore"}
             return subprocess.Popen(
                 command, cwd=self._folder, env=environment(more), stdout=output, stderr=subprocess.STDOUT

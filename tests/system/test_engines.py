@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import importlib
+import shutil
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -16,7 +18,7 @@ from dida.engines.engine import CONNECT, EngineAway
 from dida.worker.remote import execute, look
 from tests.support.engines import CONNECTED, Cluster, DaskCluster, cluster_of
 from tests.support.netcat import object_of
-from tests.support.nodes import free_port, until
+from tests.support.nodes import ROOT, free_port, until
 from tests.support.secured import SECURED
 from tests.system.test_chains import System
 
@@ -133,3 +135,50 @@ def test_a_dask_worker_that_hangs(tmp_path: Path) -> None:
         dask.close()
     finally:
         cluster.end()
+
+
+SPREAD = """
+import shapes
+
+def square(side):
+    return shapes.Square(side)
+
+class Spread:
+    engine = "dask"
+
+    def configure_storage(self, storage):
+        pass
+
+    def process_record(self, meta, input, previous_output):
+        from distributed import worker_client
+
+        with worker_client() as cluster:
+            cluster.wait_for_workers(2)
+            tasks = [cluster.submit(square, 3, workers=[each], pure=False) for each in cluster.nthreads()]
+            return f"{previous_output[:3]}/{sum(each.side for each in cluster.gather(tasks))}"
+"""
+
+
+@pytest.mark.skipif(SECURED, reason="workers with TLS refuse a cluster without")
+def test_machines_that_share_no_temporary_directory(tmp_path, monkeypatch, request):
+    """Subtasks carry the operator's functions, classes and helper modules to the other processes."""
+    pytest.importorskip("distributed", reason="no dask here: make engine")
+    (private := tmp_path / "private").mkdir()
+    script = 'mount -t tmpfs none "$0" && TMPDIR="$0" exec "$@"'
+    before = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, str(private)]
+    if not shutil.which("unshare") or subprocess.run([*before, "true"]).returncode:
+        pytest.skip("needs mount namespaces")
+    cluster = DaskCluster(tmp_path, before=before)
+    request.addfinalizer(cluster.end)
+    monkeypatch.setenv("DIDA_ENGINES", f"dask={cluster.address}")
+    system = System(tmp_path, 1)
+    request.addfinalizer(system.end)
+    shutil.copy(ROOT / "examples" / "pi" / "operators" / "pi.py", system.operators)
+    (system.operators / "spread.py").write_text(SPREAD)
+    (system.operators / "shapes.py").write_text("class Square:\n    def __init__(self, side): self.side = side\n")
+    (worker,) = system.workers.values()
+    until("the cluster is there", lambda: worker.status()["engines"] == {"dask": "connected"}, CONNECTED)
+    with system.scheduler.connect() as scheduler:
+        run = system.start(scheduler, "100000", "EstimatePiOperator", "Spread")
+    state, _, text = system.result(run)
+    assert state == "done" and "3.1/6" in text, text
