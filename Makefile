@@ -21,7 +21,7 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test long check docs format lock clean simulate bugs torture soak clocks endurance chains disks blackouts stops secured engine ray hosts orders rolling runs makespan bench compare evaluate wheel
+.PHONY: help demo test long check docs format lock clean simulate bugs torture soak clocks endurance chains disks blackouts stops secured engine ray hosts orders rolling runs makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -58,6 +58,7 @@ help:
 	$(say) "compare" "speed and CPU seconds beside another clone, WITH=FOLDER, in seven alternating turns (4 minutes)"
 	$(say) "evaluate" "the report's three experiments, and what lies behind them, as a page with plots (7 minutes)"
 	$(say) "wheel" "build dist/*.whl, and play the baseline with what it installs into an empty environment"
+	$(say) "lowest" "test with the lowest dependency versions that pyproject.toml allows"
 	$(say) "format" "let ruff put the code in order"
 	$(say) "lock" "choose the newest versions of what pyproject.toml asks for, and lock them"
 	$(say) "clean" "remove what was built, cached and logged, and the environments"
@@ -189,6 +190,16 @@ wheel:
 	@build/installed/bin/python -m pip install -qq --disable-pip-version-check dist/*.whl
 	@cd build/installed && bin/twistd -n puppetmaster < "$$(echo lib/python*/site-packages/dida/stock/pmscripts/baseline)"
 	@printf '%-10s %s\n' "wheel" dist/*.whl
+
+EXTRAS := tls,otel,dask
+lowest:
+	@"$(PYTHON)" -m venv --clear build/lowest
+	@"$(PYTHON)" -m tools.lowest $(EXTRAS) > build/lowest/constraints.txt
+	@build/lowest/bin/python -m pip install -q --disable-pip-version-check -c build/lowest/constraints.txt \
+	    -e '.[$(EXTRAS)]' hypothesis pytest pytest-timeout pytest-twisted
+	@build/lowest/bin/pytest -q -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
+	    tests/security tests/wire tests/services/test_traces.py tests/system/test_deployment.py \
+	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory
 
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host

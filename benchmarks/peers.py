@@ -1,6 +1,6 @@
 """Other systems with the same work: Redis, etcd, Celery with Redis, Dask and Ray, as far as they are installed.
 
-Redis and etcd are programs on the PATH, the others packages (`pip install dida[bench]`). One that is not there is
+Redis and etcd are programs on the PATH, the others packages (`pip install '.[bench]'`). One that is not there is
 `Missing`: a note, and the figure of the published list stands in its place. Those in Python run in a process of
 their own, `python -m benchmarks.peers NAME …`, which prints what it measured as JSON.
 """
@@ -185,7 +185,7 @@ def chains(name: str, at_once: int, python: str = sys.executable) -> ChainLoad:
 
 def _library(name: str) -> Any:
     if importlib.util.find_spec(name) is None:
-        raise SystemExit(f"{name} is not installed (pip install dida[bench])")
+        raise SystemExit(f"{name} is not installed (pip install '.[bench]')")
     return importlib.import_module(name)
 
 

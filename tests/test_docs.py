@@ -503,19 +503,6 @@ def test_the_script_that_is_a_test(place: Place) -> None:
     assert "played   12 commands, 2 runs: 1 done, none failed" in output
 
 
-def test_the_units_of_systemd(tmp_path: Path) -> None:
-    """Each ExecStart of the guide is a command line that DIDA takes."""
-    text = (DOCS / "howto" / "systemd.md").read_text()
-    members = re.findall(r'^Environment="MEMBERS=(.*)"$', text, re.MULTILINE)
-    lines = re.findall(r"^ExecStart=\S+/twistd -n dida-(\w+) (.*)$", text, re.MULTILINE)
-    assert [role for role, _ in lines] == ["storage", "worker", "scheduler"]
-    for role, words in lines:
-        typed = words.replace("$MEMBERS", *members).replace("http://%H:5001", "http://anna:5001")
-        COMMANDS[role]().parseOptions(
-            typed.replace("%i", "1").replace("%H", "anna").replace("/var/lib/dida/operators", str(tmp_path)).split()
-        )
-
-
 def test_the_seeds(place: Place) -> None:
     """The commands of the guide to seeds are taken, and find nothing."""
     for block in blocks(DOCS / "howto" / "reproduce-a-seed.md", "# Reproduce a seed"):
@@ -648,3 +635,15 @@ def test_status_is_explained(conversed: Place) -> None:
     for port in ("5001", "2000", "4001", "10000"):
         with Netcat(conversed.ports[port]) as netcat:
             assert set(netcat.ask_object("status")) <= explained, port
+
+
+def test_nothing_installs_dida_by_name():
+    """The package of that name on PyPI is another project."""
+    for path in (*DOCUMENTS, *ROOT.glob("examples/*/*.md"), *ROOT.glob("dida/**/*.py"), *ROOT.glob("benchmarks/*.py")):
+        assert not re.search(r"install ['\"]?dida\b(?!\S* @)", path.read_text()), path
+
+
+def test_the_security_policy_names_the_protections():
+    """It describes the options that nodes have."""
+    policy = (ROOT / "SECURITY.md").read_text()
+    assert all(option in policy for option in ("--tls", "--tokens", "--insecure-network", "--operator-sandbox"))

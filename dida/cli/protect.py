@@ -43,7 +43,7 @@ def ca() -> None:
     try:
         import cryptography  # noqa: F401 - only whether it is there
     except ImportError:
-        raise UserError("certificates need more packages: pip install dida[tls]") from None
+        raise UserError("certificates need more packages: pip install '.[tls]' in DIDA's source directory") from None
 
 
 @ca.command("init")

@@ -116,6 +116,7 @@ class Checkpoint:
         if changes:
             self._connection = sqlite3.connect(self._file, timeout=WAIT, isolation_level=None)
             self._connection.execute("PRAGMA synchronous = FULL")
+            self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere
             self._connection.execute("BEGIN IMMEDIATE")
             for statement in _SCHEMA.split(";"):
                 self._connection.execute(statement)

@@ -14,6 +14,7 @@ from pathlib import Path
 from secrets import token_hex
 
 from dida.errors import UserError
+from dida.fsync import sync_file
 
 IDENTITY = "identity.json"
 NEW = "identity.json.new"
@@ -151,13 +152,13 @@ def write_synced(path: Path, content: bytes) -> None:
     with path.open("wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 def sync_folder(path: Path) -> None:
     """Have the names in a folder survive a loss of power."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)

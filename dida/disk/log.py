@@ -25,6 +25,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from dida.disk.folder import is_still_there, sync_folder
+from dida.fsync import sync_file
 
 HEADER = Struct("<IIQQ")
 """CRC of all that follows, length of the content, position, mark."""
@@ -182,7 +183,7 @@ class Log:
         self._on_full = on_full
         for start in segments(folder)[-1:]:  # where it ends tells whether the next one is missing
             with path_of(folder, start).open("rb") as last:
-                os.fsync(last.fileno())
+                sync_file(last.fileno())
         self._open()
         self.write(found.beyond)
         self.sync()
@@ -222,7 +223,7 @@ class Log:
 
     def sync(self) -> None:
         """Have all that was written survive a loss of power. After an OSError the log can't be used any more."""
-        os.fdatasync(self._file)
+        sync_file(self._file, data_only=True)
         if not is_still_there(self._path, self._opened):
             raise FileNotFoundError(ENOENT, f"somebody has removed {self._path}")
         self.mark = self.end

@@ -123,7 +123,10 @@ class _Reserve:
             return
         try:
             with self._path.open("wb") as file:
-                os.posix_fallocate(file.fileno(), 0, self._size)
+                if hasattr(os, "posix_fallocate"):
+                    os.posix_fallocate(file.fileno(), 0, self._size)
+                else:
+                    file.write(bytes(self._size))
             self._there = True
         except OSError:
             self._path.unlink(missing_ok=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,6 +20,7 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import ConnectError, DNSLookupError
 from twisted.internet.interfaces import IReadDescriptor
 from twisted.internet.protocol import Factory, ProcessProtocol, Protocol
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -26,6 +28,8 @@ from zope.interface import implementer
 from dida.addresses import Address
 from dida.pcs.log_folder import KEPT_LOGS
 
+POLL_INTERVAL = 0.5
+"""Seconds between checks of an adopted process, where the system cannot report its end."""
 KEPT_LINES = 1000
 """Newest lines of a node's output that are kept."""
 MAX_OUTPUT_LINE = 4096
@@ -54,8 +58,17 @@ def start_time(pid: int) -> str:
         with open("/proc/sys/kernel/random/boot_id") as boot, open(f"/proc/{pid}/stat") as stat:
             fields = stat.read().rpartition(")")[2].split()
             return "" if fields[0] in "ZX" else f"{boot.read().strip()} {fields[19]}"
-    except OSError:
+    except OSError as problem:
+        return _start_time_from_ps(pid) if str(problem.filename).endswith("boot_id") else ""
+
+
+def _start_time_from_ps(pid: int) -> str:
+    command = ["ps", "-o", "stat=", "-o", "lstart=", "-p", str(pid)]
+    try:
+        words = subprocess.check_output(command, env={"TZ": "UTC"}, stderr=subprocess.DEVNULL, timeout=10).split()  # noqa: S603
+    except (OSError, subprocess.SubprocessError):
         return ""
+    return b" ".join(words[1:]).decode() if words and not words[0].startswith(b"Z") else ""
 
 
 class _Probes(Factory):
@@ -111,17 +124,35 @@ class AdoptedProcess:
     def __init__(self, reactor: Any, pid: int, on_end: Callable[[str], None]) -> None:
         self._reactor = reactor
         self._on_end = on_end
-        self._file: int | None = os.pidfd_open(pid)
-        reactor.addReader(self)
+        self._pid = pid
+        self._file: int | None = None
+        self._polling = LoopingCall(self._poll)
+        self._polling.clock = reactor
+        self._started = start_time(pid)
+        if not self._started:
+            raise ProcessLookupError(pid)
+        if hasattr(os, "pidfd_open"):
+            self._file = os.pidfd_open(pid)
+            reactor.addReader(self)
+        else:
+            self._polling.start(POLL_INTERVAL, now=False)
+
+    def _poll(self) -> None:
+        if start_time(self._pid) != self._started:
+            self.doRead()
 
     def signal(self, name: str) -> None:
         """Send a signal, unless the process has ended."""
-        if self._file is not None:
-            with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError):
+            if self._file is not None:
                 signal.pidfd_send_signal(self._file, signal.Signals[f"SIG{name}"])
+            elif self._polling.running and start_time(self._pid) == self._started:
+                os.kill(self._pid, signal.Signals[f"SIG{name}"])
 
     def release(self) -> None:
         """Leave the process alone."""
+        if self._polling.running:
+            self._polling.stop()
         if self._file is not None:
             self._reactor.removeReader(self)
             os.close(self._file)

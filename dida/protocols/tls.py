@@ -127,7 +127,8 @@ def _server_side() -> Any:
             super().dataReceived(data)
             if self._handshakeDone:
                 cast(Any, self).dataReceived = super().dataReceived
-                cast(Any, self.transport).getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+                if hasattr(socket, "TCP_QUICKACK"):
+                    cast(Any, self.transport).getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
         def connectionLost(self, reason: Failure = connectionDone) -> None:
             side: Any = self
@@ -213,16 +214,18 @@ class Turns:
     """Reads connections by turns, `AT_ONCE` each time: when hundreds are cut at once, nobody waits for all of them.
 
     The reactor sees one descriptor, that of a second epoll(7), and comes back as long as there is something to
-    read on any of them.
+    read on any of them. Without epoll the reactor reads them itself.
     """
 
     def __init__(self, reactor: Any) -> None:
         self._reactor = reactor
-        self._ready = select.epoll()
+        self._ready: Any = select.epoll() if hasattr(select, "epoll") else None
         self._there: dict[int, Any] = {}
 
     def add(self, transport: Any) -> int:
         """Read a connection from now on; return what `remove` needs."""
+        if self._ready is None:
+            return -1
         transport.stopReading()
         number: int = transport.fileno()
         self._ready.register(number, select.EPOLLIN)
@@ -246,7 +249,7 @@ class Turns:
                 self._reactor._disconnectSelectable(transport, why, True)
 
     def fileno(self) -> int:
-        return self._ready.fileno()
+        return int(self._ready.fileno())
 
     def logPrefix(self) -> str:
         return type(self).__name__

@@ -34,7 +34,8 @@ def check(engines: Mapping[str, str], secured: bool) -> None:
     """UserError if a package is missing, or if tickets of steps would travel without TLS where nodes have it."""
     for name, address in engines.items():
         if find_spec(KINDS[name][0]) is None:
-            raise UserError(f"--engine {name}={address}: its package is missing: pip install 'dida[{name}]'")
+            advice = f"pip install '.[{name}]' in DIDA's source directory"
+            raise UserError(f"--engine {name}={address}: its package is missing: {advice}")
         if secured and not address.startswith("tls://"):
             text = "with TLS its address must begin with tls://, or what allows a step's storage calls could be read"
             raise UserError(f"--engine {name}={address}: {text}")

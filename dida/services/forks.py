@@ -50,8 +50,11 @@ def leave_nothing_to_children(reactor: Any, others: Callable[[], Iterable[int]],
 def _open_now() -> dict[int, Identity]:
     """Return the open descriptors that are not files: sockets, pipes, epoll."""
     found = {}
-    for name in os.listdir("/proc/self/fd"):
-        number = int(name)
+    try:
+        numbers: Iterable[int] = map(int, os.listdir("/proc/self/fd"))
+    except OSError:
+        numbers = range(1024)  # the process has just started, so its descriptors are low
+    for number in numbers:
         identity = _identity(number)
         if number > 2 and identity is not None:
             found[number] = identity

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import sys
 from typing import Any, NoReturn
 
 from dida.addresses import Address
@@ -40,6 +41,11 @@ def bind(command: str, url: Address, listen: tuple[str, int | None] | None = Non
         hint = _LISTEN_HINTS.get(problem.errno or 0, f"give {option} an address of this machine")
         at = str(address) if listen is None else f"{address} (--listen)"
         fail(command, f"cannot listen on {at}: {os.strerror(problem.errno or 0).lower()}: {hint}")
+    if where[0] == "127.0.1.1" != host:
+        sys.stderr.write(
+            f"twistd {command}: warning: {host} resolves to 127.0.1.1, a loopback address that other machines cannot"
+            " reach: correct /etc/hosts, or add --listen with this machine's network address\n"
+        )
     return listening
 
 

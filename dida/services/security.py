@@ -45,7 +45,7 @@ def protect(options: Mapping[str, Any], name: str) -> None:
             from dida.security.credentials import Credentials
             from dida.security.tokens import Tokens
         except ImportError:
-            raise UserError("--tls needs more packages: pip install dida[tls]") from None
+            raise UserError("--tls needs more packages: pip install '.[tls]' in DIDA's source directory") from None
         file = os.environ.get(TOKENS)
         os.umask(os.umask(0o077) | 0o077)  # logs and data are for nobody else on this machine, either
         tls.use(Credentials(folder, name), Tokens(Path(file)) if file else None)

@@ -24,7 +24,7 @@ _log = Logger()
 
 
 def tracing(node: str, reactor: Any) -> Callable[[RunRecord], None] | None:
-    """Return what sends the trace of a run that has ended; None if no collector is named, or dida[otel] is missing."""
+    """Return what sends the trace of a run that has ended; None if no collector is named, or its extra is missing."""
     where = next((os.environ[name] for name in VARIABLES if os.environ.get(name)), "")
     if not where:
         return None
@@ -36,7 +36,7 @@ def tracing(node: str, reactor: Any) -> Callable[[RunRecord], None] | None:
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
     except ImportError:
-        _log.warn("no traces go to {where}: install dida[otel]", where=where)
+        _log.warn("no traces go to {where}: pip install '.[otel]' in DIDA's source directory", where=where)
         return None
     resource = Resource.create({"service.name": "dida", "service.instance.id": node})
     provider = TracerProvider(resource=resource, shutdown_on_exit=False)

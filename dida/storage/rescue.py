@@ -21,7 +21,7 @@ def rescue(state: ReplicaState, why: str, now: float, *preferred: Path) -> None:
     me = state.context.me
     owner = {"id": me.id, "replica": me.replica, "cluster": state.context.config.cluster}
     name = f"{me.id}-{me.component.partition(':')[2]}.backup".replace(os.sep, "_")
-    for directory in (*preferred, os.curdir, os.environ.get("TMPDIR", "/var/tmp")):  # noqa: S108 - a random name
+    for directory in (*preferred, Path(), Path(os.environ.get("TMPDIR", "/var/tmp"))):  # noqa: S108
         try:
             file = Path(directory, name).absolute()
             backup_state(state, owner, file, now)

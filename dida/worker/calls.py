@@ -13,7 +13,10 @@ import ctypes
 import os
 import platform
 import struct
+import sys
 
+LINUX = sys.platform == "linux" and hasattr(ctypes.CDLL(None), "prctl")
+"""True if Linux's system calls are available. Elsewhere their numbers mean other calls."""
 EPERM, EACCES = 1, 13
 _NO_NEW_PRIVILEGES, _SET_SECCOMP, _FILTER = 38, 22, 2
 _LOAD, _EQUAL, _AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
@@ -30,7 +33,7 @@ _MACHINES = {
 
 def can_forbid() -> bool:
     """Return True if the numbers of this machine's system calls are known here."""
-    return platform.machine() in _MACHINES
+    return LINUX and platform.machine() in _MACHINES
 
 
 def forbid(sandbox: bool) -> None:

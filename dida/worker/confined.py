@@ -18,7 +18,7 @@ import sys
 from contextlib import suppress
 
 from dida.errors import UserError
-from dida.worker.calls import can_forbid, forbid
+from dida.worker.calls import LINUX, can_forbid, forbid
 
 OPEN_FILES = 1024
 MORE_PROCESSES = 500
@@ -59,7 +59,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def landlock_version() -> int:
     """Return what this kernel knows of Landlock; 0 if nothing."""
-    return max(0, int(_libc.syscall(_CREATE, None, ctypes.c_size_t(0), _VERSION)))
+    return max(0, int(_libc.syscall(_CREATE, None, ctypes.c_size_t(0), _VERSION))) if LINUX else 0
 
 
 def readable(operators: str) -> list[str]:
@@ -75,6 +75,8 @@ def check(sandbox: str, operators: str, secrets: str | None) -> None:
     """UserError if this machine can't do what the worker's option asks for, or if operators may read `secrets`."""
     if sandbox == "none":
         return
+    if not (LINUX and hasattr(os, "O_PATH")):
+        raise UserError(f"--operator-sandbox {sandbox} needs Linux: omit the option, or run the worker in a Linux VM")
     if sandbox == "landlock" and (landlock_version() < _CONNECTIONS or not can_forbid()):
         raise UserError("--operator-sandbox landlock: this machine can't do that: it takes Linux 6.7 with Landlock")
     if sandbox == "bwrap":
@@ -108,19 +110,23 @@ def entrance(sandbox: str, operators: str, write: str) -> list[str]:
 def limit(memory: int, seconds: float) -> None:
     """Limit what this process and its children may take: bytes of memory each and of one file, and seconds."""
     cpu = int((seconds + SPARE_CPU) * (os.cpu_count() or 1)) + 1
-    with open("/proc/loadavg", encoding="ascii") as file:
-        there = int(file.read().split()[3].partition("/")[2])
-    for what, most in (
+    limits = [
         (resource.RLIMIT_AS, memory),
         (resource.RLIMIT_FSIZE, memory),
         (resource.RLIMIT_CPU, cpu),
         (resource.RLIMIT_NOFILE, OPEN_FILES),
-        (resource.RLIMIT_NPROC, there + MORE_PROCESSES),
         (resource.RLIMIT_CORE, 0),
-    ):
+    ]
+    with suppress(OSError), open("/proc/loadavg", encoding="ascii") as file:
+        limits.append((resource.RLIMIT_NPROC, int(file.read().split()[3].partition("/")[2]) + MORE_PROCESSES))
+    for what, most in limits:
         hard = resource.getrlimit(what)[1]
         least = most if hard == resource.RLIM_INFINITY else min(most, hard)
-        resource.setrlimit(what, (least, least))
+        try:
+            resource.setrlimit(what, (least, least))
+        except (OSError, ValueError):
+            if LINUX:  # macOS rejects some limits, such as that on the address space
+                raise
 
 
 def enclose(sandbox: str, operators: str, write: str) -> None:

@@ -34,7 +34,9 @@ def serve() -> Sequence[str]:
     nothing = os.open(os.devnull, os.O_RDWR)
     os.dup2(nothing, 0)
     os.dup2(nothing, DESCRIPTORS - 1)  # what comes later has higher numbers than a process needs
-    ended, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    ended, wake = os.pipe()
+    os.set_blocking(ended, False)
+    os.set_blocking(wake, False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     numbers: dict[int, int] = {}

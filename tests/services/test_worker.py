@@ -105,7 +105,7 @@ def test_engines_that_can_not_be(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without its package, or where what is sent could be read, an engine is refused before the worker begins."""
     dask = engines.parsed(["dask=tcp://localhost:8786"])
     monkeypatch.setattr(engines, "find_spec", lambda package: None)
-    with pytest.raises(UserError, match=r"its package is missing: pip install 'dida\[dask\]'"):
+    with pytest.raises(UserError, match=r"its package is missing: pip install '\.\[dask\]'"):
         engines.check(dask, secured=False)
     monkeypatch.setattr(engines, "find_spec", lambda package: package)
     engines.check(dask, secured=False)

@@ -1,0 +1,29 @@
+"""On PYTHONPATH, this takes the Linux-only calls and /proc away from every Python process."""
+
+import errno
+import os
+import select
+import signal
+import socket
+import sys
+import time
+
+for module, names in (
+    (os, "fdatasync pipe2 posix_fallocate pidfd_open memfd_create eventfd sched_getaffinity O_PATH"),
+    (select, "epoll EPOLLIN POLLRDHUP"),
+    (signal, "pidfd_send_signal"),
+    (socket, "TCP_QUICKACK TCP_KEEPIDLE TCP_USER_TIMEOUT"),
+    (time, "CLOCK_BOOTTIME"),
+):
+    for name in names.split():
+        vars(module).pop(name, None)
+
+
+def _refuse(event, arguments):
+    if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc"):
+        raise FileNotFoundError(errno.ENOENT, "No such file or directory", arguments[0])
+    if event == "ctypes.dlsym" and arguments[1] in ("prctl", "syscall"):
+        raise AttributeError(arguments[1])
+
+
+sys.addaudithook(_refuse)
