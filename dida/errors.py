@@ -114,6 +114,10 @@ class Unreachable(Unavailable):
     """The request was not sent, mostly because there is no connection."""
 
 
+class SpeaksHttp(Unreachable):
+    """The peer answered in HTTP: it may be a gateway."""
+
+
 class UserError(DidaError):
     """The user's mistake in a file, an option or a command: one line says what is wrong, where, and what to do."""
 

@@ -42,6 +42,6 @@ class Access(Struct, frozen=True):
 
     how: str
     """`read`, `written`, `updated` (by `update_if_value_is`, `replace` or `create`), `deleted`, or `refused` (one of
-    these found another version)."""
+    these found another version). `absent`: one of these found that this version's record has been deleted."""
     key: str
     version: Version

@@ -10,7 +10,8 @@ After the last entry all is for real.
 An entry is a list; its second part is the number of the call, which contains the position of the step:
 
     ["r", call, key, version, value]            a read
-    ["n", call, key, version, value]            a compare and swap that was refused; without a record: version null
+    ["n", call, key, version, value]            a compare and swap that was refused; without a record: version null,
+                                                and as the value the version that was unpinned, if any
     ["x", call, key, verb, code, words]         an error
     ["u", call, key, verb, version, digest]     an update
     ["e", call, output, digest]                 the end of a step
@@ -284,11 +285,11 @@ class History:
         """Note the result of a read whose version the run had not seen before."""
         self._add(["r", call.number, _named(call.key), str(version)], value)
 
-    def refused(self, call: Call, found: tuple[Version, str] | None) -> None:
-        """Note that a compare-and-swap was refused, and what it has found."""
+    def refused(self, call: Call, found: tuple[Version, str] | None, unpinned: Version | None = None) -> None:
+        """Note that a compare-and-swap was refused, and what it has found, or which version it found deleted."""
         entry: list[Any] = ["n", call.number, _named(call.key)]
         if found is None:
-            self._add([*entry, None], "")
+            self._add([*entry, None, str(unpinned or "")], None)
         else:
             self._add([*entry, str(found[0])], found[1])
 
@@ -509,6 +510,8 @@ def _access(entry: Entry) -> list[Access]:
     kind = entry[0]
     if kind in ("r", "n") and entry[3] is not None:
         return [Access("read" if kind == "r" else "refused", entry[2], Version.parse(entry[3]))]
+    if kind == "n" and entry[4]:
+        return [Access("absent", entry[2], Version.parse(entry[4]))]
     if kind == "u":
         return [Access(HOW.get(entry[3], "updated"), entry[2], Version.parse(entry[4]))]
     return []

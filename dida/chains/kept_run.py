@@ -1,4 +1,4 @@
-"""A run as a scheduler keeps it on disk: what was asked for, and how it ended."""
+"""A run as a scheduler keeps it on disk: what was asked for, how far it got, and how it ended."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dida.chains.records import Assignment, KnownValue, Step
-from dida.chains.run_record import FOREVER, RunRecord
+from dida.chains.run_record import FOREVER, Carried, RunRecord
 from dida.errors import BadRequest
 from dida.wire import grammar
-from dida.wire.messages import Timestamp
+from dida.wire.messages import FIRST, Epoch, Timestamp
 from dida.wire.runs import GOING_ON
 
 
@@ -39,9 +39,16 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     gone: Timestamp = {}
     steps: tuple[Step, ...] = ()
     values: tuple[KnownValue, ...] = ()
+    left: float | None = None
+    """What remained of a deadline that the client gave."""
+    done: tuple[Assignment, ...] = ()
+    """The steps before the current one."""
+    carried: Carried = Carried()
+    """What they have passed on."""
+    epoch: Epoch = FIRST
 
 
-def kept(run: RunRecord) -> KeptRun:
+def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
     """Return what is to be kept of a run as it is now."""
     asked = KeptRun(
         id=run.id,
@@ -55,7 +62,15 @@ def kept(run: RunRecord) -> KeptRun:
         traceparent=run.traceparent,
     )
     if run.state == GOING_ON:
-        return asked
+        position = (run.current or run.chain[-1]).position
+        return replace(
+            asked,
+            left=None if run.flexible else max(0.0, run.ends - now),
+            done=tuple(run.chain[:position]),
+            carried=run.carried.get(position - 1, Carried()),
+            epoch=run.epoch,
+            round=run.round,
+        )
     return replace(
         asked,
         state=run.state,
@@ -73,15 +88,21 @@ def kept(run: RunRecord) -> KeptRun:
 
 
 def restored(kept: KeptRun, now: float) -> RunRecord:
-    """Return the record of a run. One that had not ended waits, without workers and without a deadline."""
+    """Return the record of a run. One that had not ended waits, without workers, at its first unfinished step."""
     waits = kept.state == GOING_ON
     steps = [(operator, "" if waits else worker) for operator, worker in kept.chain]
+    chain = [Assignment(operator, place, worker, "", 0) for place, (operator, worker) in enumerate(steps)]
     return RunRecord(
         id=kept.id,
         input=kept.input,
-        chain=[Assignment(operator, place, worker, "", 0) for place, (operator, worker) in enumerate(steps)],
+        chain=[*kept.done, *chain[len(kept.done) :]],
+        confirmed=dict.fromkeys(range(len(kept.done)), kept.round),
+        carried={len(kept.done) - 1: kept.carried} if kept.done else {},
+        epoch=kept.epoch,
         started=now,
-        ends=FOREVER if waits else now,
+        ends=FOREVER if waits and kept.left is None else now + (kept.left or 0.0),
+        limit=kept.left or 0.0,
+        flexible=kept.left is None,
         waits=waits,
         since=kept.since,
         after=kept.after,

@@ -43,6 +43,8 @@ class Execute(Request, frozen=True, kw_only=True):
     """Remaining time of the run, in seconds; nothing is executed after it."""
     limit: Seconds = 0.0
     """Whole time of the run, in seconds, for a scheduler that adopts it; 0: unknown."""
+    flexible: bool | None = None
+    """True: the deadline is the scheduler's default (`dida.chains.budget`); False: the client's; None: unknown."""
     since: Timestamp = {}
     """What the client had seen before the run."""
     round: Round = 0
@@ -161,6 +163,8 @@ class Completed(Request, frozen=True, kw_only=True):
     kept: tuple[Any, ...] = ()
     known: tuple[KnownValue, ...] = ()
     """These four as in the request of the next step."""
+    left: Seconds = 0.0
+    """Remaining time of the run, if its clock was stopped during the step."""
     choose: bool = False
     """True if the sender waits for the reply, which may name another worker for the next step than was planned."""
     printed: str = ""
@@ -264,6 +268,17 @@ class Leaving(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.NODE
 
 
+class Holding(Request, frozen=True):
+    """The reply names those of the runs that have failed: the worker cancels their steps."""
+
+    usage: ClassVar[str] = "holding WORKER"
+    speaks_for: ClassVar[str] = "worker"
+    about: ClassVar[str] = "from a worker: its queued and long steps; {steps: [[RUN, SECONDS LEFT, QUEUED], …]}"
+    worker: Name
+    steps: tuple[tuple[Name, Seconds, bool], ...] = ()
+    permission: ClassVar[Permission] = Permission.NODE
+
+
 class Adopt(Request, frozen=True, kw_only=True):
     """A run that an earlier scheduler has started."""
 
@@ -294,6 +309,7 @@ SCHEDULER = (
     Ended,
     Failed,
     Leaving,
+    Holding,
     Adopt,
     Several,
 )

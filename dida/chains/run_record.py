@@ -71,6 +71,16 @@ class RunRecord:
     """Position to round, of the steps that are known to be executed."""
     lost: dict[int, int] = field(factory=dict)
     """Position to how often a worker was lost with the step."""
+    blamed: dict[int, int] = field(factory=dict)
+    """Position to how many of those workers may have been running it."""
+    limit: float = 0.0
+    """Its whole time in seconds, without extensions; 0 until it is known."""
+    flexible: bool = True
+    """True if that is the scheduler's default, which workers extend (`dida.chains.budget`)."""
+    queued: Assignment | None = None
+    """The step that was waiting for a thread when its worker last reported."""
+    client: str = ""
+    """The session of its client, if that has named it."""
     client_id: str = ""
     """The id that its client gave it."""
     application: str = ""
@@ -140,7 +150,7 @@ class RunRecord:
     def wrote(self, key: str) -> list[Version]:
         """Return the versions of a record that it has made, as far as that is known here."""
         touches = (touch for step in self.steps for touch in step.records if touch.key == key)
-        return [touch.version for touch in touches if touch.how not in ("read", "refused")]
+        return [touch.version for touch in touches if touch.how not in ("read", "refused", "absent")]
 
     def keep_values(self, known: Iterable[KnownValue]) -> None:
         """Keep the beginnings of some values, for people."""
@@ -166,6 +176,11 @@ class RunRecord:
             if each.position not in self.confirmed:
                 return each
         return None
+
+    def extend(self, left: float, now: float) -> None:
+        """Move a flexible deadline: a worker has reported that so many seconds are left."""
+        if self.flexible:
+            self.ends = max(self.ends, now + left + GRACE)
 
     def is_lost(self, lost_at: Mapping[str, float], there: Collection[str], now: float) -> bool:
         """Return True if the current step's worker was lost with it: at a time of `lost_at`, or it is not `there`."""

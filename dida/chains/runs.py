@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from dida.chains.catalog import Catalog, Places
 from dida.chains.changes import ChangedRuns
 from dida.chains.kept_run import KeptRun, restored
+from dida.chains.losses import ReportedLosses
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, steps, versions_after
 from dida.chains.run_ids import RunIds, computed
@@ -38,6 +39,8 @@ SUSPECTS = 10
 """The most steps lost with a worker for which each of them is suspected the first time."""
 MAX_ATTEMPTS = 5
 """The most executions of one step that may end with the loss of its worker; after one more the run has failed."""
+MAX_LOSSES = 50
+"""The same, counting also the workers at which the step was only queued."""
 MAX_PRINTED = 256 * 1024
 """The most characters that are kept of what the operators of a run print."""
 
@@ -74,6 +77,7 @@ class Runs:
         self.ids = RunIds()
         self.changed = ChangedRuns()
         self.catalog = Catalog()
+        self.losses = ReportedLosses()
         self._all: dict[str, RunRecord] = {}
         self._going_on: dict[str, RunRecord] = {}
         self._ended: dict[str, RunRecord] = {}
@@ -128,6 +132,11 @@ class Runs:
         return len(self._going_on)
 
     @property
+    def open(self) -> Collection[RunRecord]:
+        """The runs that have not ended."""
+        return self._going_on.values()
+
+    @property
     def full(self) -> bool:
         """True while so many runs go on that there is no room for another one."""
         return len(self._all) >= self.keep and not self._ended
@@ -152,18 +161,22 @@ class Runs:
 
     def begin_again(self, run: RunRecord, workers: Places, now: float) -> None:
         """Start a waiting run as a new execution, which gets what the storage has of the one before."""
-        run.chain, run.why = self._route([step.operator for step in run.chain], workers)
+        first = len(run.confirmed)
+        run.chain[first:], run.why = self._route([step.operator for step in run.chain[first:]], workers, first)
         run.started = run.progress = now
-        run.ends = now + self.deadline
+        if run.flexible:
+            run.limit, run.ends = self.deadline, now + self.deadline
         run.waits = False
         self.anew(run)
 
-    def _route(self, operators: Sequence[str], workers: Places) -> tuple[list[Assignment], dict[int, str]]:
-        """Assign a whole chain; return it with the reasons, by position."""
+    def _route(
+        self, operators: Sequence[str], workers: Places, first: int = 0
+    ) -> tuple[list[Assignment], dict[int, str]]:
+        """Assign the steps from position `first` on; return them with the reasons, by position."""
         why = {}
         chain: list[Assignment] = []
-        for position, operator in enumerate(operators):
-            due = position == 0
+        for position, operator in enumerate(operators, first):
+            due = position == first
             able = self.catalog.able(operator, workers) or workers
             why[position] = self.policy.counts(able, due)
             worker = self.policy.on_assign(able, due, chain[-1].worker if chain else "")
@@ -181,6 +194,7 @@ class Runs:
         application: str = "",
         again: bool = False,
         traceparent: str = "",
+        deadline: float | None = None,
     ) -> RunRecord:
         """Start a run and assign its whole route. `workers` are the reachable ones.
 
@@ -196,7 +210,9 @@ class Runs:
             input=input,
             chain=chain,
             started=now,
-            ends=now + self.deadline,
+            ends=now + (deadline or self.deadline),
+            limit=deadline or self.deadline,
+            flexible=deadline is None,
             progress=now,
             since=dict(after),
             after=dict(after),
@@ -237,12 +253,15 @@ class Runs:
             named = ""
         then = now - ago
         began = then - max(0.0, (request.limit or self.deadline) - request.left)
+        limit = request.limit if request.flexible is False else min(request.limit or self.deadline, self.deadline)
         run = RunRecord(
             id=id,
             input=request.input,
             chain=list(request.chain),
             started=began,
-            ends=max(now + DOUBT, min(then + request.left, began + self.deadline)),
+            ends=max(now + DOUBT, min(then + request.left, began + limit)),
+            limit=limit,
+            flexible=request.flexible is not False,
             progress=now,
             since=dict(request.since),
             after=dict(request.meta.after),
@@ -359,8 +378,9 @@ class Runs:
             next=step.position,
             size=len(chain),
             chain=chain,
-            left=max(0.0, run.ends - now),
-            limit=run.ends - run.started,
+            left=min(max(0.0, run.ends - now), run.limit),
+            limit=run.limit,
+            flexible=run.flexible,
             since=run.since,
             round=run.round,
             epoch=run.epoch,
@@ -427,6 +447,15 @@ class Runs:
             new = self._chosen_anew(run, due, workers) if due is not None and workers and not older else None
         self._turn(run, new or due)
         return new
+
+    def on_holding(self, worker: str, id: str, left: float, queued: bool, now: float) -> bool:
+        """Note that a worker has a step of the run, with so many seconds left. Return False if the run has failed."""
+        run = self._all.get(id)
+        if run is not None and run.state == GOING_ON:
+            run.extend(left, now)
+            if worker == run.turn:
+                run.queued = run.current if queued else None
+        return run is None or run.state != FAILED
 
     def _chosen_anew(self, run: RunRecord, step: Assignment, workers: Places) -> Assignment | None:
         """Give the step whose turn has come to another worker; return None if it stays with the planned one."""
@@ -555,17 +584,20 @@ class Runs:
         """Return the runs whose current step was with a worker that was lost (`lost_at`) or is not `there`."""
         return [run for run in self._going_on.values() if run.is_lost(lost_at, there, now)]
 
-    def doubtful(self, lost_at: Mapping[str, float], now: float) -> list[RunRecord]:
+    def doubtful(
+        self, lost_at: Mapping[str, float], now: float, spared: Callable[[RunRecord], bool] = lambda run: False
+    ) -> list[RunRecord]:
         """Return the runs whose current step nobody may have: the worker before was lost, maybe before it handed on.
 
         Or its own worker was lost, and the step before it was reported so shortly after that it may have been reported
         late. Or that report is all that is known of the run, and its worker has not reported that it has it (`doubts`).
-        They must be sent (see `unsent`) to the worker of the step, which recognises a duplicate.
+        They must be sent (see `unsent`) to the worker of the step, which recognises a duplicate. `spared` runs
+        are left as they are for now.
         """
         found = []
         for run in self._going_on.values():
             when = run.doubtful_since(lost_at)
-            if when is not None and now >= when + GRACE:
+            if when is not None and now >= when + GRACE and not spared(run):
                 run.resent = when
                 self.anew(run)
                 run.unsent = "its worker, or the one before it, was lost"
@@ -586,7 +618,9 @@ class Runs:
         step = run.current
         assert step is not None
         lost = run.lost[step.position] = run.lost.get(step.position, 0) + 1
-        if lost >= MAX_ATTEMPTS:
+        blamed = run.blamed[step.position] = run.blamed.get(step.position, 0) + (run.queued is not step)
+        run.queued = None
+        if blamed >= MAX_ATTEMPTS or lost >= MAX_LOSSES:
             why = f"{_at(step)} was lost: {lost} workers died, or broke their connection, while they had it"
             return self.on_failed(run.id, why, now, step.position, round=run.round)
         if lost > 1 or others < SUSPECTS:
@@ -662,6 +696,10 @@ class Runs:
             newer = position in run.confirmed or attempt < run.chain[position].attempt
             if round < run.round or (round == run.round and newer):
                 return None
+        if lost and self.losses.excuse(run, lost):
+            self.anew(run, epoch or FIRST)
+            run.progress, run.unsent = now, "it depended on lost updates"
+            return None
         run.steps = steps(chain, run.why, run.printed) if chain else run.executed
         run.reason = reason
         run.failed_at = position
@@ -678,8 +716,9 @@ class Runs:
             if now < run.ends:
                 continue
             step = run.current or run.chain[-1]
-            limit = run.ends - run.started
-            rest = f": {run.unsent}" if run.unsent else ""
+            limit = run.limit
+            cause = run.unsent or ("it was waiting for a free thread" if run.queued is step else "")
+            rest = f": {cause}" if cause else ""
             why = f"{_at(step)} was not confirmed within the run's {limit:g} s{rest}"
             if run.waits:
                 why = f"no worker that has all its operators came within {limit:g} s after the scheduler started again"

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 from dida.client.conversation import Call, Conversation
 from dida.client.operations import Page
-from dida.client.outcomes import Outcome, Started
+from dida.client.outcomes import Outcome, Started, windowed
 from dida.records import Change, Record
 from dida.timestamps import Timestamp
 from dida.versions import Version
@@ -98,12 +98,12 @@ class Run:
         """The run's id, for `Client.find`, and for people."""
         return self._started.id
 
-    def outcome(self, timeout: float = 60.0) -> Awaitable[Outcome]:
-        """Wait for the end, whichever it is; timed-out after `timeout` seconds."""
+    def outcome(self, timeout: float | None = 60.0) -> Awaitable[Outcome]:
+        """Wait for the end, whichever it is; timed-out after `timeout` seconds (None: never)."""
         return self._drive(self._talk.result(self._started, timeout))
 
-    def result(self, timeout: float = 60.0) -> Awaitable[Outcome]:
-        """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds."""
+    def result(self, timeout: float | None = 60.0) -> Awaitable[Outcome]:
+        """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds (None: never)."""
         return self._drive(self._talk.success(self._started, timeout))
 
     def cancel(self) -> Awaitable[bool]:
@@ -122,30 +122,40 @@ class Client:
         self._drive = drive
 
     def run(
-        self, input: str, operators: Sequence[str], key: str | None = None, application: str = ""
+        self,
+        input: str,
+        operators: Sequence[str],
+        key: str | None = None,
+        application: str = "",
+        deadline: float | None = None,
     ) -> Awaitable[Run]:
-        """Start a run. `key`: the same one starts nothing again, and gives the same run."""
-        return self._drive(self._run(input, operators, key, application))
+        """Start a run. `key`: the same one starts nothing again, and gives the same run.
+
+        `deadline`: seconds in which the run must end, waiting included; by default the scheduler's applies.
+        """
+        return self._drive(self._run(input, operators, key, application, deadline))
 
     def _run(self, *words: Any) -> Call[Run]:
-        started = yield from self._talk.start(self._talk.request(*words))
+        started = yield from self._talk.run(*words)
         return Run(self._talk, self._drive, started)
 
     async def map(
-        self, inputs: Iterable[str], operators: Sequence[str], at_once: int = 50, application: str = ""
+        self,
+        inputs: Iterable[str],
+        operators: Sequence[str],
+        at_once: int = 50,
+        application: str = "",
+        deadline: float | None = None,
     ) -> AsyncIterator[Outcome]:
         """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
 
         Failed ones, too: they have a `reason`. `application` is a name by which `runs` finds them.
         """
         waiting: deque[Any] = deque()
+        started = (self._drive(self._talk.outcome(input, operators, application, deadline)) for input in inputs)
         try:
-            for input in inputs:
-                waiting.append(self._drive(self._talk.outcome(input, operators, application)))
-                if len(waiting) >= at_once:
-                    yield await waiting.popleft()
-            while waiting:
-                yield await waiting.popleft()
+            for run in windowed(started, at_once, waiting):
+                yield await run
         finally:
             for each in waiting:
                 each.cancel()

@@ -12,6 +12,7 @@ runs its own reactor uses `dida.client.storage_client.StorageClient`.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from threading import Event, Lock, Thread
@@ -24,6 +25,7 @@ from zope.interface import implementer
 
 from dida import errors
 from dida.addresses import Address, StorageAddress
+from dida.client.forks import PerProcess
 from dida.client.operations import Page
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError, UserError
@@ -36,8 +38,10 @@ from dida.wire.messages import DEFAULT_DEADLINE, Concern
 MARGIN = 2.0
 """Time that a blocking call waits past its deadline for the error from the reactor, in seconds."""
 
-_starting = Lock()
+_starting = PerProcess(Lock)
 """Held while the reactor is started."""
+_reactors: dict[int, Any] = {}
+"""The running reactor by process id."""
 
 
 def blocking(reactor: Any, seconds: float, call: Callable[..., Any], *arguments: Any) -> Any:
@@ -131,7 +135,22 @@ class Client(BlockingStorage):
     def __init__(self, reactor: Any, storage_client: StorageClient) -> None:
         super().__init__(reactor, storage_client)
         self._storage_client = storage_client
+        self._pid = os.getpid()
         blocking(reactor, self.deadline, storage_client.start)
+
+    def _wait(self, call: Callable[..., Any], *arguments: Any) -> Any:
+        if self._pid != os.getpid():
+            self._reconnect()
+        return super()._wait(getattr(self._storage_client, call.__name__), *arguments)
+
+    def _reconnect(self) -> None:
+        """In a forked child, replace the parent's connections, whose reactor thread did not come along."""
+        reactor = _running_reactor(self.deadline)
+        with _starting.get():
+            if self._pid != os.getpid():
+                own = StorageClient(reactor, self._storage_client.replicas.living, self.deadline)
+                own.after.update(self.after)
+                Client.__init__(self, reactor, own)
 
     def write(self, key: str, value: str, concern: Concern = 1) -> Version:
         """Write a new version. `concern`: the number of replicas that must have it before the call returns, or
@@ -157,7 +176,7 @@ class Client(BlockingStorage):
 
     def close(self) -> None:
         """Close the connection."""
-        blocking(self._reactor, self.deadline, self._storage_client.stop)
+        self._wait(self._storage_client.stop)
 
     def __enter__(self) -> Client:
         return self
@@ -170,22 +189,33 @@ class Client(BlockingStorage):
 
 def connect(*urls: str, deadline: float = DEFAULT_DEADLINE) -> Client:
     """Connect to the storage. `urls` are URLs, or R=ID@URL; `deadline` is the time-out for one call, in seconds."""
-    from twisted.internet import reactor
     from twisted.python.threadable import isInIOThread
 
     if not urls:
         raise UserError("missing storage node: write connect('localhost:5001')")
     members = [_member(number, url) for number, url in enumerate(urls, 1)]
-    running: Any = reactor
-    with _starting:
+    running = _running_reactor(deadline)
+    if isInIOThread():
+        raise UserError("connect() blocks, and this is the reactor's thread: use dida.client.StorageClient")
+    return Client(running, StorageClient(running, members, deadline))
+
+
+def _running_reactor(seconds: float) -> Any:
+    """Return this process's reactor, started in a thread if need be. A forked child gets one of its own."""
+    from twisted.internet import reactor
+
+    with _starting.get():
+        if os.getpid() not in _reactors:
+            fresh = type(reactor)() if _reactors else reactor  # type: ignore[call-arg]
+            _reactors.clear()
+            _reactors[os.getpid()] = fresh
+        running = _reactors[os.getpid()]
         if not running.running:
             started = Event()
             running.callWhenRunning(started.set)
             Thread(target=running.run, kwargs={"installSignalHandlers": False}, name="reactor", daemon=True).start()
-            started.wait(deadline)
-    if isInIOThread():
-        raise UserError("connect() blocks, and this is the reactor's thread: use dida.client.StorageClient")
-    return Client(running, StorageClient(running, members, deadline))
+            started.wait(seconds)
+    return running
 
 
 def _member(number: int, url: str) -> StorageAddress:

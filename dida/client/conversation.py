@@ -6,16 +6,14 @@ for which there is none, and returns the result. So the three clients differ in 
 
 One address is enough: the nodes name each other (`system`). An update, and the start of a run, is sent again with the
 same id when its reply is lost. What one call has seen, the later ones see: runs and the storage alike.
-
-The module is a little long because all calls stand side by side.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from itertools import count
+from itertools import chain, count, repeat
 from typing import Any, TypeVar
 
 from msgspec import Struct, field
@@ -45,7 +43,18 @@ from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.grammar import structure
 from dida.wire.messages import DEFAULT_DEADLINE, Concern, Error, Member, Ok, Reply, Request, Status, System
-from dida.wire.runs import DONE, Cancel, Changes, ListOperators, ListRuns, ListWorkers, Result, Run
+from dida.wire.runs import (
+    DONE,
+    FAILED,
+    MAX_DEADLINE,
+    Cancel,
+    Changes,
+    ListOperators,
+    ListRuns,
+    ListWorkers,
+    Result,
+    Run,
+)
 from dida.wire.texts import parted, plain, plain_version
 
 T = TypeVar("T")
@@ -55,7 +64,9 @@ GRACE = 1.0
 FIND = 3.0
 """Time-out for one node that is asked for the system, in seconds."""
 AGAIN = 0.2
-"""Pause before a scheduler that could not be asked is asked again, in seconds."""
+"""The least time that a scheduler gets to accept a run, in seconds."""
+BACKOFF = (0.05, 0.1, 0.2, 0.4, 0.8)
+"""Pauses between retries, in seconds; the last one repeats."""
 FOREVER = 1e9
 LOOK = 30.0
 """The longest wait for the end of a run in one request, in seconds."""
@@ -125,12 +136,20 @@ class Conversation:
         self._ids = RequestIds(session)
         self._numbers = count(1)
         self._now = now
+        self._shared = False
+        """True if the session is shared by many clients, as in a gateway."""
 
     def after(self, after: Timestamp) -> Conversation:
         """Return the conversation of another client, which has seen `after`, over the same connections."""
         other = copy(self)
         other.seen = CausalContext(after)
+        other._shared = True
         return other
+
+    def _backoff(self, ends: float) -> Iterator[Pause]:
+        """Yield growing pauses, none of which lasts past `ends`."""
+        for seconds in chain(BACKOFF, repeat(BACKOFF[-1])):
+            yield Pause(max(0.0, min(seconds, ends - self._now())))
 
     # --- the system -----------------------------------------------------------------------------
 
@@ -230,10 +249,18 @@ class Conversation:
     # --- runs -----------------------------------------------------------------------------------
 
     def request(
-        self, input: str, operators: Sequence[str], key: str | None, application: str, wait: float = 0.0
+        self,
+        input: str,
+        operators: Sequence[str],
+        key: str | None,
+        application: str,
+        wait: float = 0.0,
+        deadline: float | None = None,
     ) -> Run:
         """Return the request for a run. `key`: the client's id for it, the same each time that it asks; None: a new
-        one."""
+        one. `deadline`: for the whole run, in seconds."""
+        if deadline is not None and not (isinstance(deadline, int | float) and 0.001 <= deadline <= MAX_DEADLINE):
+            raise BadRequest(f"a run's deadline must be between 0.001 and {MAX_DEADLINE} seconds: {deadline!r}")
         if isinstance(operators, str):
             raise BadRequest(f'operators are a list of names, not a string: write ["{operators}"]')
         id = key if key is not None else f"{self._ids.session}:{next(self._numbers)}"
@@ -246,12 +273,21 @@ class Conversation:
             retry=key is not None,
             application=application,
             wait=wait,
+            run_deadline=deadline,
+            client=self._ids.session if self.seen.after and not self._shared else "",
         )
+
+    def run(
+        self, input: str, operators: Sequence[str], key: str | None, application: str, deadline: float | None
+    ) -> Call[Started]:
+        """Start a run; the arguments are those of `request`."""
+        return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
 
     def start(self, request: Run) -> Call[Started]:
         """Start a run, once, however often the request must be sent. It has its outcome if it ends within the request's
         `wait`."""
         ends = self._now() + self.deadline
+        pauses = self._backoff(ends)
         while True:
             left = max(AGAIN, ends - self._now())
             asked = request if left + AGAIN > request.deadline else replace(request, deadline=left)
@@ -262,23 +298,28 @@ class Conversation:
                 if lost and not request.retry:
                     request = replace(request, retry=True)
                     ends = self._now() + self.deadline
+                    pauses = self._backoff(ends)
                     continue
                 if not (lost or problem.code == errors.UNAVAILABLE) or self._now() >= ends:
                     raise
-                yield Pause(AGAIN)
+                yield next(pauses)
                 continue
             if len(reply.words) > 1:
                 outcome = self._outcome(reply)
                 return Started(outcome.id, request, outcome=outcome)
+            if "lost" in reply.object:
+                self.seen.on_lost(reply.object)
             return Started(reply.words[0], request, reply.object.get("repeated", False))
 
-    def result(self, run: Started, timeout: float) -> Call[Outcome]:
+    def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
         """Wait for the end of a run. Raises timed-out if it has not ended after `timeout` seconds, unavailable if no
-        scheduler has replied by then.
+        scheduler has replied by then. With None it waits as long as the run takes.
 
         A scheduler that has lost the run is given it again: the updates that it has made count once.
         """
-        ends = self._now() + timeout
+        ends = self._now() + (FOREVER if timeout is None else timeout)
+        pauses = self._backoff(ends)
+        dropped = False
         while run.outcome is None:
             left = max(0.0, ends - self._now())
             try:
@@ -287,7 +328,11 @@ class Conversation:
                 )
             except DidaError as problem:
                 if problem.code == errors.NO_SUCH_RUN and run.request is not None and left:
-                    run.id = (yield from self.start(replace(run.request, retry=True, wait=0.0))).id
+                    if dropped:
+                        text = "the run has ended, but its result is no longer kept: ask sooner, or raise --keep-runs"
+                        raise DidaError(errors.NO_SUCH_RUN, run.id, text) from None
+                    again = yield from self.start(replace(run.request, retry=True, wait=0.0, mark=True))
+                    run.id, dropped = again.id, again.repeated
                 elif problem.code not in (errors.TIMED_OUT, errors.UNAVAILABLE):
                     raise
                 elif self._now() >= ends:
@@ -295,6 +340,10 @@ class Conversation:
                         raise Unavailable(f"no scheduler replies about run {run.id}: ask for it later") from None
                     text = f"run {run.id} has not ended after {timeout:g} s: ask for it again, or cancel it"
                     raise DidaError(errors.TIMED_OUT, text, object=problem.object) from None
+                else:
+                    dropped = False
+                    if "state" not in problem.object:
+                        yield next(pauses)
         return run.outcome
 
     def progress(self, run: str, wait: float) -> Call[Mapping[str, Any]]:
@@ -307,16 +356,23 @@ class Conversation:
             members = {name: value for name, value in problem.object.items() if name != "after"}
             return {"run": run, **members}
 
-    def success(self, run: Started, timeout: float) -> Call[Outcome]:
+    def success(self, run: Started, timeout: float | None) -> Call[Outcome]:
         """Do the same; raise RunFailed if the run has failed."""
         outcome = yield from self.result(run, timeout)
         if outcome.reason:
             raise RunFailed(outcome)
         return outcome
 
-    def outcome(self, input: str, operators: Sequence[str], application: str = "") -> Call[Outcome]:
-        """Start a run, and wait for its end as long as it takes."""
-        run = yield from self.start(self.request(input, operators, None, application, wait=LOOK))
+    def outcome(
+        self, input: str, operators: Sequence[str], application: str = "", deadline: float | None = None
+    ) -> Call[Outcome]:
+        """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""
+        try:
+            run = yield from self.start(self.request(input, operators, None, application, LOOK, deadline))
+        except DidaError as problem:
+            if problem.code != errors.LINE_TOO_LONG:
+                raise
+            return Outcome("", FAILED, "", str(problem), {})
         return (yield from self.result(run, FOREVER))
 
     def _outcome(self, reply: Ok) -> Outcome:
@@ -343,6 +399,7 @@ class Conversation:
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
         """Return the scheduler's `ok`. While none can be reached, look for one, until `ends`."""
+        pauses = self._backoff(ends)
         while True:
             if not self.nodes.schedulers:
                 yield from self.find()
@@ -356,7 +413,7 @@ class Conversation:
                 return _ok(reply)
             if self._now() >= ends:
                 raise problem
-            yield Pause(AGAIN)
+            yield next(pauses)
             self.nodes.schedulers = []
 
     # --- the storage ----------------------------------------------------------------------------
@@ -406,10 +463,17 @@ class Conversation:
         """Return the changes of `key` (`P*`: of all keys that begin with P) after what `after` covers, as soon as there
         is one, or none after a while; and what the next call is to give as `after`.
 
-        At first, with None, it gets that alone, at once.
+        At first, with None, it gets that alone, at once. Later calls report no changes while the storage is down.
         """
         (key,) = plain(key)
-        return (yield from self._storage(lambda ends: WatchOperation(self.nodes.replicas, self.seen, key, ends, after)))
+        try:
+            return (
+                yield from self._storage(lambda ends: WatchOperation(self.nodes.replicas, self.seen, key, ends, after))
+            )
+        except Unavailable:
+            if after is None:
+                raise
+            return [], after
 
     def _storage(self, make: Callable[[float], ClientOperation[T]]) -> Call[T]:
         if self.nodes.replicas.unknown:

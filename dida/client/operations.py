@@ -56,6 +56,8 @@ _T = TypeVar("_T")
 Swap = UpdateIf | Replace | Create | Delete
 """The requests of updates that depend on the newest version."""
 
+PERMANENT = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_LONG, errors.TLS_REQUIRED)
+"""Errors of a connection that every retry would get again."""
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2)
 """Pauses between rounds through all replicas, in seconds; the last one repeats."""
 
@@ -145,7 +147,12 @@ class ClientOperation(ABC, Generic[_T]):
         return None
 
     def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
-        """Note that the connection broke or the attempt timed out; or that nothing was `sent`, without a connection."""
+        """Note that the connection broke or the attempt timed out; or that nothing was `sent`, without a connection.
+
+        Raises the problem if no retry can succeed.
+        """
+        if problem.code in PERMANENT and not self._uncertain:
+            raise problem
         self._problem = f"{member.id}: {' '.join(problem.words)}"
         if sent:
             self._arrived = True

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeVar
 
 from msgspec import Struct
 
 from dida import errors
 from dida.errors import DidaError, Unavailable, Unreachable
 from dida.wire.runs import Run
+
+T = TypeVar("T")
 
 
 class Outcome(Struct, frozen=True, weakref=True):
@@ -64,6 +67,23 @@ class Started(Struct, eq=False, weakref=True):
     repeated: bool = False
     """True if the request's id was known: it has started nothing."""
     outcome: Outcome | None = None
+
+
+def windowed(started: Iterator[T], size: int, waiting: deque[T]) -> Iterator[T]:
+    """Yield runs in order, keeping up to `size` started ones in `waiting`.
+
+    If starting one raises, those that were started are yielded first.
+    """
+    try:
+        for run in started:
+            waiting.append(run)
+            if len(waiting) >= size:
+                yield waiting.popleft()
+    except Exception:
+        yield from windowed(iter(()), size, waiting)
+        raise
+    while waiting:
+        yield waiting.popleft()
 
 
 def may_have_begun(problem: DidaError) -> bool:

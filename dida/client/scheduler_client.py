@@ -20,6 +20,7 @@ from twisted.internet.task import deferLater
 
 from dida.addresses import Address
 from dida.client.outcomes import may_have_begun
+from dida.client.sessions import RequestIds
 from dida.errors import UNAVAILABLE, DidaError
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
@@ -62,28 +63,40 @@ class SchedulerClient:
         self._reactor = reactor
         self._find = find
         self._link: ReconnectingClient | None = None
-        self._session = uuid.uuid4().hex[:16]
+        self._ids = RequestIds(uuid.uuid4().hex[:16])
         self._count = 0
 
     # --- runs -----------------------------------------------------------------------------------
 
     def request(
-        self, input: str, operators: Sequence[str], after: Timestamp | None = None, application: str = ""
+        self,
+        input: str,
+        operators: Sequence[str],
+        after: Timestamp | None = None,
+        application: str = "",
+        deadline: float | None = None,
     ) -> Run:
         """Return a request to start a run, with an id that no other request has.
 
-        `after`: what the run must see; `application`: the run's name in listings.
+        `after`: what the run must see; `application`: the run's name in listings; `deadline`: for the whole run.
         """
         self._count += 1
-        id = f"{self._session}:{self._count}"
+        id = f"{self._ids.session}:{self._count}"
         name = application[-MAX_APPLICATION:]
-        return Run(input, tuple(operators), after=after or {}, id=id, retry=False, application=name)
+        return Run(
+            input, tuple(operators), after=after or {}, id=id, retry=False, application=name, run_deadline=deadline
+        )
 
     async def run(
-        self, input: str, operators: Sequence[str], after: Timestamp | None = None, application: str = ""
+        self,
+        input: str,
+        operators: Sequence[str],
+        after: Timestamp | None = None,
+        application: str = "",
+        deadline: float | None = None,
     ) -> str:
         """Start a run and return its id; retry while no worker is there or a reply was lost."""
-        return await self.start(self.request(input, operators, after, application))
+        return await self.start(self.request(input, operators, after, application, deadline))
 
     async def start(self, request: Run, hopeless: Callable[[], bool] = lambda: False) -> str:
         """Send `request` until it has started a run, at most until the deadline or until it is `hopeless`."""

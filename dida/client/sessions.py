@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -40,10 +41,20 @@ class RequestIds:
     """The numbers of one session's updates. The id of an update is `SESSION:N`."""
 
     def __init__(self, session: str) -> None:
-        self.session = self._name = session
+        self._session = self._name = session
+        self._pid = os.getpid()
         self._lives = 1
         self._last = 0
         self._open: dict[int, None] = {}
+
+    @property
+    def session(self) -> str:
+        """The session's name. A forked child gets a new one, or its updates would pass for retries of its parent's."""
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            self._session = self._name = os.urandom(8).hex()
+            self._open.clear()
+        return self._session
 
     def take(self) -> int:
         """Return a number that was never used before; it is open until `close`."""
@@ -63,7 +74,7 @@ class RequestIds:
     def renew(self) -> None:
         """Begin a new session: the replicas have forgotten this one, which was idle for too long."""
         self._lives += 1
-        self.session = f"{self._name}-{self._lives}"
+        self._session = f"{self._name}-{self._lives}"
         self._open.clear()
 
 
@@ -134,6 +145,16 @@ class CausalContext(Struct):
                 self._size -= self._kept.pop(record.key)
             self.found[record.key] = record
 
+    def on_absent(self, key: str) -> Version | None:
+        """Unpin a record that a refused update found deleted. Return the version that was pinned, if any."""
+        pinned = self.versions.pop(key, None) if self.versions is not None else None
+        if pinned is not None:
+            self.drop(key)
+            self.records.pop(Access("read", key, pinned), None)  # a lagging replica may return it once more
+            if len(self.records) < MAX_RECORDS:
+                self.records[Access("absent", key, pinned)] = None
+        return pinned
+
     def keep(self, key: str, value: str, version: Version) -> None:
         """Keep what was read or written for later reads of that version, unless it is long."""
         self.drop(key)
@@ -166,6 +187,11 @@ class CausalContext(Struct):
         after = members.get("after")
         if isinstance(after, dict):
             merge_into(self.after, after)
+        if "run" in members:  # a run's timestamp may be old, and name updates that are known to be lost
+            if "lost" in members:
+                self.on_lost(members)
+            for stream in [stream for stream in self.after if stream in self._gone]:
+                del self.after[stream]
 
     def on_lost(self, members: Mapping[str, Any]) -> bool:
         """Drop what is lost, so that only one operation fails of it. Return True if another operation of this client

@@ -10,56 +10,78 @@ print((await run.result(timeout=10)).output)
 from __future__ import annotations
 
 import uuid
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet import defer
+from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.internet.endpoints import connectProtocol
+from twisted.internet.protocol import Protocol
 from twisted.internet.task import deferLater
 
 from dida.addresses import Address
 from dida.client.awaited import Client
 from dida.client.conversation import Ask, Call, Conversation
-from dida.client.operations import Pause
-from dida.errors import DidaError
+from dida.client.driver import Driver
+from dida.errors import TIMED_OUT, DidaError, Unreachable
+from dida.protocols import tls
 from dida.protocols.clock import steady
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.links import CONNECT_TIMEOUT, ReconnectingClient
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Reply
 
 T = TypeVar("T")
 
 
-class Connections:
-    """The connections of one client."""
+class _Response(Protocol):
+    """Collects what arrives until the connection closes."""
 
-    def __init__(self, reactor: Any) -> None:
+    def __init__(self) -> None:
+        self.whole: Deferred[bytes] = Deferred()
+        self._parts: list[bytes] = []
+
+    def dataReceived(self, data: bytes) -> None:
+        self._parts.append(data)
+
+    def connectionLost(self, reason: object = None) -> None:
+        self.whole.callback(b"".join(self._parts))
+
+
+class Connections(Driver):
+    """The connections of one client. `urls`: the addresses that may be gateways."""
+
+    def __init__(self, reactor: Any, urls: Sequence[Address] = ()) -> None:
+        super().__init__(urls, tls.token() if urls else None)
         self._reactor = reactor
         self._links: dict[Address, ReconnectingClient] = {}
 
     def drive(self, call: Call[T]) -> Deferred[T]:
         """Carry out a call of a conversation."""
-        return Deferred.fromCoroutine(self._result(call))
+        return Deferred.fromCoroutine(self.result(call))
 
-    async def _result(self, call: Call[T]) -> T:
-        given: Any = None
-        problem: DidaError | None = None
+    async def pause(self, seconds: float) -> None:
+        await deferLater(self._reactor, seconds)
+
+    async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
+        if link := self._links.pop(address, None):  # it would reconnect for ever
+            link.stop()
+        there = tls.endpoint(self._reactor, address.host, address.port, auth=False, timeout=CONNECT_TIMEOUT)
+        response = _Response()
         try:
-            while True:
-                try:
-                    step = call.throw(problem) if problem is not None else call.send(given)
-                except StopIteration as end:
-                    result: T = end.value
-                    return result
-                given = problem = None
-                if isinstance(step, Pause):
-                    await deferLater(self._reactor, step.seconds)
-                    continue
-                try:
-                    given = await self._ask(step)
-                except DidaError as caught:
-                    problem = caught
+            await connectProtocol(there, response).addTimeout(CONNECT_TIMEOUT, self._reactor)
+        except CancelledError:
+            raise
+        except Exception as problem:  # noqa: BLE001 - the errors of DNS, TCP and TLS have no common base
+            raise Unreachable(f"no connection to {address}: {problem}") from None
+        transport: Any = response.transport
+        transport.write(data)
+        try:
+            return await response.whole.addTimeout(timeout, self._reactor)
+        except defer.TimeoutError:
+            raise DidaError(TIMED_OUT, f"no reply from {address} within {timeout:g} s") from None
         finally:
-            call.close()
+            transport.abortConnection()
 
-    async def _ask(self, step: Ask) -> Reply:
+    async def ask(self, step: Ask) -> Reply:
         if not step.token:
             return await self._link(step.address).ask(step.request, step.timeout)
         # a token counts for the whole connection, so nobody else may use it
@@ -87,7 +109,7 @@ async def connect_system(reactor: Any, *urls: str, deadline: float = DEFAULT_DEA
     Raises unavailable if no node replies.
     """
     talk = Conversation(urls, uuid.uuid4().hex[:16], steady(reactor).seconds, deadline)
-    connections = Connections(reactor)
+    connections = Connections(reactor, talk.nodes.urls)
     try:
         await connections.drive(talk.find())
     except BaseException:

@@ -11,15 +11,18 @@ async with await dida.aio.connect("localhost:2000") as d:
 from __future__ import annotations
 
 import asyncio
+import os
 import uuid
+from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Any, TypeVar
 
 from dida.addresses import Address
 from dida.client.awaited import Client
 from dida.client.conversation import Ask, Call, Conversation
-from dida.client.operations import Pause
-from dida.errors import TIMED_OUT, DidaError, Unavailable, Unreachable
-from dida.plain.sockets import refused
+from dida.client.driver import Driver
+from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
+from dida.plain.sockets import connection_errors, refused
+from dida.protocols.clock import monotonic
 from dida.security.client import Access
 from dida.wire import grammar
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Error, Reply, Request
@@ -38,6 +41,7 @@ class _Connection(asyncio.Protocol):
         self._buffer = grammar.LineBuffer(grammar.LONGEST_LINE)
         self._waiting: dict[str, asyncio.Future[Reply]] = {}
         self._last = 0
+        self._problem: DidaError | None = None
         self.lost = False
         self.gone = asyncio.Event()
 
@@ -46,17 +50,31 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         for line in self._buffer.take(data):
-            tag, reply = grammar.decode_reply(line)
+            try:
+                tag, reply = grammar.decode_reply(line)
+            except DidaError as problem:
+                if line.startswith(b"HTTP/"):
+                    self._refuse(SpeaksHttp(f"{self._address} speaks HTTP"))
+                else:
+                    self._refuse(Unavailable(f"{self._address} sent a line that is not a reply: {problem}"))
+                return
+            if tag is None and isinstance(reply, Error):  # about the connection: tls-required, for one
+                self._refuse(DidaError(reply.code, *reply.words))
+                return
             future = self._waiting.pop(tag or "", None)
             if future is not None and not future.done():
                 future.set_result(reply)
+
+    def _refuse(self, problem: DidaError) -> None:
+        self._problem = problem
+        self.close()
 
     def connection_lost(self, problem: Exception | None) -> None:
         self.lost = True
         self.gone.set()
         for future in self._waiting.values():
             if not future.done():
-                future.set_exception(Unavailable(f"lost the connection to {self._address}"))
+                future.set_exception(self._problem or Unavailable(f"lost the connection to {self._address}"))
         self._waiting.clear()
 
     async def ask(self, request: Request, seconds: float) -> Reply:
@@ -65,7 +83,7 @@ class _Connection(asyncio.Protocol):
         tag = str(self._last)
         line = grammar.encode(request, tag)
         future = self._waiting[tag] = asyncio.get_running_loop().create_future()
-        self._transport.write(line + b"\n")
+        self._transport.write(line + b"\r\n")  # an HTTP server waits for both
         try:
             return await asyncio.wait_for(future, seconds)
         except TimeoutError:
@@ -75,44 +93,71 @@ class _Connection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection."""
-        self._transport.close()
+        self._transport.abort()
+
+
+class _Driver(Driver):
+    """Drives calls on whichever event loop is running; each loop of each process has its own connections."""
+
+    def __init__(self, urls: Sequence[Address], access: Access) -> None:
+        super().__init__(urls, access.token)
+        self._access = access
+        self._pools: dict[tuple[int, asyncio.AbstractEventLoop], tuple[_Connections, AsyncGenerator[None, None]]] = {}
+
+    def drive(self, call: Call[T]) -> Awaitable[T]:
+        """Start a call; outside a loop, return it as a coroutine for `asyncio.run`."""
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            return self.result(call)
+        return loop.create_task(self.result(call))
+
+    async def ask(self, step: Ask) -> Reply:
+        key = os.getpid(), asyncio.get_running_loop()
+        if key not in self._pools:
+            for closed in [each for each in list(self._pools) if each[1].is_closed()]:
+                self._pools.pop(closed, None)
+            pool = _Connections(self._access)
+            self._pools[key] = pool, _closing(pool)
+            await anext(self._pools[key][1])
+        connection = await self._pools[key][0].connected(step.address)
+        return await connection.ask(step.request, step.timeout)
+
+    async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
+        reader = asyncio.StreamReader()
+        transport = await _open(address, self._access, asyncio.StreamReaderProtocol(reader))
+        try:
+            with connection_errors(address, timeout):
+                transport.write(data)
+                return await asyncio.wait_for(reader.read(), timeout)
+        finally:
+            transport.abort()
+
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def close(self) -> None:
+        """Close the running loop's connections."""
+        if found := self._pools.pop((os.getpid(), asyncio.get_running_loop()), None):
+            await found[1].aclose()
+
+
+async def _closing(pool: _Connections) -> AsyncGenerator[None, None]:
+    """Close a pool with its loop: finalizing asynchronous generators is the only shutdown hook that asyncio has."""
+    try:
+        yield
+    finally:
+        await pool.close()
 
 
 class _Connections:
-    """The connections of one client."""
+    """The connections of one client in one event loop."""
 
     def __init__(self, access: Access) -> None:
         self._access = access
         self._open: dict[Address, asyncio.Task[_Connection]] = {}
 
-    def drive(self, call: Call[T]) -> asyncio.Task[T]:
-        """Carry out a call of a conversation."""
-        return asyncio.create_task(self._result(call))
-
-    async def _result(self, call: Call[T]) -> T:
-        given: Any = None
-        problem: DidaError | None = None
-        try:
-            while True:
-                try:
-                    step = call.throw(problem) if problem is not None else call.send(given)
-                except StopIteration as end:
-                    result: T = end.value
-                    return result
-                given = problem = None
-                if isinstance(step, Pause):
-                    await asyncio.sleep(step.seconds)
-                    continue
-                assert isinstance(step, Ask)
-                try:
-                    connection = await self._connected(step.address)
-                    given = await connection.ask(step.request, step.timeout)
-                except DidaError as caught:
-                    problem = caught
-        finally:
-            call.close()
-
-    async def _connected(self, address: Address) -> _Connection:
+    async def connected(self, address: Address) -> _Connection:
         """Return the connection to a node; many calls may wait for the same one."""
         task = self._open.get(address)
         if task is None or (task.done() and (task.cancelled() or task.exception() or task.result().lost)):
@@ -125,24 +170,21 @@ class _Connections:
         for task in self._open.values():
             if task.done() and not task.cancelled() and task.exception() is None:
                 task.result().close()
-                going.append(asyncio.create_task(task.result().gone.wait()))
+                going.append(task.result().gone)
             else:
                 task.cancel()
         self._open.clear()
-        if going:  # with TLS both sides say that they close
-            _, late = await asyncio.wait(going, timeout=CONNECT)
-            for waiting in late:
-                waiting.cancel()
+        for gone in going:  # an aborted connection is gone in the loop's next turn
+            await gone.wait()
 
 
-async def _connect(address: Address, access: Access) -> _Connection:
-    loop = asyncio.get_running_loop()
-    host = address.host if access.context is not None else None
+async def _open(address: Address, access: Access, protocol: asyncio.Protocol) -> asyncio.Transport:
+    """Connect, and check who is at the other end."""
+    made = asyncio.get_running_loop().create_connection(
+        lambda: protocol, address.host, address.port, ssl=access.current()
+    )
     try:
-        made = loop.create_connection(
-            lambda: _Connection(address), address.host, address.port, ssl=access.context, server_hostname=host
-        )
-        transport, connection = await asyncio.wait_for(made, CONNECT)
+        transport, _ = await asyncio.wait_for(made, CONNECT)
     except TimeoutError:
         raise Unreachable(f"nobody replies at {address}: no connection within {CONNECT:g} s") from None
     except OSError as problem:
@@ -150,10 +192,20 @@ async def _connect(address: Address, access: Access) -> _Connection:
     try:
         if access.context is not None:
             access.check(address.host, transport.get_extra_info("peercert"))
-            if access.token:
-                reply = await connection.ask(Auth(access.token), CONNECT)
-                if isinstance(reply, Error):
-                    raise DidaError(reply.code, *reply.words)
+    except BaseException:
+        transport.abort()
+        raise
+    return transport
+
+
+async def _connect(address: Address, access: Access) -> _Connection:
+    connection = _Connection(address)
+    await _open(address, access, connection)
+    try:
+        if access.token:
+            reply = await connection.ask(Auth(access.token), CONNECT)
+            if isinstance(reply, Error):
+                raise DidaError(reply.code, *reply.words)
     except BaseException:
         connection.close()
         raise
@@ -167,8 +219,8 @@ async def connect(
 
     `tls` and `token` as for `dida.connect`. Raises unavailable if no node replies.
     """
-    talk = Conversation(urls, uuid.uuid4().hex[:16], asyncio.get_running_loop().time, deadline)
-    connections = _Connections(Access.given(tls, token))
+    talk = Conversation(urls, uuid.uuid4().hex[:16], monotonic, deadline)
+    connections = _Driver(talk.nodes.urls, Access.given(tls, token))
     try:
         await connections.drive(talk.find())
     except BaseException:

@@ -7,7 +7,7 @@
         print(run.result(timeout=10).output)
         print(d.storage.read("23").value)
 
-Any number of threads may use one client.
+Any number of threads may use one client, and so may forked children.
 """
 
 from __future__ import annotations
@@ -16,21 +16,22 @@ import os
 import threading
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from dida.addresses import Address
+from dida.client import driver
 from dida.client.conversation import Ask, Call, Conversation
-from dida.client.operations import Page, Pause
-from dida.client.outcomes import Outcome, Started
-from dida.errors import DidaError
-from dida.plain.sockets import Connections
+from dida.client.operations import Page
+from dida.client.outcomes import Outcome, Started, windowed
+from dida.plain.sockets import Connection, Connections
 from dida.protocols.clock import monotonic, sleep
 from dida.records import Change, Record
 from dida.security.client import Access
 from dida.timestamps import Timestamp
 from dida.versions import Version
-from dida.wire.messages import DEFAULT_DEADLINE, Concern, Create, Delete, Ok, Replace, Request, UpdateIf
+from dida.wire.messages import DEFAULT_DEADLINE, Concern, Create, Delete, Ok, Replace, Reply, Request, UpdateIf
 from dida.wire.runs import ListRuns
 
 if TYPE_CHECKING:
@@ -39,33 +40,31 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Driver:
-    """Carries out the calls of a conversation; only one thread at a time is in it, but for the waits."""
+class Driver(driver.Driver):
+    """Drives calls over blocking sockets, so its coroutines never suspend."""
 
-    def __init__(self, connections: Connections) -> None:
-        self._connections = connections
-        self._lock = threading.Lock()
+    def __init__(self, urls: Sequence[Address], access: Access) -> None:
+        super().__init__(urls, access.token)
+        self.connections = Connections(access)
+        self._access = access
 
     def __call__(self, call: Call[T]) -> T:
         """Return the result of a call."""
-        given: Any = None
-        problem: DidaError | None = None
-        while True:
-            try:
-                with self._lock:
-                    step = call.throw(problem) if problem is not None else call.send(given)
-            except StopIteration as end:
-                result: T = end.value
-                return result
-            given = problem = None
-            if isinstance(step, Pause):
-                sleep(step.seconds)
-                continue
-            assert isinstance(step, Ask)
-            try:
-                given = self._connections.ask(step.address, step.request, step.timeout)
-            except DidaError as caught:
-                problem = caught
+        try:
+            self.result(call).send(None)
+        except StopIteration as end:
+            result: T = end.value
+        return result
+
+    async def ask(self, step: Ask) -> Reply:
+        return self.connections.ask(step.address, step.request, step.timeout)
+
+    async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
+        with closing(Connection(address, self._access, auth=False)) as connection:
+            return connection.post(data, timeout)
+
+    async def pause(self, seconds: float) -> None:
+        sleep(seconds)
 
 
 class Storage:
@@ -134,12 +133,12 @@ class Run:
         """The run's id, for `Client.find`, and for people."""
         return self._started.id
 
-    def outcome(self, timeout: float = 60.0) -> Outcome:
-        """Wait for the end, whichever it is; timed-out after `timeout` seconds."""
+    def outcome(self, timeout: float | None = 60.0) -> Outcome:
+        """Wait for the end, whichever it is; timed-out after `timeout` seconds (None: never)."""
         return self._drive(self._talk.result(self._started, timeout))
 
-    def result(self, timeout: float = 60.0) -> Outcome:
-        """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds."""
+    def result(self, timeout: float | None = 60.0) -> Outcome:
+        """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds (None: never)."""
         return self._drive(self._talk.success(self._started, timeout))
 
     def cancel(self) -> bool:
@@ -152,17 +151,30 @@ class Client:
 
     def __init__(self, talk: Conversation, access: Access | None = None) -> None:
         self._talk = talk
-        self._connections = Connections(access)
-        self._drive = Driver(self._connections)
+        self._drive = Driver(talk.nodes.urls, access or Access())
         self.storage = Storage(talk, self._drive)
 
-    def run(self, input: str, operators: Sequence[str], key: str | None = None, application: str = "") -> Run:
-        """Start a run. `key`: the same one starts nothing again, and gives the same run."""
-        request = self._talk.request(input, operators, key, application)
-        return Run(self._talk, self._drive, self._drive(self._talk.start(request)))
+    def run(
+        self,
+        input: str,
+        operators: Sequence[str],
+        key: str | None = None,
+        application: str = "",
+        deadline: float | None = None,
+    ) -> Run:
+        """Start a run. `key`: the same one starts nothing again, and gives the same run.
+
+        `deadline`: seconds in which the run must end, waiting included; by default the scheduler's applies.
+        """
+        return Run(self._talk, self._drive, self._drive(self._talk.run(input, operators, key, application, deadline)))
 
     def map(
-        self, inputs: Iterable[str], operators: Sequence[str], at_once: int = 50, application: str = ""
+        self,
+        inputs: Iterable[str],
+        operators: Sequence[str],
+        at_once: int = 50,
+        application: str = "",
+        deadline: float | None = None,
     ) -> Iterator[Outcome]:
         """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
 
@@ -174,26 +186,32 @@ class Client:
         waiting: deque[Future[Outcome]] = deque()
         todo: SimpleQueue[tuple[Future[Outcome], str] | None] = SimpleQueue()
 
+        threads = 0
+
         def work() -> None:
             while (task := todo.get()) is not None:
                 future, input = task
                 try:
-                    future.set_result(self._drive(self._talk.outcome(input, operators, application)))
+                    future.set_result(self._drive(self._talk.outcome(input, operators, application, deadline)))
                 except BaseException as problem:  # noqa: BLE001 - it is raised where somebody waits
                     future.set_exception(problem)
 
-        threads = 0
-        try:
-            for input in inputs:
-                waiting.append(Future())
-                todo.put((waiting[-1], input))
-                if threads < at_once:  # the program may end before they do
+        def start(input: str) -> Future[Outcome]:
+            nonlocal threads
+            future: Future[Outcome] = Future()
+            if threads < at_once:  # the program may end before they do
+                try:
                     threading.Thread(target=work, daemon=True).start()
                     threads += 1
-                if len(waiting) >= 2 * at_once:
-                    yield waiting.popleft().result()
-            while waiting:
-                yield waiting.popleft().result()
+                except RuntimeError:  # at the process's limit: fewer run at a time
+                    if not threads:
+                        raise
+            todo.put((future, input))
+            return future
+
+        try:
+            for future in windowed(map(start, inputs), 2 * at_once, waiting):
+                yield future.result()
         finally:
             with suppress(Empty):  # when nobody wants the rest
                 while True:
@@ -227,7 +245,7 @@ class Client:
 
     def close(self) -> None:
         """Close the connections."""
-        self._connections.close()
+        self._drive.connections.close()
 
     def __enter__(self) -> Client:
         return self

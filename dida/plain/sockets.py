@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import select
 import socket
-import threading
+from collections import deque
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from dida.addresses import Address
-from dida.errors import TIMED_OUT, DidaError, Unavailable, Unreachable
+from dida.client.forks import PerProcess
+from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.security.client import Access
 from dida.wire import grammar
 from dida.wire.messages import Auth, Error, Reply, Request
@@ -17,10 +19,6 @@ CONNECT = 3.0
 """Time-out for a connection, in seconds."""
 SPARE = 8
 """Connections to one node that are kept for the next requests."""
-
-
-class SpeaksHttp(Unavailable):
-    """What replies speaks HTTP: perhaps a gateway."""
 
 
 def refused(address: Address, problem: OSError) -> str:
@@ -32,10 +30,22 @@ def refused(address: Address, problem: OSError) -> str:
     return f"nobody replies at {address}: {problem.strerror or problem}"
 
 
+@contextmanager
+def connection_errors(address: Address, timeout: float) -> Iterator[None]:
+    """Turn the errors of an open connection into DidaErrors."""
+    try:
+        yield
+    except TimeoutError:
+        raise DidaError(TIMED_OUT, f"no reply from {address} within {timeout:g} s") from None
+    except OSError as problem:
+        raise Unavailable(f"lost the connection to {address}: {problem.strerror or problem}") from None
+
+
 class Connection:
     """One connection to one node."""
 
-    def __init__(self, address: Address, access: Access, timeout: float = CONNECT) -> None:
+    def __init__(self, address: Address, access: Access, timeout: float = CONNECT, auth: bool = True) -> None:
+        """`auth`: send the token, if there is one, as a line."""
         self._address = address
         self._buffer = grammar.LineBuffer(grammar.LONGEST_LINE)
         self._lines: list[bytes] = []
@@ -46,8 +56,8 @@ class Connection:
             raise Unreachable(refused(address, problem)) from None
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if access.context is not None:
-                self._show(access, timeout)
+            if access.current() is not None:
+                self._show(access, timeout, auth)
         except OSError as problem:
             self.close()
             raise Unreachable(refused(address, problem)) from None
@@ -55,12 +65,12 @@ class Connection:
             self.close()
             raise
 
-    def _show(self, access: Access, timeout: float) -> None:
+    def _show(self, access: Access, timeout: float, auth: bool) -> None:
         """Shake hands, see who is there, and show who this is."""
         assert access.context is not None
         self._socket = secured = access.context.wrap_socket(self._socket, server_hostname=self._address.host)
         access.check(self._address.host, secured.getpeercert())
-        if access.token:
+        if access.token and auth:
             reply = self.ask(Auth(access.token), timeout)
             if isinstance(reply, Error):
                 raise DidaError(reply.code, *reply.words)
@@ -69,17 +79,20 @@ class Connection:
         """Send a request and return the reply. After an error the connection is of no use any more."""
         line = grammar.encode(request)
         self._socket.settimeout(timeout)
-        try:
+        with connection_errors(self._address, timeout):
             self._socket.sendall(line + b"\r\n")  # an HTTP server waits for both
             while not (lines := self._buffer.take(self._received())):
                 pass
-        except TimeoutError:
-            raise DidaError(TIMED_OUT, f"no reply from {self._address} within {timeout:g} s") from None
-        except OSError as problem:
-            raise Unavailable(f"lost the connection to {self._address}: {problem.strerror or problem}") from None
         if lines[0].startswith(b"HTTP/"):
             raise SpeaksHttp(f"{self._address} speaks HTTP")
         return grammar.decode_reply(lines[0])[1]
+
+    def post(self, data: bytes, timeout: float) -> bytes:
+        """Send bytes and return all that arrives until the peer closes."""
+        self._socket.settimeout(timeout)
+        with connection_errors(self._address, timeout), self._socket.makefile("rb") as stream:
+            self._socket.sendall(data)
+            return stream.read()
 
     def say(self, line: str, timeout: float) -> Iterator[str]:
         """Send a line as it is, and yield those of its reply: `help` has many, the last one is `ok`."""
@@ -116,57 +129,37 @@ class Connections:
 
     def __init__(self, access: Access | None = None) -> None:
         self._access = access or Access()
-        self._free: dict[Address, list[Connection]] = {}
-        self._lock = threading.Lock()
-        self._gateway: Address | None = None
-        """Through which all nodes are asked, if it is the only way."""
+        self._free: PerProcess[dict[Address, deque[Connection]]] = PerProcess(dict, _close_all)
 
     def ask(self, address: Address, request: Request, timeout: float) -> Reply:
         """Send a request to a node and return the reply."""
-        if self._gateway is not None:
-            return self._relayed(self._gateway, address, request, timeout)
-        connection = None
+        free = self._free.get().setdefault(address, deque())
+        connection = _take(free) or Connection(address, self._access)
         try:
-            connection = self._take(address)
             reply = connection.ask(request, timeout)
-        except SpeaksHttp:
-            if connection is not None:
-                connection.close()
-            reply = self._relayed(address, address, request, timeout)
-            self._gateway = address
-            return reply
         except BaseException:
-            if connection is not None:
-                connection.close()
-            raise
-        with self._lock:
-            free = self._free.setdefault(address, [])
-            if len(free) < SPARE:
-                free.append(connection)
-                return reply
-        connection.close()
-        return reply
-
-    def _relayed(self, gateway: Address, node: Address, request: Request, timeout: float) -> Reply:
-        from dida.plain.relay import relayed  # which few clients need
-
-        return relayed(gateway, node, request, timeout, self._access)
-
-    def _take(self, address: Address) -> Connection:
-        while True:
-            with self._lock:
-                free = self._free.get(address)
-                connection = free.pop() if free else None
-            if connection is None:
-                return Connection(address, self._access)
-            if not connection.is_closed:
-                return connection
             connection.close()
+            raise
+        if len(free) < SPARE:
+            free.append(connection)
+        else:
+            connection.close()
+        return reply
 
     def close(self) -> None:
         """Close all that are free."""
-        with self._lock:
-            free, self._free = self._free, {}
-        for connections in free.values():
-            for connection in connections:
-                connection.close()
+        _close_all(self._free.get())
+
+
+def _take(free: deque[Connection]) -> Connection | None:
+    with suppress(IndexError):
+        while (connection := free.pop()).is_closed:
+            connection.close()
+        return connection
+    return None
+
+
+def _close_all(pools: dict[Address, deque[Connection]]) -> None:
+    for free in list(pools.values()):
+        while connection := _take(free):
+            connection.close()

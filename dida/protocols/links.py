@@ -28,7 +28,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida import errors
-from dida.errors import BadRequest, DidaError, Unavailable, Unreachable
+from dida.errors import BadRequest, DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.permissions import Permission
 from dida.protocols.clock import steady
 from dida.protocols.tls import close, endpoint
@@ -236,6 +236,8 @@ class LineClient(Protocol):
         try:
             tag, reply = grammar.decode_reply(line)
         except DidaError as problem:
+            if line.startswith(b"HTTP/"):
+                self._refusal = SpeaksHttp("the peer speaks HTTP")
             self._give_up(f"the peer sent a line that is not a reply: {problem}")
             return
         number = int(tag) if tag is not None and tag.isdecimal() else 0

@@ -29,7 +29,7 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from dida.errors import Unreachable, UserError
+from dida.errors import SpeaksHttp, Unreachable, UserError
 from dida.protocols.refusals import Refusals
 from dida.wire import grammar
 from dida.wire.messages import Auth
@@ -278,21 +278,29 @@ def _connection(context: Any) -> Any:
 # --- the client side ----------------------------------------------------------------------------
 
 
-def endpoint(reactor: Any, host: str, port: int, **options: Any) -> Any:
+def endpoint(reactor: Any, host: str, port: int, auth: bool = True, **options: Any) -> Any:
     """Return the endpoint of a node, which connects with TLS if this process has credentials.
 
     Unreachable, with the reason, if the node is not what it should be. `options`: those of HostnameEndpoint.
+    `auth`: send the token, if there is one, as a line.
     """
     there = HostnameEndpoint(reactor, host.encode(), port, **options)
     credentials = mine()
-    return there if credentials is None else _Secured(there, host, credentials)
+    return there if credentials is None else _Secured(there, host, credentials, auth)
+
+
+def token() -> str:
+    """Return the token that this process shows in place of a certificate; empty if it has none."""
+    credentials = mine()
+    return os.environ.get("DIDA_TOKEN", "") if credentials is not None and credentials.name is None else ""
 
 
 @implementer(IStreamClientEndpoint)
 class _Secured:
     """Connects, and is done when both sides have shaken hands."""
 
-    def __init__(self, endpoint: HostnameEndpoint, host: str, credentials: Credentials) -> None:
+    def __init__(self, endpoint: HostnameEndpoint, host: str, credentials: Credentials, auth: bool) -> None:
+        self._auth = auth
         self._endpoint = endpoint
         self._host = host
         self._credentials = credentials
@@ -306,8 +314,7 @@ class _Secured:
         except UserError as problem:  # its files are just being replaced
             return fail(Unreachable(str(problem)))
         made: Deferred[Any] = Deferred(lambda deferred: connecting.cancel())
-        token = os.environ.get("DIDA_TOKEN", "") if self._credentials.name is None else ""
-        hands = _Hands(protocolFactory, made, refusals, token)
+        hands = _Hands(protocolFactory, made, refusals, token() if self._auth else "")
         inner: Any = Factory.forProtocol(cast(Any, lambda: hands))
         inner.noisy = False
         connecting: Deferred[Any] = self._endpoint.connect(
@@ -361,7 +368,8 @@ class _Hands(Protocol):
         self._made.callback(protocol)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.give_up(Failure(Unreachable(self._refusals[0])) if self._refusals else reason)
+        kind = SpeaksHttp if self._reply.startswith(b"HTTP/") else Unreachable
+        self.give_up(Failure(kind(self._refusals[0])) if self._refusals else reason)
 
     def give_up(self, reason: Failure) -> None:
         if not self._made.called:

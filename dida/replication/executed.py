@@ -34,7 +34,7 @@ MAX_BYTES = 2**28
 """Memory that the replies may take, about, in bytes; a `no` carries the value, which may be long."""
 
 CROWDED_TTL = 300.0
-"""Time after which an idle session expires when the table is half full, in seconds; longer than any run by default."""
+"""Time after which an idle session expires when the table is half full, in seconds."""
 
 
 def whole(session: str, number: int) -> str:
@@ -149,6 +149,14 @@ class ReplyCache:
             session.lowest = lowest
             while session.numbers and session.numbers[0] < lowest:
                 self._lose(session, heappop(session.numbers))
+
+    def retain(self, names: tuple[str, ...], now: float) -> float:
+        """Count these sessions as used now. Return the seconds for which they are certain to be kept."""
+        for name in names:
+            if (session := self._sessions.pop(name, None)) is not None:
+                self._sessions[name] = session
+                session.used = now
+        return min(self.ttl, CROWDED_TTL)
 
     def tick(self, now: float) -> list[str]:
         """Expire idle sessions, and return their names."""

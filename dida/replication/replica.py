@@ -71,6 +71,7 @@ from dida.wire.messages import (
     Replace,
     Reply,
     Request,
+    Retain,
     UpdateIf,
     Versions,
     Watch,
@@ -170,6 +171,8 @@ class Replica:
             self.directory.on_watch(token, request, now)
         elif isinstance(request, WatchKey):
             self._watch(token, request, now)
+        elif isinstance(request, Retain):
+            self.context.answer(token, Ok((), {"ttl": self.state.executed.retain(request.session, now)}), 0)
         elif isinstance(request, Forget):
             self.state.forget(request.session)
             self.context.answer(token, Ok(), deadline=now + request.deadline - EARLY)
@@ -585,6 +588,6 @@ class Replica:
 
     VERBS: ClassVar[tuple[type[Request], ...]] = (
         *(Read, Write, UpdateIf, Replace, Create, Delete),
-        *(ListRecords, Versions, WatchKey, Home, Forget, Watch),
+        *(ListRecords, Versions, WatchKey, Home, Forget, Retain, Watch),
         *(Note, Fence),
     )

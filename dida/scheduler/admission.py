@@ -13,6 +13,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from dida import errors
+from dida.chains.losses import without
 from dida.chains.run_ids import computed
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
@@ -162,20 +163,23 @@ class Admission:
             size = len(grammar.encode(request)) + 400 * len(request.operator) + 1000
             if size > self._max_line:
                 raise DidaError(errors.LINE_TOO_LONG, "the input is too long for requests between workers: send less")
+        lost = self._runs.losses.among(request.client, request.after)
         run = self._runs.on_run(
             request.input,
             request.operator,
-            request.after,
+            without(request.after, lost) if lost else request.after,
             self._workers.reachable,
             self._now(),
             client_id=request.id or "",
             application=request.application,
             again=request.id is not None and request.retry,
             traceparent=request.traceparent,
+            deadline=request.run_deadline,
         )
+        run.client = request.client
         run.start = round(time_of_day(), 3)
         self._begin(run)
-        return ok(run.id)
+        return ok(run.id, lost=lost) if lost else ok(run.id)
 
     def _now(self) -> float:
         now: float = self._reactor.seconds()

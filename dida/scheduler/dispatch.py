@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from dida import errors
 from dida.addresses import Address
 from dida.chains.messages import HOP_TIMEOUT, TRANSIENT, Execute, why_not
@@ -53,14 +55,23 @@ class Dispatch:
         epoch = run.epoch  # `request` may have begun another one
 
         def answered(came: Reply | DidaError) -> None:
+            nonlocal request
             self._sending.discard(run.id)
             if run.epoch != epoch:
                 return  # it goes on as another execution, which is sent with the next tick
-            if isinstance(came, DidaError):
+            if request.repeated and run.current is not step:
+                return
+            timed_out = isinstance(came, DidaError) and came.code == errors.TIMED_OUT
+            if timed_out and run.state == GOING_ON and self._workers.is_awaited(step):
+                request = replace(request, repeated=True)  # only ask whether it has the step
+                self._sending.add(run.id)
+                worker.link.send(request, HOP_TIMEOUT, answered)
+            elif isinstance(came, DidaError):
                 code = came.code if came.code == errors.LINE_TOO_LONG else errors.UNAVAILABLE
-                self._refused(run, step, code, " ".join(came.words), isinstance(came, Unreachable))
+                sure = isinstance(came, Unreachable) and not request.repeated
+                self._refused(run, step, code, " ".join(came.words), sure)
             elif isinstance(came, Error):
-                self._refused(run, step, came.code, why_not(came))
+                self._refused(run, step, came.code, why_not(came), not request.repeated)
             elif run.current is not None and run.current.attempt == step.attempt:
                 run.unsent = ""
                 now = self._reactor.seconds()

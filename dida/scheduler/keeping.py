@@ -104,7 +104,7 @@ class Keeping:
 
     def save(self, run: RunRecord) -> Deferred[None]:
         """Save a run as it is now; fire when that has survived any crash."""
-        self._next.rows[run.id] = Row(run.id, run.state != GOING_ON, encoded(kept(run)))
+        self._next.rows[run.id] = Row(run.id, run.state != GOING_ON, encoded(kept(run, self._reactor.seconds())))
         if self._saving is None and self._call is None:
             self._call = self._reactor.callLater(0, self._begin)
         return self._next.saved()

@@ -23,7 +23,6 @@ from twisted.python.failure import Failure
 from dida import errors
 from dida.addresses import Address, NodeAddress, StorageAddress, node_id
 from dida.chains.messages import (
-    HOP_TIMEOUT,
     SCHEDULER,
     AddStorage,
     AddWorker,
@@ -33,6 +32,7 @@ from dida.chains.messages import (
     Ended,
     Execute,
     Failed,
+    Holding,
     Leaving,
     Reassign,
     Register,
@@ -41,23 +41,24 @@ from dida.chains.messages import (
     Superseded,
 )
 from dida.chains.records import NO_MARK
-from dida.chains.run_record import FOREVER, Carried, RunRecord, summary
+from dida.chains.run_record import DOUBT, FOREVER, Carried, RunRecord, summary
 from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError, Unavailable, UserError
 from dida.metrics import Metric, counter, gauge
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, NodeCommands, ok
-from dida.protocols.links import ReconnectingClient, ignored
+from dida.protocols.links import ReconnectingClient
 from dida.scheduler.admission import Admission
 from dida.scheduler.dispatch import Dispatch
+from dida.scheduler.journals import Journals
 from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
 from dida.scheduler.verification import Verification
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.wire import grammar
-from dida.wire.messages import NODE, Debug, Epoch, Forget, Ok, Reply, Request, Status, System, vocabulary
+from dida.wire.messages import NODE, Debug, Epoch, Ok, Reply, Request, Status, System, vocabulary
 from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
 
@@ -72,8 +73,6 @@ NO_STORAGE = (
 )
 AT_ONCE = 500
 """The most runs that are started again in one tick."""
-FORGOTTEN = 500
-"""The most runs in one `forget` to a storage node."""
 
 _log = Logger()
 _T = TypeVar("_T")
@@ -130,8 +129,9 @@ class SchedulerNode(NodeCommands):
         self._warned = False
         self._presence = Presence(me, self._links)
         self._verification = Verification(reactor, runs, self.storage_client)
-        self._forgettable: list[str] = []
-        """Runs that have ended since the last `forget`."""
+        self._journals = Journals(self.storage_client)
+        self._progressed: set[RunRecord] = set()
+        """Runs with steps that have finished since they were saved."""
         self._ticking = LoopingCall(self._tick)
         self._ticking.clock = reactor
 
@@ -154,6 +154,8 @@ class SchedulerNode(NodeCommands):
         stopped = Unavailable("the scheduler is shutting down")
         self.results.close(stopped)
         self._admission.close(stopped)
+        self._progressed.update(run for run in self.runs.open if not run.flexible)  # for the time that they have left
+        self._save_progress()
         return Deferred.fromCoroutine(self._keeping.stop()) if self._keeping is not None else None
 
     # --- verbs for clients ----------------------------------------------------------------------
@@ -315,7 +317,15 @@ class SchedulerNode(NodeCommands):
         other = self.runs.on_completed(
             run, position, self._now(), ms, request.step, request.round, places, request.epoch, carried, request.ago
         )
+        if request.left:
+            self.runs[run].extend(request.left - request.ago, self._now())
+        if self._keeping is not None:
+            self._progressed.add(self.runs[run])
         return ok(other.worker, other.host, other.port) if other is not None else Ok()
+
+    def cmd_holding(self, request: Holding) -> Answer:
+        now = self._now()
+        return ok(*(step[0] for step in request.steps if not self.runs.on_holding(request.worker, *step, now)))
 
     def cmd_returned(self, request: Returned) -> Answer:
         self.runs.on_returned(request.run, request.position, request.round, self._now(), request.epoch)
@@ -411,7 +421,7 @@ class SchedulerNode(NodeCommands):
         run.unsaved = False
         self.runs.changed.note(run.id)
         if run.updated:
-            self._forgettable.append(run.id)
+            self._journals.release(run.id)
         if self.debug:
             _log.info("run {run}: {state} {text}", run=run.id, state=run.state, text=run.output or run.reason)
         self.results.on_end(run)
@@ -465,26 +475,28 @@ class SchedulerNode(NodeCommands):
         """True once every declared worker was reached, or did not come within the start deadline."""
         return self.workers.ready
 
-    def _forget(self) -> None:
-        """Tell the storage nodes that the update ids of ended runs are not needed any more; a lost `forget` does no
-        harm."""
-        while self._forgettable:
-            some, self._forgettable = self._forgettable[:FORGOTTEN], self._forgettable[FORGOTTEN:]
-            for member in self.storage_client.replicas.living:
-                self.storage_client.link(member).ask(Forget(tuple(some)), HOP_TIMEOUT).addErrback(ignored)
+    def _save_progress(self) -> None:
+        """Save finished steps, so that a restart resumes behind them. Short runs end before this costs anything."""
+        progressed, self._progressed = self._progressed, set()
+        for run in progressed:
+            if run.state == GOING_ON:
+                self._save(run)
 
     def _tick(self) -> None:
         now = self._now()
         try:
             for run in self.runs.tick(now):
                 self._tell(run)
+                if run.queued is not None or any(worker.silent for worker in self.workers):
+                    self.workers.tell(CancelStep(run.id))  # other steps meet the same deadline on their worker
             self.workers.tick()
             self._warn()
             self._presence.tick(now)
             self._begin_waiting(now)
             self._watching.look()
             self._execute_again(now)
-            self._forget()
+            self._journals.tick(self.runs.open, now)
+            self._save_progress()
         except Exception:  # noqa: BLE001 - a LoopingCall whose call raised never calls again
             _log.failure("the periodic work of the scheduler ended in a bug")
 
@@ -496,8 +508,8 @@ class SchedulerNode(NodeCommands):
         begun = 0
         for run in self.runs.waiting:
             if run.ends == FOREVER:
-                run.started, run.ends = now, now + self.runs.deadline
-            operators = [step.operator for step in run.chain]
+                run.started, run.limit, run.ends = now, self.runs.deadline, now + self.runs.deadline
+            operators = [step.operator for step in run.chain[len(run.confirmed) :]]
             if begun < AT_ONCE and self.runs.catalog.all_found(operators, workers.reachable):
                 begun += 1
                 self._each(run, self._start_again)
@@ -509,14 +521,16 @@ class SchedulerNode(NodeCommands):
     def _execute_again(self, now: float) -> None:
         """Have the steps of lost workers executed by others."""
         lost_at, there = self.workers.lost_at, self.workers.there
-        losses = len(there) < len(self.workers) or any(when > now - self.runs.deadline for when in lost_at.values())
+        losses = len(there) < len(self.workers) or any(
+            when > now - max(self.runs.deadline, 2 * DOUBT) for when in lost_at.values()
+        )
         if losses:
-            lost = self.runs.lost(lost_at, there, now)
+            lost = [run for run in self.runs.lost(lost_at, there, now) if not self.workers.is_awaited(run.current)]
             at_once = Counter(run.turn for run in lost)
             for run in lost:
                 self._each(run, lambda run: self.runs.on_lost(run, self.workers.reachable, now, at_once[run.turn] - 1))
         if losses or self.runs.doubts:
-            self.runs.doubtful(lost_at, now)
+            self.runs.doubtful(lost_at, now, lambda run: self.workers.is_awaited(run.current))
         for run in self.runs.unsent:
             self._each(run, self._dispatch.send)
 

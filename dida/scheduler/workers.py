@@ -20,6 +20,7 @@ from dida import errors
 from dida.addresses import Address, NodeAddress
 from dida.chains.catalog import Catalog
 from dida.chains.messages import HOP_TIMEOUT, ReportTo
+from dida.chains.records import Assignment
 from dida.chains.scheduling import LeastActive, Load
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
@@ -83,6 +84,8 @@ class Worker(LinkListener):
         """The time of the next ping; infinity while a ping is in flight."""
         self.lost: float | None = None
         """The last time its connection broke or it became silent."""
+        self.lost_before: float | None = None
+        """What `lost` was before it became silent."""
         self._workers = workers
 
     def on_up(self, link: ReconnectingClient) -> None:
@@ -201,6 +204,15 @@ class Workers:
         """The time of the last loss of each worker that was lost."""
         return {worker.id: worker.lost for worker in self if worker.lost is not None}
 
+    def is_awaited(self, step: Assignment | None) -> bool:
+        """Return True if the step's worker is connected but silent, and no other worker could execute the step.
+
+        It may only be busy, and to send it the step again would execute that twice.
+        """
+        if step is None or (worker := self._all.get(step.worker)) is None:
+            return False
+        return worker.silent and not self._catalog.able(step.operator, self.reachable)
+
     def add(self, id: str, address: Address, named: bool = True) -> None:
         """Add a worker, or change its address. BadRequest if another worker is at that address.
 
@@ -247,9 +259,9 @@ class Workers:
             self.look()
 
     def tell(self, request: Request) -> None:
-        """Send a request to all workers that reply, and ignore their replies."""
+        """Send a request to all connected workers, silent ones included, and ignore their replies."""
         for worker in self:
-            if worker.there:
+            if worker.there or worker.silent:
                 worker.link.ask(request, HOP_TIMEOUT).addErrback(ignored)
 
     def look(self) -> None:
@@ -404,8 +416,11 @@ class Workers:
                 if result.check(DidaError) and cast(DidaError, result.value).code != errors.TIMED_OUT:
                     return  # the connection broke, which was noted already
                 if not worker.silent:
-                    _log.warn("{id} does not reply: it gets no operators until it does", id=worker.id)
-                worker.lost = worker.lost if worker.silent else self._now()
+                    hint = 'if an operator holds the GIL, give it isolation = "process"'
+                    _log.warn("{id} does not reply: it gets no operators until it does; " + hint, id=worker.id)
+                    worker.lost_before, worker.lost = worker.lost, self._now()
+            elif worker.silent:  # on the same connection, so it still has its steps
+                worker.lost = worker.lost_before
             worker.silent = isinstance(result, Failure)
             self.look()
 

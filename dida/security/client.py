@@ -7,6 +7,7 @@ certificate in it, as `tls/alice.pem`.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,13 +23,24 @@ TLS = "DIDA_TLS"
 TOKEN = "DIDA_TOKEN"  # noqa: S105 - the name of a variable
 
 
-class Access(Struct, frozen=True):
+class Access(Struct):
     """How to connect: without TLS, or with a context and perhaps a token."""
 
     context: ssl.SSLContext | None = None
     token: str | None = None
     cluster: str | None = None
     """The name of the cluster whose authority counts."""
+    files: Path | None = None
+    """Where the context was loaded from."""
+    stamp: tuple[object, ...] = ()
+    """The state of those files when they were loaded."""
+
+    def current(self) -> ssl.SSLContext | None:
+        """Return the context for a new connection, reloaded if its files have changed."""
+        if self.files is not None and (stamp := _stamp(self.files)) != self.stamp:
+            with suppress(UserError):  # a renewal is under way: the old pair works until both files are replaced
+                self.context, self.stamp = _context(self.files), stamp
+        return self.context
 
     @classmethod
     def given(cls, tls: str | os.PathLike[str] | None = None, token: str | None = None) -> Access:
@@ -36,10 +48,11 @@ class Access(Struct, frozen=True):
         where, token = tls or os.environ.get(TLS), token or os.environ.get(TOKEN)
         if not where:
             return cls()
+        stamp = _stamp(Path(where))
         context = _context(Path(where))
         authorities: list[dict[str, Any]] = context.get_ca_certs()
         names = [name for found in authorities for kind, name in found.get("subjectAltName", ()) if kind == "URI"]
-        return cls(context, token or None, cluster_in(names[0]) if names else None)
+        return cls(context, token or None, cluster_in(names[0]) if names else None, Path(where).absolute(), stamp)
 
     @classmethod
     def by(cls, authority: str, cluster: str) -> Access:
@@ -63,6 +76,16 @@ class Access(Struct, frozen=True):
         raise UserError(
             f"{host} shows the certificate of {', '.join(names) or 'nobody'}, which is not a node of this cluster"
         )
+
+
+def _stamp(where: Path) -> tuple[object, ...]:
+    files = [where / "ca.pem"] if where.is_dir() else [where.parent / "ca.pem", where, where.with_suffix(".key")]
+    found = []
+    for file in files:
+        with suppress(OSError):  # loading reports it
+            state = file.stat()
+            found.append((state.st_ino, state.st_mtime_ns, state.st_size))
+    return tuple(found)
 
 
 def _insistent() -> ssl.SSLContext:

@@ -45,7 +45,7 @@ class Options(NodeOptions):
             "run-deadline",
             None,
             120.0,
-            "time-out for a run, in s",
+            "default deadline of a run, in s; waits for a thread and steps with a timeout or retries do not count",
             number(0.1, 86_400, "seconds", float),
         ],
         ["keep-runs", None, 10_000, "number of runs whose outcomes are kept", number(1, 10_000_000, "runs")],

@@ -24,7 +24,7 @@ from dida.services.node import (
 from dida.services.ports import fail
 from dida.services.stock import stock_folder
 from dida.worker.confined import check
-from dida.worker.execution import Operators
+from dida.worker.execution import DEFAULT_TIMEOUT, Operators
 from dida.worker.isolation import Bounds
 from dida.worker.loading import OperatorFolder
 from dida.worker.node import WorkerNode
@@ -39,7 +39,13 @@ class Options(NodeOptions):
     optParameters = [
         ["gossip-delay", None, 0, "delay before a request is forwarded, in ms", milliseconds],
         ["operators", None, None, "folder of operator files (default: operators, here or as installed)"],
-        ["operator-timeout", None, 30.0, "time-out for one operator, in s", number(0.001, 86_400, "seconds", float)],
+        [
+            "operator-timeout",
+            None,
+            DEFAULT_TIMEOUT,
+            "time-out for one operator, in s",
+            number(0.001, 86_400, "seconds", float),
+        ],
         [
             "max-operators",
             None,

@@ -27,7 +27,7 @@ from zope.interface import implementer
 from dida.chains.journal import History, Kept, resume
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, Step, steps
-from dida.chains.texts import NotAnOutput, output_of
+from dida.chains.texts import NotAnOutput, output_of, raised
 from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.interfaces import IStorage
 from dida.records import Record
@@ -240,7 +240,7 @@ class _Chain:
 
     async def _step(self, request: Execute) -> Execute:
         """Execute the next step; return the request with its outcome."""
-        tries = 0
+        tries, first = 0, ""
         history = History(request)
         while True:
             kind = self._kinds[request.next]
@@ -256,7 +256,7 @@ class _Chain:
                 else:
                     output = await _output(request, kind, _Mortal(view, dies, _die))
                 if view.run.differs:
-                    raise NotDeterministic(_text(request, view.run.differs))
+                    raise NotDeterministic(_text(request, first, view.run.differs))
                 mark = history.end(output)
                 if dies is not None:
                     raise _Died
@@ -271,12 +271,12 @@ class _Chain:
                 history = History(request, known)
             except Exception as problem:  # whatever an operator raises is its failure, as at a worker
                 if isinstance(problem, DidaError) and problem.code == NOT_DETERMINISTIC:
-                    raise NotDeterministic(_text(request, view.run.differs or problem.words[0])) from None
+                    raise NotDeterministic(_text(request, first, view.run.differs or problem.words[0])) from None
                 if view.run.differs:
-                    raise NotDeterministic(_text(request, view.run.differs)) from None
+                    raise NotDeterministic(_text(request, first, view.run.differs)) from None
                 if tries >= getattr(kind, "retries", 0):
                     raise
-                tries += 1
+                tries, first = tries + 1, f" {raised(problem).reason}; then"
                 meta = replace(before.meta, after=request.meta.after)
                 request = replace(before, meta=meta).with_step(attempt=request.assignment.attempt + 1)
                 history.begin()
@@ -334,9 +334,9 @@ def _die() -> None:
     raise _Died
 
 
-def _text(request: Execute, what: str) -> str:
+def _text(request: Execute, first: str, what: str) -> str:
     step = request.assignment
-    return f"{step.operator} at position {step.position} on {step.worker}, {what}"
+    return f"{step.operator} at position {step.position} on {step.worker}{first}, {what}"
 
 
 async def _output(request: Execute, kind: type[Any], storage: _Mortal) -> str:

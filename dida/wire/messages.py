@@ -439,6 +439,13 @@ class Forget(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
 
 
+class Retain(Request, frozen=True):
+    usage: ClassVar[str] = "retain SESSION…"
+    about: ClassVar[str] = "from a scheduler: these sessions are still in use; ok {ttl: seconds until they may expire}"
+    session: Annotated[tuple[UpdateId, ...], Meta(min_length=1, max_length=1000)]
+    permission: ClassVar[Permission] = Permission.NODE
+
+
 class Watch(Request, frozen=True):
     usage: ClassVar[str] = "watch [VIEW]"
     about: ClassVar[str] = "the members of the view, once it differs from VIEW"

@@ -17,6 +17,9 @@ from dida.wire.messages import Name, Request, Seconds, Timestamp
 STATES = GOING_ON, DONE, FAILED = "going on", "done", "failed"
 """The states of a run."""
 
+MAX_DEADLINE = 86_400
+"""The longest deadline of a run, in seconds."""
+
 Operators = Annotated[tuple[Name, ...], msgspec.Meta(min_length=1, max_length=MAX_OPERATORS)]
 ClientId = Annotated[str, msgspec.Meta(max_length=200)]
 """A name that a client gives; empty if it gives none."""
@@ -28,7 +31,7 @@ TraceParent = Annotated[str, msgspec.Meta(pattern=f"^({TRACE_PARENT})?$", descri
 class Run(Request, frozen=True):
     usage: ClassVar[str] = "run INPUT OPERATOR…"
     about: ClassVar[str] = (
-        "start a chain: ok RUN; {after: TS, id: S, application: NAME, wait: seconds}; a repeated id starts nothing"
+        "start a chain: ok RUN; {after: TS, id: S, application: NAME, wait: s, run_deadline: s}; an id starts one run"
     )
     permission: ClassVar[Permission] = Permission.RUNNER
     input: str
@@ -45,6 +48,10 @@ class Run(Request, frozen=True):
     """Seconds to wait for the run's end: the reply is then that of `result`."""
     traceparent: TraceParent = ""
     """Of the client's trace (W3C Trace Context): operators find it in their meta record."""
+    run_deadline: Annotated[float, msgspec.Meta(ge=0.001, le=MAX_DEADLINE)] | None = None
+    """Seconds in which the whole run must end, waiting included; None: the scheduler's default applies."""
+    client: ClientId = ""
+    """The sender's session. Updates in `after` that are lost fail only one run of each client."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "deadline", max(self.deadline, self.wait))

@@ -11,6 +11,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from dida import errors
+from dida.chains.budget import Budget
 from dida.chains.journal import History, Hole, Kept, resume
 from dida.chains.messages import Execute
 from dida.client.operations import epoch_of
@@ -77,20 +78,19 @@ class Attempts:
         return replace(request, epoch=Epoch(request.epoch.number + 1, self._name), ask=True)
 
     async def execute(
-        self, request: Execute, known: Mapping[int, Kept], printed: Printed
+        self, request: Execute, known: Mapping[int, Kept], printed: Printed, budget: Budget
     ) -> tuple[Execute, Outcome, History]:
         """Execute the operator until it succeeds or its retries are used up; return the request of the last attempt.
 
         Raises StepFailed, StepLost, StepSuperseded and StepMoved.
         """
-        ends = self._reactor.seconds() + request.left
+        failed: StepFailed | None = None
         history = History(request, known)
         tries = 0
         while True:
             versions = dict(request.meta.versions)
             try:
-                left = max(0.0, ends - self._reactor.seconds())
-                outcome = await self._operators.execute(request, self._storage_client, left, history, printed)
+                outcome = await self._operators.execute(request, self._storage_client, budget, history, printed)
             except (StepFailed, StepLost, StepSuperseded) as problem:
                 problem.tried = replace(request, number=history.number)
                 if self._given_up(request.meta.run):
@@ -101,9 +101,13 @@ class Attempts:
                     _log_trace(problem, request)
                 policy = self._operators.policy(request.assignment.operator)
                 pause = policy.pause(tries)
+                if isinstance(problem, NotDeterministic) and failed is not None:
+                    failed.args = (f"{failed}; then, {problem}",)
+                    failed.mark, failed.tried = problem.mark, problem.tried
+                    raise failed from None
                 if problem.lack or isinstance(problem, NotDeterministic):
                     raise
-                if tries >= policy.retries or self._reactor.seconds() + pause >= ends:
+                if tries >= policy.retries or (not budget.exempt and pause >= budget.left(self._reactor.seconds())):
                     if tries:
                         raise _after(tries, problem) from None
                     raise
@@ -116,7 +120,7 @@ class Attempts:
             meta = replace(request.meta, versions=versions)
             request = replace(request, meta=meta).with_step(attempt=request.assignment.attempt + 1)
             if unsure:
-                left = max(0.0, ends - self._reactor.seconds())
+                left = budget.left(self._reactor.seconds())
                 again, known = await self.ask(replace(self.anew(request), left=left, number=history.number))
                 if again.next != request.next:
                     raise StepMoved(again)

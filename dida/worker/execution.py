@@ -20,6 +20,7 @@ from attrs import evolve, frozen
 from twisted.internet.defer import Deferred, DeferredSemaphore, maybeDeferred
 from twisted.python.failure import Failure
 
+from dida.chains.budget import Budget
 from dida.chains.journal import History
 from dida.chains.messages import Execute
 from dida.chains.records import NO_MARK, KnownValue, Mark
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
 MAX_PAUSE = 3600.0
 """The longest pause between two attempts, in seconds."""
 MAX_RETRIES = 1000
+DEFAULT_TIMEOUT = 30.0
+"""The default of --operator-timeout, in seconds."""
 RESULTS = ("Deferred", "coroutine", "Future")
 """What calls return whose results come later."""
 STUCK_IMPORTS = 50
@@ -142,6 +145,11 @@ class ExecutionPolicy:
     """The engine that executes it, in place of the worker."""
     pass_env: tuple[str, ...] = ()
     """The secret environment variables that its separate process gets."""
+
+    @property
+    def declared(self) -> bool:
+        """True if the class, or a raised --operator-timeout, sets limits that a default deadline must allow for."""
+        return self.own or self.retries > 0 or self.timeout > DEFAULT_TIMEOUT
 
     def own_thread(self, asynchronous: bool) -> bool:
         """Return True if it is executed in a thread of the worker."""
@@ -254,23 +262,22 @@ class Operators:
         return found
 
     async def execute(
-        self, request: Execute, storage_client: StorageClient, left: float, history: History, printed: Printed
+        self, request: Execute, storage_client: StorageClient, budget: Budget, history: History, printed: Printed
     ) -> Outcome:
-        """Execute the request's next operator, for at most `left` seconds.
+        """Execute the request's next operator, within its run's budget.
 
         Raises StepFailed, StepLost and StepSuperseded.
         """
-        began = self._reactor.seconds()
         name = request.assignment.operator
         known = self._known(name)
         if known is None:
-            known = self._described(await self.find(name, left))
-            left -= self._reactor.seconds() - began
+            known = self._described(await self.find(name, budget.left(self._reactor.seconds())))
         kind, policy, asynchronous = known.kind, known.policy, known.asynchronous
         if request.apart and not asynchronous and policy.isolation != "process":
             policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
-        limit = min(policy.timeout, left)
-        if limit <= 0:
+        budget.set_exempt(policy.declared, self._reactor.seconds())
+        limit = policy.timeout if budget.exempt else min(policy.timeout, budget.granted)
+        if budget.granted <= 0:
             raise StepFailed("was not executed: the run is past its deadline")
         deadline = min(storage_client.deadline, limit)
         loop = self._loop(policy, asynchronous) if policy.loop else None
@@ -278,7 +285,7 @@ class Operators:
         storage = RunStorage(storage_client, request.meta, deadline, history, apart, request.known, self.known_values)
         try:
             try:
-                output = await self._output(kind, policy, request, storage, loop, limit, left, printed, asynchronous)
+                output = await self._output(kind, policy, request, storage, loop, limit, budget, printed, asynchronous)
                 mark = await _ended(storage, history, output)
             except StepFailed:
                 _check(storage)
@@ -298,10 +305,11 @@ class Operators:
         storage: RunStorage,
         loop: Loop | None,
         limit: float,
-        left: float,
+        budget: Budget,
         printed: Printed,
         asynchronous: bool,
     ) -> str:
+        left = budget.granted
         shown: Any = storage if asynchronous else BlockingStorage(self._reactor, storage)
         if loop is not None:
             shown = AsyncioStorage(self._reactor, storage, loop)
@@ -320,19 +328,21 @@ class Operators:
                 printed.leave(printing)
 
         if policy.engine:
+            left = 2 * limit if budget.exempt else left  # the limit applies to the wait, then to the execution
             work = Deferred.fromCoroutine(self._on_engine(policy.engine, request, storage, limit, left, printed))
         elif policy.isolation == "process":
             bounds = evolve(self._bounds, pass_env=policy.pass_env)
-            work = Deferred.fromCoroutine(self._in_process(request, storage, limit, left, printed, bounds))
+            work = Deferred.fromCoroutine(self._in_process(request, storage, limit, budget, printed, bounds))
         elif loop is not None:
             work = self.loops.run(loop, call, limit, printed)
         elif asynchronous:
             work = self._on_reactor(lambda: interrupts.execute(call), storage, limit, printed)
         else:
-            work = self.threads.run(call_in_thread, limit, left)
+            work = self.threads.run(call_in_thread, limit, left, budget)
         try:
             output, problem = await work.addBoth(_end)
         finally:
+            budget.queued = False
             storage.close("the step has ended: its storage is closed", silent=asynchronous)
         if isinstance(problem, StepFailed):
             raise problem
@@ -345,6 +355,7 @@ class Operators:
                 hint = hint or about_asyncio(problem, described.text)
             raise _has_raised(described, hint)
         if isinstance(output, TimedOut):
+            limit = limit if budget.exempt else min(limit, budget.granted)
             raise StepFailed(self._lateness(output, policy.own_thread(asynchronous), policy, limit, left))
         if storage.unanswered:
             raise StepFailed(f"returned before {storage.unanswered} of its storage calls were answered: await them")
@@ -425,17 +436,20 @@ class Operators:
         return outcome
 
     async def _in_process(
-        self, request: Execute, storage: RunStorage, limit: float, left: float, printed: Printed, bounds: Bounds
+        self, request: Execute, storage: RunStorage, limit: float, budget: Budget, printed: Printed, bounds: Bounds
     ) -> Any:
         """Execute the operator in a separate process, which ends with it."""
-        began = self._reactor.seconds()
-        slot = self._processes.acquire().addTimeout(max(0.0, left), self._reactor, lambda late, seconds: None)
+        slot: Deferred[Any] = self._processes.acquire()
+        budget.set_queued(not slot.called, self._reactor.seconds())
+        if not budget.flexible:  # else the wait is bounded by the timeouts of the processes ahead
+            slot.addTimeout(budget.granted, self._reactor, lambda late, seconds: None)
         if await slot is None:
             return TimedOut(False)
+        budget.set_queued(False, self._reactor.seconds())
         module = self.folder.module_of(request.assignment.operator)
         process = OperatorProcess(request, storage, module, printed, bounds, limit)
         try:
-            limit = min(limit, left - (self._reactor.seconds() - began))
+            limit = limit if budget.exempt else min(limit, budget.granted)
             if limit <= 0:
                 return TimedOut(False)
             try:

@@ -28,6 +28,7 @@ from twisted.python.failure import Failure
 from dida import errors
 from dida.addresses import Address, NodeAddress
 from dida.chains import redo
+from dida.chains.budget import Budget
 from dida.chains.journal import Kept
 from dida.chains.messages import (
     WORKER,
@@ -58,6 +59,7 @@ from dida.worker.collector import DebugReporter
 from dida.worker.departure import Draining
 from dida.worker.execution import EngineLacking, NotDeterministic, Operators, StepFailed, StepLost, StepSuperseded
 from dida.worker.handover import Handoff, NotHandedOn
+from dida.worker.holding import HeldSteps
 from dida.worker.outcomes import LineTooLong, Outcomes
 from dida.worker.printing import Streams
 from dida.worker.registration import Registration
@@ -135,6 +137,7 @@ class WorkerNode(NodeCommands):
         self.registration = Registration(reactor, me, schedulers, timing.register_every)
         self._pool = ConnectionPool(reactor, max_line)
         self.reports = ReportQueue(reactor, self._pool, self._on_idle, timing.choose_timeout)
+        self._held = HeldSteps(reactor, me.id, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
         self._outcomes = Outcomes(self.reports, max_line)
         self.debug_reporter = DebugReporter(me.id, self._pool)
         self._on_the_way: dict[tuple[str, int], Execute] = {}
@@ -161,6 +164,7 @@ class WorkerNode(NodeCommands):
         self.reports.stop()
         for task in list(self._tasks):
             task.cancel()
+        self._held.stop()
         self.storage_client.stop()
         self.operators.stop()
         self._pool.stop()
@@ -345,10 +349,12 @@ class WorkerNode(NodeCommands):
     # --- one step -------------------------------------------------------------------------------
 
     async def _step(self, request: Execute, scheduler: Address) -> None:
+        budget = self._held.add(request)
         try:
             cancelled = self._given_up(request.meta.run)  # while it waited to be begun
-            following = None if cancelled else await self._execute(request, scheduler)
+            following = None if cancelled else await self._execute(request, scheduler, budget)
         finally:
+            self._held.remove(budget)
             self.steps.end(request)
         if following is not None:
             self._pass_on(following, scheduler)
@@ -390,7 +396,7 @@ class WorkerNode(NodeCommands):
             del self._on_the_way[here]
         self._on_idle()
 
-    async def _execute(self, request: Execute, scheduler: Address) -> Execute | None:
+    async def _execute(self, request: Execute, scheduler: Address, budget: Budget) -> Execute | None:
         """Execute the step. Return what is to be handed on then, if the run has not ended."""
         began, start = self._reactor.seconds(), time_of_day()
         step = request.assignment
@@ -401,8 +407,9 @@ class WorkerNode(NodeCommands):
                 asked, known = await self._attempts.ask(request)
                 if asked.next != request.next:
                     raise StepMoved(asked)
-                request = asked.later(self._reactor.seconds() - began)
-            tried, outcome, history = await self._attempts.execute(request, known, printed)
+                request = budget.stamp(asked, self._reactor.seconds())
+            tried, outcome, history = await self._attempts.execute(request, known, printed, budget)
+            budget.set_exempt(False, self._reactor.seconds())
             took = self._reactor.seconds() - began
             chain = tried.chain_with(
                 worker=self.me.id,
@@ -419,13 +426,13 @@ class WorkerNode(NodeCommands):
                 self.debug_reporter.show(request, outcome.output)
             if tried.next + 1 == tried.size:
                 done = replace(tried, chain=chain)
-                await self._attempts.secure(done, request.left - took)
-                self._end_run(scheduler, done.later(self._reactor.seconds() - began), printed.end())
+                await self._attempts.secure(done, budget.left(began + took))
+                self._end_run(scheduler, budget.stamp(done, self._reactor.seconds()), printed.end())
                 return None
         except StepLost as lost:
-            return self._go_back(lost.tried or request, scheduler, lost, self._reactor.seconds() - began)
+            return self._go_back(budget.stamp(lost.tried or request, self._reactor.seconds()), scheduler, lost)
         except StepMoved as moved:
-            return self._moved(request, scheduler, moved.request.later(self._reactor.seconds() - began))
+            return self._moved(request, scheduler, budget.stamp(moved.request, self._reactor.seconds()))
         except StepSuperseded as stopped:
             self._superseded(stopped.tried or request, scheduler, stopped.by)
             return None
@@ -433,11 +440,11 @@ class WorkerNode(NodeCommands):
             self._took(step.operator, "failed", self._reactor.seconds() - began)
             request = problem.tried or request
             if problem.lack and request.assignment.attempt <= MAX_PASSES and not self._stopped:
-                lacked = self._lack(request.later(self._reactor.seconds() - began), problem)
+                lacked = self._lack(budget.stamp(request, self._reactor.seconds()), problem)
                 self._pass_on(lacked, scheduler, elsewhere=True)
                 return None
             if not self._given_up(request.meta.run):
-                late = request.later(self._reactor.seconds() - began)
+                late = budget.stamp(request, self._reactor.seconds())
                 comma = "," if isinstance(problem, NotDeterministic) else ""
                 why = f"on {self.me.id}{comma} {problem}"
                 self._failed(
@@ -453,7 +460,7 @@ class WorkerNode(NodeCommands):
         following = replace(
             tried,
             chain=chain,
-            left=max(0.0, tried.left - took),
+            left=budget.left(began + took),
             next=tried.next + 1,
             apart=False,
             ask=history.more,
@@ -470,6 +477,8 @@ class WorkerNode(NodeCommands):
             following = replace(following, kept=(), known=())  # the run ends here
         choose = took >= self._timing.choose_after
         completed = self._outcomes.completed(following, printed.end(), choose)
+        if budget.changed:
+            completed = replace(completed, left=following.left)
         if not choose:
             self.reports.tell(scheduler, completed, following, soon=False)
         else:
@@ -477,7 +486,7 @@ class WorkerNode(NodeCommands):
         if self.gossip_delay:
             await deferLater(self._reactor, self.gossip_delay)
         if choose or self.gossip_delay:
-            following = replace(following, left=max(0.0, request.left - (self._reactor.seconds() - began)))
+            following = budget.stamp(following, self._reactor.seconds())
         if too_long is not None:
             self._failed(scheduler, following, following.assignment, f"did not get the request: {too_long}")
             return None
@@ -505,10 +514,10 @@ class WorkerNode(NodeCommands):
         report = Superseded(run=run, position=position, epoch=request.epoch, by=by)
         self.reports.tell(scheduler, report, request)
 
-    def _go_back(self, request: Execute, scheduler: Address, lost: StepLost, took: float) -> Execute | None:
+    def _go_back(self, request: Execute, scheduler: Address, lost: StepLost) -> Execute | None:
         """Return the request from the step on by which the lost updates have entered the run."""
         position = redo.step_to_redo(request, lost.lost)
-        request = request.later(took).with_step(records=lost.records or request.assignment.records)
+        request = request.with_step(records=lost.records or request.assignment.records)
         if position is None or request.round >= redo.MAX_ROUNDS:
             named = redo.lost_records(request.chain, lost.lost)
             which = f" ({named})" if named else ""

@@ -277,7 +277,9 @@ class RunStorage:
         found = seen.refused
         if found is not None:
             self._seen.on_found(found)
-        self._history.refused(call, (found.version, found.value) if found is not None else None)
+            self._history.refused(call, (found.version, found.value))
+        else:
+            self._history.refused(call, None, self._seen.on_absent(call.key))
 
     def _has_updated(self, call: Call, version: Version) -> None:
         self._seen.on_version(HOW.get(call.verb, "updated"), call.key, version)
@@ -299,6 +301,8 @@ class RunStorage:
             self._seen.on_version("refused", call.key, found)
             if entry[4] is not None:
                 self._seen.on_found(Record(call.key, entry[4], found))
+        elif entry[4]:
+            self._seen.on_absent(call.key)
 
     def _in_flight(self) -> _InFlight:
         return _InFlight(self._seen.after, self._versions, self._seen.found, lost=self._seen.lost)

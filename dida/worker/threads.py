@@ -18,6 +18,7 @@ from attrs import define, field, frozen
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from dida.chains.budget import Budget
 from dida.protocols.deadlines import Deadline, Deadlines
 from dida.protocols.shortage import Lacking
 
@@ -40,6 +41,8 @@ class Task:
     """Time-out for the call, in seconds."""
     ends: float
     """The time at which it must have ended, however long it has waited."""
+    budget: Budget | None = None
+    """Of the step's run. If it is flexible, waiting does not count as long as some thread can become free."""
     deadline: Deadline | None = None
     result: Deferred[Any] = field(factory=Deferred)
     started: bool = False
@@ -82,14 +85,16 @@ class Threads:
         """The number of calls that have no thread yet."""
         return len(self._waiting)
 
-    def run(self, call: Callable[[], Any], limit: float, left: float) -> Deferred[Any]:
+    def run(self, call: Callable[[], Any], limit: float, left: float, budget: Budget | None = None) -> Deferred[Any]:
         """Return the result of `call` from a thread, or TimedOut if it takes more than `limit` seconds, or does not
         end within `left` seconds. To cancel the Deferred gives the call up."""
-        task = Task(call, limit, self._reactor.seconds() + left)
+        task = Task(call, limit, self._reactor.seconds() + left, budget)
         task.result = Deferred(lambda cancelled: self._give_up(task))
         self._waiting.append(task)
         self._dispatch()
         if not (task.started or task.ended):
+            if budget is not None:
+                budget.set_queued(True, self._reactor.seconds())
             task.deadline = self._deadlines.add(left, lambda: self._too_late(task))
         return task.result
 
@@ -100,6 +105,9 @@ class Threads:
             self._wake.put(False)
 
     def _too_late(self, task: Task) -> None:
+        if not task.started and task.budget is not None and task.budget.flexible and self._busy > self.stuck:
+            task.deadline = self._deadlines.add(max(1.0, task.budget.granted), partial(self._too_late, task))
+            return
         self._give_up(task)
         task.result.callback(TimedOut(task.started))
 
@@ -112,7 +120,7 @@ class Threads:
         if task.started:
             self.stuck += 1
             self._dispatch()
-        else:
+        elif task in self._waiting:
             self._waiting.remove(task)
 
     def _met(self, task: Task) -> None:
@@ -124,6 +132,10 @@ class Threads:
         room = self.size + min(self.stuck, self.spare)
         while self._waiting and self._busy < room and not self._stopped:
             task = self._waiting.popleft()
+            now = self._reactor.seconds()
+            limit = task.limit if task.budget is not None and task.budget.flexible else min(task.limit, task.ends - now)
+            if limit <= 0 and task.deadline is not None:
+                continue  # its timer is about to fire
             if self._busy == self._threads and not self._one_more():
                 if self._busy:
                     self._waiting.appendleft(task)  # for the next thread that is free
@@ -134,8 +146,9 @@ class Threads:
                 continue
             self._busy += 1
             task.started = True
+            if task.budget is not None and task.budget.queued:
+                task.budget.set_queued(False, now)
             self._met(task)
-            limit = min(task.limit, task.ends - self._reactor.seconds())
             task.deadline = self._deadlines.add(limit, partial(self._too_late, task))
             self._ready.append(task)
             if len(self._ready) == 1:

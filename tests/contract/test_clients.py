@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from threading import Thread
 from typing import Any
 
@@ -27,7 +26,7 @@ from dida.interfaces import Change
 from dida.plain.blocking import Client
 from dida.versions import Version
 from tests.support.fakes import the_reactor
-from tests.support.nodes import ROOT, NodeProcess, free_port, until
+from tests.support.nodes import ROOT, free_port, until
 from tests.support.whole import Whole
 
 
@@ -36,6 +35,13 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Whole]:
     made = Whole(tmp_path_factory.mktemp("whole"))
     yield made
     made.end()
+
+
+@pytest.fixture(scope="module")
+def gateway(whole):
+    node, port = whole.start_gateway()
+    yield f"http://localhost:{port}"
+    node.end()
 
 
 class Waited:
@@ -78,19 +84,6 @@ async def _awaited(call: Callable[[], Any]) -> Any:
 def on_sockets(url: str, work: Callable[[Any], None]) -> None:
     with dida.connect(url) as client:
         work(client)
-
-
-def over_http(url: str, work: Callable[[Any], None]) -> None:
-    """Through a gateway, which is all that this client can reach."""
-    port = free_port()
-    with TemporaryDirectory() as folder:
-        words = ("--id", "g1", "--url", f"http://127.0.0.1:{port}", "--scheduler", url)
-        gateway = NodeProcess("dida-http", *words, folder=Path(folder))
-        try:
-            until("the gateway listens", lambda: f"starting on {port}" in gateway.output)
-            on_sockets(f"http://localhost:{port}", work)
-        finally:
-            gateway.end()
 
 
 def on_asyncio(url: str, work: Callable[[Any], None]) -> None:
@@ -178,6 +171,26 @@ def many_runs_at_once(d: Any, other: Client) -> None:
     assert d.runs()["runs"][0]["state"] in ("done", "failed")
 
 
+def map_reports_every_run_that_it_started(d, other):
+    """An input that is too long fails alone; if reading the inputs raises, the outcomes so far come first."""
+
+    def inputs():
+        yield from ("0", "x" * 2**21, "0.0")
+        raise OSError("unreadable")
+
+    outcomes = d.map(inputs(), ["Sleeps"])
+    first, long, last = islice(outcomes, 3)
+    assert (first.output, long.state, last.output) == ("0", "failed", "0.0")
+    with pytest.raises(OSError, match="unreadable"):
+        next(outcomes)
+
+
+def a_run_may_have_its_own_deadline(d, other):
+    assert "the run's" in d.run("3", ["Sleeps"], deadline=0.1).outcome(timeout=None).reason
+    with pytest.raises(DidaError, match="deadline must be"):
+        d.run("0", ["Sleeps"], deadline=0)
+
+
 def records(d: Any, other: Client) -> None:
     """All that a record can go through, and what is refused."""
     s = d.storage
@@ -221,22 +234,25 @@ PROMISES = (
     a_key_starts_one_run,
     waits_have_a_deadline,
     many_runs_at_once,
+    map_reports_every_run_that_it_started,
+    a_run_may_have_its_own_deadline,
     records,
     changes_are_watched,
 )
 
 
-@pytest.mark.parametrize("client", [on_sockets, over_http, on_asyncio, on_twisted], ids=lambda client: client.__name__)
+@pytest.mark.parametrize("way", ["direct", "gateway"])
+@pytest.mark.parametrize("client", [on_sockets, on_asyncio, on_twisted], ids=lambda client: client.__name__)
 @pytest.mark.parametrize("promise", PROMISES, ids=lambda promise: promise.__name__)
 @pytest_twisted.ensureDeferred
-async def test_promise(client: Callable[..., None], promise: Callable[..., None], whole: Whole) -> None:
+async def test_promise(client, promise, way, whole, gateway) -> None:
     """Each client keeps the promise, whichever node it was told of."""
     port = whole.port if promise is not records else whole.storage.ports[2]
     url = f"localhost:{port}"
 
     def work() -> None:
         with dida.connect(url) as other:
-            client(url, lambda d: promise(d, other))
+            client(url if way == "direct" else gateway, lambda d: promise(d, other))
 
     await deferToThread(work)
 

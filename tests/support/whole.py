@@ -44,11 +44,11 @@ class Writes(Fails):
 class Whole:
     """Two storage nodes, a worker and a scheduler, as processes."""
 
-    def __init__(self, folder: Path, *options: str) -> None:
+    def __init__(self, folder: Path, *options: str, storage=()) -> None:
         """`options` are for all nodes but the gateway."""
         self.folder = folder
         self._options = options
-        self.storage = StorageCluster(folder, 2, *options)
+        self.storage = StorageCluster(folder, 2, *options, *storage)
         operators = folder / "operators"
         shutil.copytree(ROOT / "operators", operators, ignore=shutil.ignore_patterns("__pycache__"))
         (operators / "of_the_test.py").write_text(OPERATORS)

@@ -1295,3 +1295,15 @@ async def test_drains_whose_clients_are_gone(stage: Stage) -> None:
         answer.addErrback(lambda failure: failure.trap(CancelledError))
     assert departure._waiting == []
     assert departure.begun
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_reason_names_the_limit_that_was_hit(stage):
+    """A step that waited for a thread and then met the run's deadline does not blame its timeout."""
+    stage.start("w1", threads=1, timeout=1.5)
+    stage.operator("time.sleep(1.0); return ''")
+    await stage.send(stage.request("Op@w1"))
+    await until(lambda: stage.workers["w1"].operators.threads._busy)
+    await stage.send(stage.request("Op@w1", left=1.8))
+    await until(lambda: stage.told.failed)
+    assert "the run's deadline" in stage.told.failed[0].reason

@@ -1,0 +1,49 @@
+"""The time that a run has left while one of its steps is on a worker.
+
+A deadline that the client gave is fixed. The scheduler's default deadline is flexible: its clock stops while the step
+waits for a thread, and while it runs under a `timeout` or `retries` of its own, which bound it instead.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dida.chains.messages import Execute
+
+
+class Budget:
+    """The remaining time of one step's run. `now` is in seconds."""
+
+    def __init__(self, request: Execute, now: float) -> None:
+        self.flexible = bool(request.flexible)
+        self.queued = False
+        """True while the step waits for a thread or a process slot."""
+        self.exempt = False
+        """True while the operator's own limits apply in place of the run's deadline."""
+        self.granted = request.left
+        """The time that was left when the operator last started."""
+        self.changed = False
+        """True once the scheduler has something to learn: the step was queued, or its clock was stopped."""
+        self._left = request.left
+        self._since = now
+
+    def left(self, now: float) -> float:
+        """Return the seconds until the run's deadline."""
+        stopped = self.exempt or (self.queued and self.flexible)
+        return self._left if stopped else max(0.0, self._left - (now - self._since))
+
+    def stamp(self, request: Execute, now: float) -> Execute:
+        """Return a request of this run with the time that is left now."""
+        return replace(request, left=self.left(now))
+
+    def set_queued(self, queued: bool, now: float) -> None:
+        """Note that the step begins or ceases to wait for a thread."""
+        self._left, self._since = self.left(now), now
+        self.queued, self.granted = queued, self._left
+        self.changed |= queued
+
+    def set_exempt(self, exempt: bool, now: float) -> None:
+        """Note that the operator's own limits begin or cease to apply. A fixed deadline applies regardless."""
+        self._left, self._since = self.left(now), now
+        self.exempt, self.granted = exempt and self.flexible, self._left
+        self.changed |= self.exempt

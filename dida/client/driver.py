@@ -1,0 +1,75 @@
+"""What the blocking, asyncio and Twisted clients share: stepping through a call, directly or via a gateway."""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from typing import Any, TypeVar
+
+from dida.addresses import Address
+from dida.client.conversation import Ask, Call
+from dida.client.forks import PerProcess
+from dida.client.operations import Pause
+from dida.errors import DidaError, SpeaksHttp
+from dida.wire.messages import Reply
+
+T = TypeVar("T")
+
+
+class Driver(ABC):
+    """Performs the I/O of a conversation's calls. Only one thread at a time is inside the conversation.
+
+    If one of `urls` turns out to be a gateway, all requests go through it, with `token` if there is one.
+    """
+
+    def __init__(self, urls: Collection[Address] = (), token: str | None = None) -> None:
+        self._urls = urls
+        self._token = token
+        self._gateway: Address | None = None
+        self._lock = PerProcess(threading.Lock)
+
+    async def result(self, call: Call[T]) -> T:
+        """Return the result of a call."""
+        lock = self._lock.get()
+        given: Any = None
+        try:
+            while True:
+                try:
+                    with lock:
+                        step = call.throw(given) if isinstance(given, DidaError) else call.send(given)
+                except StopIteration as end:
+                    result: T = end.value
+                    return result
+                try:
+                    given = await (self.pause(step.seconds) if isinstance(step, Pause) else self._reply(step))
+                except DidaError as problem:
+                    given = problem
+        finally:
+            call.close()
+
+    async def _reply(self, step: Ask) -> Reply:
+        if self._gateway is None:
+            try:
+                return await self.ask(step)
+            except SpeaksHttp:
+                if step.address not in self._urls:
+                    raise
+        from dida.client import relay  # http.client is slow to import, and few clients need it
+
+        gateway = self._gateway or step.address
+        reply = relay.decode(gateway, await self.post(gateway, relay.encode(gateway, step, self._token), step.timeout))
+        self._gateway = gateway
+        return reply
+
+    @abstractmethod
+    async def ask(self, step: Ask) -> Reply:
+        """Send a request to its node and return the reply. Raises DidaError if there is none."""
+
+    @abstractmethod
+    async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
+        """Send bytes on a new connection and return all that arrives until it closes. Raises DidaError."""
+
+    @abstractmethod
+    async def pause(self, seconds: float) -> object:
+        """Wait."""

@@ -1,0 +1,45 @@
+"""Line requests wrapped in HTTP, for clients that can reach only a gateway (`POST /v1/lines`). No I/O."""
+
+from __future__ import annotations
+
+import json
+from http.client import HTTPException, HTTPResponse
+from io import BytesIO
+from types import SimpleNamespace
+from typing import Any, cast
+
+from dida.addresses import Address
+from dida.client.conversation import Ask
+from dida.errors import FORBIDDEN, UNAVAILABLE, DidaError, Unavailable, Unreachable
+from dida.wire import grammar
+from dida.wire.messages import Reply
+
+
+def encode(gateway: Address, step: Ask, token: str | None) -> bytes:
+    """Return the HTTP request that passes a line on to a node, or to the gateway itself."""
+    node = "" if step.address == gateway else str(step.address)
+    body = json.dumps({"node": node, "line": grammar.encode(step.request).decode()})
+    head = ["POST /v1/lines HTTP/1.1", f"Host: {gateway}", "Connection: close", "Content-Type: application/json"]
+    if token:
+        if not token.isprintable():
+            raise DidaError(FORBIDDEN, "the token contains a line break or control character: remove it")
+        head.append(f"Authorization: Bearer {token}")
+    return "\r\n".join([*head, f"Content-Length: {len(body)}", "", body]).encode()
+
+
+def decode(gateway: Address, data: bytes) -> Reply:
+    """Return the node's reply in an HTTP response; raise the gateway's error."""
+    if not data:
+        raise Unavailable(f"lost the connection to {gateway}")
+    try:
+        response = HTTPResponse(cast(Any, SimpleNamespace(makefile=lambda mode: BytesIO(data))))
+        response.begin()
+        members = json.loads(response.read())
+        if response.status == 200:
+            return grammar.decode_reply(members["line"].encode())[1]
+        code, detail = members["code"], members["detail"]
+    except (HTTPException, ValueError, KeyError, TypeError):
+        raise Unavailable(f"what replies at {gateway} is neither a node nor a gateway of DIDA") from None
+    if members.get("sent") is False:
+        raise Unreachable(detail)
+    raise Unavailable(detail) if code == UNAVAILABLE else DidaError(code, detail)

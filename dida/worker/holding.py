@@ -1,0 +1,101 @@
+"""Tells schedulers which steps are queued or running long, so that they extend those runs' default deadlines.
+
+Each message is a snapshot, so a lost one or a restarted scheduler needs no special care. Steps that start at once and
+have no limits of their own are never mentioned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
+
+from dida.addresses import Address
+from dida.chains.budget import Budget
+from dida.chains.messages import HOP_TIMEOUT, Execute, Holding
+from dida.errors import DidaError
+from dida.protocols.link_pool import ConnectionPool
+from dida.wire.messages import Ok, Reply
+
+INTERVAL = 0.25
+"""Seconds between two snapshots."""
+STALL = 3.0
+"""Seconds by which a snapshot must be late for a hint in the log."""
+ENTRY_BYTES = 250
+"""The most that one step adds to a line."""
+
+_log = Logger()
+
+
+class HeldSteps:
+    """The budgets of the steps on the worker `me`. `cancel` is called with runs that have ended meanwhile."""
+
+    def __init__(
+        self, reactor: Any, me: str, pool: ConnectionPool, max_line: int, cancel: Callable[[str], object]
+    ) -> None:
+        self._reactor = reactor
+        self._me = me
+        self._pool = pool
+        self._per_line = max(1, max_line // ENTRY_BYTES)
+        self._cancel = cancel
+        self._steps: dict[Budget, Execute] = {}
+        self._timer: IDelayedCall | None = None
+        self._looked = 0.0
+
+    def add(self, request: Execute) -> Budget:
+        """Start a step's clock; `remove` it when the step ends."""
+        budget = Budget(request, self._reactor.seconds())
+        self._steps[budget] = request
+        if self._timer is None:
+            self._plan()
+        return budget
+
+    def remove(self, budget: Budget) -> None:
+        """Forget a step that has ended."""
+        self._note_stall()
+        del self._steps[budget]
+
+    def stop(self) -> None:
+        """Send no more snapshots."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _plan(self) -> None:
+        self._looked = self._reactor.seconds()
+        self._timer = self._reactor.callLater(INTERVAL, self._report)
+
+    def _note_stall(self) -> None:
+        stalled = self._reactor.seconds() - self._looked
+        if stalled > STALL:
+            self._looked += stalled
+            names = sorted({each.assignment.operator for budget, each in self._steps.items() if not budget.queued})
+            _log.warn(
+                "this worker was unresponsive for {seconds:.0f} s while running {names}:"
+                ' if an operator holds the GIL, give it isolation = "process"',
+                seconds=stalled,
+                names=", ".join(names[:10]),
+            )
+
+    def _report(self) -> None:
+        self._timer = None
+        if not self._steps:
+            return
+        self._note_stall()
+        self._plan()
+        held: dict[str, list[tuple[str, float, bool]]] = {}
+        for budget, request in self._steps.items():
+            if budget.changed:
+                entry = request.meta.run, round(budget.left(self._looked), 3), budget.queued
+                held.setdefault(request.meta.scheduler, []).append(entry)
+        for url, steps in held.items():
+            to = Address.parse(url)
+            for first in range(0, len(steps), self._per_line):
+                message = Holding(self._me, tuple(steps[first : first + self._per_line]))
+                self._pool.send(to.host, to.port, message, HOP_TIMEOUT, self._answered)
+
+    def _answered(self, reply: Reply | DidaError) -> None:
+        for run in reply.words if isinstance(reply, Ok) else ():
+            self._cancel(run)

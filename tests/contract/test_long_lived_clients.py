@@ -1,0 +1,146 @@
+"""Clients live in other people's processes, which fork, run several event loops and outlive the servers."""
+
+import asyncio
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+
+import pytest
+
+import dida
+from dida.client.conversation import Ask, Conversation
+from dida.client.outcomes import Started
+from dida.errors import DidaError
+from dida.wire.messages import Error, Ok, System
+from dida.wire.runs import Run
+from tests.support.nodes import environment, until
+from tests.support.whole import Whole
+
+FORKS = """
+import asyncio, inspect, os, sys
+import dida, dida.client
+
+kind, url = sys.argv[1:]
+
+def wait(call, *arguments):
+    async def awaited():
+        return await call(*arguments)
+    return asyncio.run(awaited()) if kind == "aio" else call(*arguments)
+
+d = wait({"blocking": dida.connect, "aio": dida.aio.connect, "storage": dida.client.connect}[kind], url)
+storage = getattr(d, "storage", d)
+wait(storage.write, kind, "")
+
+def work(name):
+    for number in range(20):
+        key = f"{kind}/{name}/{number}"
+        wait(storage.write, key, key, "all")
+        assert wait(storage.read, key).value == key
+    if kind != "storage":
+        assert wait(wait(d.run, key, ["Writes"]).result).output == key
+
+for child in range(3):
+    if not os.fork():
+        work(child)
+        wait(d.close)
+        os._exit(0)
+assert [os.wait()[1] for _ in range(3)] == [0, 0, 0]
+work("parent")
+print(len(wait(storage.records, "", 1000, kind + "/").records))
+"""
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    made = Whole(tmp_path_factory.mktemp("whole"))
+    yield made
+    made.end()
+
+
+@pytest.mark.parametrize("kind", ["blocking", "aio", "storage"])
+def test_forked_children_share_nothing(kind, whole):
+    command = [sys.executable, "-c", FORKS, kind, f"localhost:{whole.storage.ports[1]}"]
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=40)
+    assert done.stdout == "80\n", done.stderr
+
+
+def test_an_asyncio_client_works_in_one_loop_after_another(whole):
+    d = asyncio.run(dida.aio.connect(f"localhost:{whole.port}", deadline=3))
+
+    async def use():
+        return (await (await d.run("0", ["Sleeps"])).result(timeout=None)).output
+
+    assert [asyncio.run(use()) for _ in range(2)] == ["0", "0"]
+
+
+def restart_empty(whole):
+    whole.storage.kill_all()
+    whole.storage.start_all()
+    with dida.connect(f"localhost:{whole.port}") as other:
+        other.storage.write("k", "", "all")
+
+
+@pytest.mark.parametrize("style", ["waits", "map", "never asks"])
+def test_a_client_fails_once_after_the_storage_lost_everything(style, whole):
+    with dida.connect(f"localhost:{whole.port}") as d:
+        d.storage.write("k", "")
+        restart_empty(whole)
+        if style == "map":
+            list(d.map(["k"] * 5, ["Writes"]))
+        for _ in range(0 if style == "map" else 5):
+            run = d.run("k", ["Writes"])
+            if style == "waits":
+                run.outcome()
+            until("the run has ended", lambda: not whole.scheduler.status()["going_on"])
+        assert sorted(run["state"] for run in d.runs()["runs"][:5]) == ["done"] * 4 + ["failed"]
+
+
+def test_a_watch_outlives_a_restart(whole):
+    with dida.connect(f"localhost:{whole.port}", deadline=0.3) as d, ThreadPoolExecutor() as threads:
+        change = threads.submit(next, d.storage.watch("k"))
+        restart_empty(whole)
+        assert change.result(20).key == "k"
+
+
+def scripted(call, answer):
+    """Drive a call in virtual time until it raises; return the error and when each request was sent."""
+    now, sent = [0.0], []
+    steps = call(Conversation(["localhost:1"], "s", lambda: now[0]))
+    node = {"id": "n", "url": "localhost:1", "replica": 1}
+    reply = None
+    while len(sent) < 1000:
+        try:
+            step = steps.throw(reply) if isinstance(reply, DidaError) else steps.send(reply)
+        except DidaError as problem:
+            return problem, sent
+        if not isinstance(step, Ask):
+            now[0], reply = now[0] + step.seconds, None
+        elif isinstance(step.request, System):
+            reply = Ok((), {"schedulers": [node], "storage": [node]})
+        else:
+            sent.append(now[0])
+            reply = answer(step.request)
+    raise AssertionError("it retries without end")
+
+
+def test_a_result_that_is_no_longer_kept_is_an_error_at_once():
+    problem, sent = scripted(
+        lambda talk: talk.result(Started("r1", talk.request("", ["A"], None, "")), 60),
+        lambda request: Ok(("r1",), {"repeated": True}) if isinstance(request, Run) else Error("no-such-run"),
+    )
+    assert problem.code == "no-such-run"
+    assert "--keep-runs" in str(problem)
+    assert len(sent) <= 3
+
+
+def test_a_refused_token_is_an_error_at_once():
+    problem, sent = scripted(lambda talk: talk.write("k", "v", 1), lambda request: DidaError("forbidden"))
+    assert (problem.code, len(sent)) == ("forbidden", 1)
+
+
+def test_retries_back_off():
+    problem, sent = scripted(lambda talk: talk.result(Started("r1"), 10), lambda request: Error("unavailable"))
+    pauses = [later - earlier for earlier, later in pairwise(sent)]
+    assert problem.code == "unavailable"
+    assert 0 < pauses[0] < pauses[1] < pauses[2]
