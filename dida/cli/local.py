@@ -226,7 +226,8 @@ def _go_on_in_background(folder: Path) -> None:
         if ended:
             break
         sleep(0.05)  # a file can't be awaited
-    click.echo(log.read_text().replace("Ctrl-C ends the system.", "dida down ends the system."), nl=False)
+    for line in log.read_text().replace("Ctrl-C ends the system.", "dida down ends the system.").splitlines():
+        click.echo(line, err=line.startswith("dida: "))
     sys.exit(os.waitstatus_to_exitcode(status))
 
 

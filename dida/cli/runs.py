@@ -19,17 +19,26 @@ from dida.text import decode_text
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
     from dida.console.style import Page
-    from dida.plain.blocking import Client
+    from dida.plain.blocking import Client, Run
 
 FAILED = 1
 """Exit status when a run has failed."""
 STARTING = 10.0
 """Longest time for a run to be accepted, in seconds."""
+WAIT_INTERVAL = 30.0
+"""Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
 MAX_INPUT = 2**28
 """Maximum size of an input file, in bytes."""
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+with_deadline = click.option(
+    "--deadline",
+    type=click.FloatRange(0.001),
+    metavar="SECONDS",
+    help="fail a run that has not finished in this time, queueing included (default: the scheduler's limit)",
+)
 
 
 def _text(word: str) -> str:
@@ -68,7 +77,8 @@ def _report(outcome: Outcome, page: Page) -> list[str]:
 @click.option("--app", help="application file with the operators")
 @click.option("--key", help="name of the run: the same one starts it once, however often the command is repeated")
 @click.option("--detach", is_flag=True, help="print the run's id, and do not wait for its end")
-@click.option("--timeout", type=click.FloatRange(0), default=60.0, help="seconds to wait for its end (default 60)")
+@click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues")
+@with_deadline
 @asks
 def run(
     input: str,
@@ -76,7 +86,8 @@ def run(
     app: str | None,
     key: str | None,
     detach: bool,
-    timeout: float,
+    timeout: float | None,
+    deadline: float | None,
     url: str | None,
     form: str,
 ) -> None:
@@ -85,13 +96,13 @@ def run(
     INPUT `-` is the standard input, `@FILE` a file.
     """
     chain, application = _chain(operators, app)
-    with system(url, deadline=min(STARTING, max(1.0, timeout))) as d:
-        started = d.run(_text(input), chain, key, application)
+    with system(url, deadline=STARTING if timeout is None else min(STARTING, max(1.0, timeout))) as d:
+        started = d.run(_text(input), chain, key, application, deadline)
         if detach:
             emit(form, {"run": started.id}, lambda page: [started.id], [started.id])
             return
         try:
-            outcome = started.outcome(timeout)
+            outcome = _wait(started) if timeout is None else started.outcome(timeout)
         except DidaError as problem:
             if problem.code not in (TIMED_OUT, UNAVAILABLE):
                 raise
@@ -107,13 +118,34 @@ def run(
     emit(form, outcome.shown, lambda page: [displayed(outcome.output)], [outcome.output])
 
 
+def _wait(run: Run) -> Outcome:
+    """Wait as long as the run takes, unless two checks in a row find no scheduler."""
+    missed = 0
+    while True:
+        try:
+            return run.outcome(WAIT_INTERVAL)
+        except DidaError as problem:
+            missed = missed + 1 if problem.code == UNAVAILABLE else 0
+            if problem.code not in (TIMED_OUT, UNAVAILABLE) or missed == 2:
+                raise
+
+
 @click.command("map")
 @click.argument("inputs")
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
 @click.option("--at-once", type=click.IntRange(1, 1000), default=50, help="runs that go on at a time (default 50)")
+@with_deadline
 @asks
-def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int, url: str | None, form: str) -> None:
+def map_(
+    inputs: str,
+    operators: tuple[str, ...],
+    app: str | None,
+    at_once: int,
+    deadline: float | None,
+    url: str | None,
+    form: str,
+) -> None:
     """Run OPERATORS once for each line of the file INPUTS; print the outputs in the order of the lines.
 
     A summary goes to the standard error, with the lines that have failed.
@@ -126,9 +158,9 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
     lines = parse_inputs(read_input(inputs, MAX_INPUT), input_name(inputs))
     _shrink_threads()
     failed: list[tuple[int, str, str]] = []
-    begun = monotonic()
+    begun, number = monotonic(), 0
     with system(url) as d:
-        outcomes = d.map([input for _, input in lines], chain, at_once, application)
+        outcomes = d.map([input for _, input in lines], chain, at_once, application, deadline)
         try:
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
                 if outcome.reason:
@@ -136,6 +168,12 @@ def map_(inputs: str, operators: tuple[str, ...], app: str | None, at_once: int,
                 text = displayed(outcome.output) if not outcome.reason else f"failed: {printable(outcome.reason)}"
                 members = {"line": number, "input": input, **outcome.shown}
                 emit(form if form != "json" else "ndjson", members, lambda page: [text], [outcome.output])  # noqa: B023
+        except DidaError:
+            if number:
+                warn(
+                    f"the output ends at line {number} of {input_name(inputs)}; later lines may have run: see dida runs"
+                )
+            raise
         except KeyboardInterrupt:
             click.echo("\nruns that have begun go on: dida runs lists them, dida cancel ends them", err=True, nl=False)
             raise

@@ -25,7 +25,7 @@ from dida.http.relay import NodeLine, pass_line
 from dida.records import Record
 from dida.versions import Version
 from dida.wire.messages import Create, Delete, Replace
-from dida.wire.runs import TRACE_PARENT, ListRuns, Operators
+from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ListRuns, Operators
 
 MAX_WAIT = 50.0
 """The longest time that a request waits for the end of a run, in seconds."""
@@ -49,6 +49,9 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     operators: Operators | UnsetType = UNSET
     application: Annotated[str, Meta(min_length=1, max_length=200)] | UnsetType = UNSET
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
+    """Seconds for the run to be accepted."""
+    run_deadline: Annotated[float, Meta(ge=0.001, le=MAX_DEADLINE)] | None = None
+    """Seconds for the whole run, queueing included."""
 
 
 class NewValue(Struct, forbid_unknown_fields=True):
@@ -119,7 +122,7 @@ def start_run(request: Exchange) -> Call[Response]:
     trace = request.headers.get("traceparent", "")
     if re.fullmatch(TRACE_PARENT, trace) is None:
         trace = ""  # as the standard wants it: who is served does not depend on it
-    new = request.talk.request(body.input, operators, key, application)
+    new = request.talk.request(body.input, operators, key, application, deadline=body.run_deadline)
     run = yield from request.talk.start(
         msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     )

@@ -177,3 +177,21 @@ def test_a_huge_input_is_refused_in_one_line(url, tmp_path, command):
 def test_map_with_limited_address_space(url):
     done = shell(url, "ulimit -v 1000000; yes 0 | head -200 | dida map - Sleeps --at-once 200")
     assert (done.returncode, done.stdout) == (0, b"0\n" * 200), done.stderr
+
+
+def test_map_reports_every_line_around_one_that_is_too_long(url):
+    done = CliRunner().invoke(main, ["map", "-", "Sleeps", "--url", url], "0\n" + "0" * 3_000_000 + "\n" + "0\n" * 120)
+    assert (done.exit_code, done.stdout.splitlines().count("0")) == (1, 121)
+    assert "line 2 " in done.stderr and "line-too-long" in done.stderr
+
+
+@pytest.mark.parametrize("command", ["run", "map"])
+def test_deadline(url, command):
+    status, text = run(url, command, "-", "Sleeps", "--deadline", "0.2", input="5\n")
+    assert status == 1 and "0.2 s" in text
+
+
+def test_run_waits_as_long_as_the_run_takes(url, monkeypatch):
+    monkeypatch.setattr("dida.cli.runs.WAIT_INTERVAL", 0.1)
+    assert run(url, "run", "0.6", "Sleeps") == (0, "0.6\n")
+    assert run(url, "run", "5", "Sleeps", "--timeout", "0.1")[0] == 4

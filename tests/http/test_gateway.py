@@ -250,3 +250,9 @@ def test_delete_honours_if_none_match(port):
 def test_a_body_with_a_byte_order_mark(port):
     assert ask(port, "PUT", "/v1/records/bom", b'\xef\xbb\xbf{"value": "3"}\r\n')[0] == 200
     assert ask(port, "GET", "/v1/records/bom")[1]["value"] == "3"
+
+
+def test_run_deadline(port):
+    body = {"input": "5", "operators": ["Sleeps"], "run_deadline": 0.2}
+    assert "0.2 s" in ask(port, "POST", "/v1/runs", body, {"Prefer": "wait=10"})[1]["reason"]
+    assert ask(port, "POST", "/v1/runs", {**body, "run_deadline": 0})[0] == 400
