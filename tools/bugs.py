@@ -674,8 +674,10 @@ def _outputs_do_not_travel(request: Any) -> list[Any]:
     return []
 
 
-def _the_first_outcome_counts(self: Runs, id: str, chain: Any, after: Any, now: float, epoch: Any = None) -> Any:
-    return ON_ENDED(self, id, chain, after, now, epoch=self[id].epoch)
+def _the_first_outcome_counts(
+    self: Runs, id: str, chain: Any, after: Any, now: float, ago: float = 0.0, epoch: Any = None
+) -> Any:
+    return ON_ENDED(self, id, chain, after, now, ago, epoch=self[id].epoch)
 
 
 ON_ENDED = Runs.on_ended

@@ -10,6 +10,7 @@ import msgspec
 from attrs import field, frozen
 from twisted.logger import Logger
 
+from dida.fsync import sync_file
 from dida.pcs.messages import NodeEntry
 from dida.wire.messages import DRAIN
 
@@ -40,7 +41,7 @@ class KeptTable:
         with open(new, "wb") as file:
             file.write(msgspec.json.encode(entries))
             file.flush()
-            os.fsync(file.fileno())  # else a power cut could leave an empty table
+            sync_file(file.fileno())  # else a power cut could leave an empty table
         os.replace(new, self.path)
 
     def remove(self) -> None:

@@ -19,8 +19,6 @@ CALM_AT = 0.7
 """Share of the limit below which it may warn again."""
 OVERWRITING = 1.05
 """Share of the limit up to which writes go on that only replace a version: the log has both for a while."""
-DELETING = 1.25
-"""Share of the limit up to which records can be deleted: their memory is free some time later."""
 SHORTAGE = 60.0
 """Seconds that memory still counts as short after it was above `WARN_AT`, so that a bulk delete frees all of it."""
 LOGGED = 500
@@ -46,12 +44,10 @@ def refusal(state: ReplicaState, key: str, value: str | None) -> str:
     if state.context.is_full:
         return "the disk of --data is full: make room on it"
     most = state.context.config.max_memory
-    if most is None:
+    if most is None or value is None:  # a delete is the only way to free memory
         return ""
     taken = used(state)
     if taken < most or (taken < OVERWRITING * most and not state.store.grows(key, value)):
-        return ""
-    if value is None and taken < DELETING * most:
         return ""
     state.context.refused_for_room = True
     return f"{taken // MIB} of {most // MIB} MiB are used: give the storage nodes more (--max-memory), or add nodes"

@@ -11,6 +11,7 @@ from typing import Generic, TypeVar
 
 from dida.disk.folder import sync_folder
 from dida.errors import UserError
+from dida.fsync import sync_file
 
 T = TypeVar("T")
 
@@ -66,7 +67,7 @@ def replace_file(path: Path, content: bytes, mode: int = 0o666) -> None:
     with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     new.replace(path)
     sync_folder(path.parent)
 

@@ -199,6 +199,13 @@ class DiskLog:
             self._stopped.callback(None)
         self.on_synced(mark, synced)
 
+    def sync_within(self, seconds: float) -> None:
+        """Sync what is only written within that time, whatever `delay` is."""
+        if self._later is None and self._written:
+            self._later = self._reactor.callLater(seconds, self._sync)
+        elif self._later is not None and self._later.getTime() > self._reactor.seconds() + seconds:
+            self._later.reset(seconds)
+
     def _sync(self) -> None:
         self._later = None
         self._at_once = True

@@ -229,6 +229,8 @@ class StorageNode(NodeCommands):
                 gone, self._gone = self._gone, set()
                 self._turn(lambda: self.replica.give_up(gone, self._reactor.seconds()))
             self._turn(lambda: self.replica.tick(self._reactor.seconds()))
+            if self._disk is not None and self._reactor.seconds() < self.replica.state.memory_short_until:
+                self._disk.sync_within(1.0)  # unsynced updates and deletes hold memory
             if self._corruption:
                 self._on_corrupt(self._corruption)
             if self.replica.context.view_name != self._view:

@@ -139,3 +139,12 @@ def test_deleting_frees_a_full_store_within_seconds(members):
     hand.run(2.0)
     assert {replica.state.store.bytes for replica in hand.replicas.values()} == {0}
     assert words(hand.answer(1, Write("k0", "x" * 2000))) == "ok 3.1"
+
+
+def test_a_store_far_above_its_limit_accepts_deletes():
+    """Nothing else can bring it below the limit again."""
+    hand = Hand(1, max_memory=100_000)
+    hand.answer(1, Write("big", "x" * 200_000))
+    assert isinstance(hand.answer(1, Delete("big")), Ok)
+    hand.run(2.0)
+    assert isinstance(hand.answer(1, Write("k", "v")), Ok)

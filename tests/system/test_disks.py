@@ -377,3 +377,14 @@ def test_rot_under_the_last_living_node(cluster: StorageCluster) -> None:
     cluster.start(2)
     assert last.wait_end() == FAILED
     assert cluster.start(1).ask("read long").startswith(f"ok {value} {version} ")
+
+
+def test_deleting_frees_memory_without_regular_syncs(start_node, port):
+    """Memory is only freed once a delete is synced, so a node that is short of it syncs despite --sync never."""
+    options = ("--data", "data", "--sync", "never", "--max-memory", "64M")
+    node = start_node("dida-storage", "--id", "s1", "--replica", "1", *options, port=port)
+    count = 0
+    while node.ask(f"write k{count} {'x' * 200_000}").startswith("ok"):
+        count += 1
+    assert count and all(node.ask(f"delete k{number}").startswith("ok") for number in range(count))
+    until("there is room", lambda: node.ask("write new value").startswith("ok"), 10)
