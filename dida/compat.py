@@ -5,6 +5,7 @@ To move a module, add one line to `MOVED`. A name that leaves a module which sti
 
 from __future__ import annotations
 
+import sys
 from functools import cache
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -39,6 +40,7 @@ MOVED = {
     "outputs": "replication.outputs replication.config",
     "palette": "console.style Palette=Style",
     "peer_messages": "replication.messages replication.streams",
+    "plain.relay": "client.relay",
     "protocols.batch": "puppetmaster.batch",
     "protocols.collector": "worker.collector Collector=DebugReporter",
     "protocols.console": "protocols.terminal",
@@ -83,6 +85,34 @@ MOVED = {
     "store": "replication.store",
     "story": "console.run_report",
     "tables": "console.tables",
+    "worker.loading": "worker.code.loading",
+    "worker.sources": "worker.code.sources",
+    "worker.unpacked": "worker.code.unpacked",
+    "worker.temporary": "worker.code.temporary",
+    "worker.execution": "worker.runtime.execution",
+    "worker.threads": "worker.runtime.threads",
+    "worker.loops": "worker.runtime.loops",
+    "worker.interrupts": "worker.runtime.interrupts",
+    "worker.isolation": "worker.runtime.isolation",
+    "worker.isolated": "worker.runtime.isolated",
+    "worker.forks": "worker.runtime.forks",
+    "worker.fork_server": "worker.runtime.fork_server",
+    "worker.confined": "worker.runtime.confined",
+    "worker.calls": "worker.runtime.calls",
+    "worker.engines": "worker.runtime.engines",
+    "worker.remote": "worker.runtime.remote",
+    "worker.printing": "worker.runtime.printing",
+    "worker.run_storage": "worker.runtime.run_storage",
+    "worker.node": "worker.server.node",
+    "worker.reports": "worker.server.reports",
+    "worker.registration": "worker.server.registration",
+    "worker.departure": "worker.server.departure",
+    "worker.shortage": "worker.server.shortage",
+    "worker.collector": "worker.server.collector",
+    "worker.attempts": "chains.worker.attempts chains.worker.step",
+    "worker.handover": "chains.worker.handoff",
+    "worker.outcomes": "chains.worker.reports",
+    "worker.timing": "chains.worker.timing",
 }
 """Each former module of `dida`: the modules that hold its names now, in search order, then any `OldName=NewName`."""
 
@@ -104,6 +134,9 @@ class MovedModules:
 
     def exec_module(self, module: ModuleType) -> None:
         words = MOVED[module.__name__.removeprefix("dida.")].split()
+        if len(words) == 1:  # the very module, so that assignments to its names take effect
+            sys.modules[module.__name__] = import_module(f"dida.{words[0]}")
+            return
         names = vars(module)
         for source in (import_module(f"dida.{word}") for word in words if "=" not in word):
             for name, value in list(vars(source).items()):

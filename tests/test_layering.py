@@ -20,7 +20,7 @@ CORE_MAY_NOT_USE = {"asyncio", "datetime", "logging", "secrets", "select", "sock
 CLOCKS = {"time", "datetime"}
 CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
-TIME_OF_DAY = {"dida.cli.runs", "dida.scheduler.admission", "dida.services.storage", "dida.worker.node"}
+TIME_OF_DAY = {"dida.cli.runs", "dida.scheduler.admission", "dida.services.storage", "dida.worker.server.driver"}
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins
 without some of its members: it must be higher than any before, of which nobody else may know."""
 

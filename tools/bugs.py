@@ -22,6 +22,8 @@ from msgspec.structs import replace
 from dida.chains import journal
 from dida.chains.journal import History, Kept
 from dida.chains.runs import Runs
+from dida.chains.worker import attempts
+from dida.chains.worker.handoff import Handoff
 from dida.errors import UNAVAILABLE
 from dida.replication import replica as replica_module
 from dida.replication import requests as requests_module
@@ -726,6 +728,14 @@ def _all_is_in_hand(self: Runs, request: Any, now: float, ago: float = 0.0, late
 ON_ADOPT = Runs.on_adopt
 
 
+def _silence_is_refusal(self: Handoff) -> Any:
+    self._sure = True
+    return CHOOSE_ANOTHER(self)
+
+
+CHOOSE_ANOTHER = Handoff._choose_another
+
+
 def _all_is_read_again(self: History) -> None:
     memory, known = dict(self._memory), dict(self._known)
     BEGIN_TRY(self)
@@ -1003,7 +1013,7 @@ BUGS = (
         ),
         LOSSES | {"replicas": "3", "keys": "1", "crash": "0.5"},
     ),
-    Bug("each execution takes the same numbers", ((execution_module, "resume", _the_same_numbers),), RUNS),
+    Bug("each execution takes the same numbers", ((attempts, "resume", _the_same_numbers),), RUNS),
     Bug("refusals are not in the journal", ((History, "refused", lambda *rest: None),), RUNS),
     Bug(
         "errors are not in the journal",
@@ -1017,6 +1027,7 @@ BUGS = (
     Bug("a joiner does not know the journals", ((ReplyCache, "load", _without_journals),), RUNS),
     Bug("a joiner does not know the promises", ((ReplyCache, "load", _without_promises),), RUNS),
     Bug("promises since its snapshot are not given", ((Joining, "promises", lambda self: {}),), MANY | {"stop": "0.7"}),
+    Bug("an unanswered hand-off keeps its epoch", ((Handoff, "_choose_another", _silence_is_refusal),), BUSY),
     Bug("calls are not compared", ((History, "_compare", lambda *rest: None),), RUNS),
     Bug(
         "an update is forwarded without its epoch",
@@ -1027,7 +1038,7 @@ BUGS = (
     Bug("other shards are not given what one has", ((History, "updated", _one_shard_has_it),), SHARDS),
     Bug(
         "a lost write of another shard is not made again",
-        ((execution_module, "resume", _nothing_is_lost),),
+        ((attempts, "resume", _nothing_is_lost),),
         SHARDS | {"crash": "0.5"},
     ),
     Bug(

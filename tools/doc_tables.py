@@ -29,7 +29,7 @@ from dida.storage.node import StorageNode
 from dida.versions import Version
 from dida.wire import messages
 from dida.wire.messages import NODE, Request, form_of
-from dida.worker.node import WorkerNode
+from dida.worker.server.node import WorkerNode
 from tests.support.nodes import ROOT
 
 _TABLE = re.compile(

@@ -493,7 +493,9 @@ def _kept_by(request: Execute) -> list[Kept]:
         return []
     found = {entry[1]: Kept(tuple(entry), set(carried)) for entry, carried in request.kept}
     updates = mark_before(request).updates
-    for step in request.chain[: request.next]:
+    for step in reversed(request.chain[: request.next]):
+        if step.mark.updates < updates:
+            break
         number = (step.position + 1) * MAX_CALLS
         if step.mark.updates == updates and number not in found:
             found[number] = Kept(_end_of(step))

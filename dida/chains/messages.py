@@ -16,6 +16,8 @@ from dida.wire.runs import Cancel, Changes, ClientId, Drain, ListOperators, List
 
 HOP_TIMEOUT = 5.0
 """Time-out for a worker to acknowledge a request, in seconds."""
+MAX_AGO = 86_400.0
+"""The highest age of a report that is sent, in seconds."""
 TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_VERB)
 """Errors that another worker, or the same one later, may not repeat."""
 
@@ -44,7 +46,7 @@ class Execute(Request, frozen=True, kw_only=True):
     limit: Seconds = 0.0
     """Whole time of the run, in seconds, for a scheduler that adopts it; 0: unknown."""
     flexible: bool | None = None
-    """True: the deadline is the scheduler's default (`dida.chains.budget`); False: the client's; None: unknown."""
+    """True: the deadline is the default one (`dida.chains.worker.budget`); False: the client's; None: unknown."""
     since: Timestamp = {}
     """What the client had seen before the run."""
     round: Round = 0
@@ -71,11 +73,17 @@ class Execute(Request, frozen=True, kw_only=True):
     """The id that the client gave the run; empty: none."""
     application: ClientId = ""
     """The name of the application; empty: none."""
+    base: Position = 0
+    """If not 0, `chain` has only the steps from this position to `next` (`dida.chains.worker.deltas`)."""
+    chain_bytes: Counter = 0
+    """An upper limit for the encoded length of a long chain; 0: not measured."""
 
     def __post_init__(self) -> None:
-        if not self.next < self.size == len(self.chain):
+        length = self.next + 1 - self.base if self.base else self.size
+        if not self.base <= self.next < self.size or len(self.chain) != length:
             raise ValueError(f"next {self.next} and size {self.size} do not fit a chain of {len(self.chain)}")
-        for number, step in enumerate(self.chain):
+        first = max(0, self.next - self.base - 4)  # each step is checked as the run nears it
+        for number, step in enumerate(self.chain[first : first + 8], self.base + first):
             if step.position != number:
                 raise ValueError(f"step {number} of the chain has position {step.position}: number them 0, 1, 2 …")
 
@@ -88,10 +96,6 @@ class Execute(Request, frozen=True, kw_only=True):
     def previous_output(self) -> str:
         """The output of the previous operator; the empty string for the first one."""
         return self.chain[self.next - 1].output if self.next else ""
-
-    def later(self, seconds: float) -> Execute:
-        """Return the request as it is so many seconds later."""
-        return replace(self, left=max(0.0, self.left - seconds))
 
     def began_in(self, life: str) -> bool:
         """Return True if that incarnation of a scheduler started the run."""
@@ -228,6 +232,11 @@ class Ended(Request, frozen=True, kw_only=True):
     """What the last operator has printed."""
     permission: ClassVar[Permission] = Permission.NODE
 
+    @property
+    def mark(self) -> Mark:
+        """What the run has done."""
+        return self.chain[-1].mark if self.chain else NO_MARK
+
 
 class Failed(Request, frozen=True, kw_only=True):
     """The run can't go on; `chain` is what was executed before."""
@@ -290,6 +299,20 @@ class Adopt(Request, frozen=True, kw_only=True):
     late: Seconds = 0.0
     """Time since a worker is known to have had the step, in seconds: it may have lost it meanwhile."""
     permission: ClassVar[Permission] = Permission.NODE
+
+
+def aged(report: Request, ago: float) -> Request:
+    """Return a report as it is sent so many seconds after its event: an age is the same on every machine."""
+    if not isinstance(report, Adopt | Completed | Ended | Failed):
+        return report
+    changes: dict[str, Any] = {"late": round(min(report.late + ago, MAX_AGO), 3)} if isinstance(report, Adopt) else {}
+    return replace(report, ago=round(min(report.ago + ago, MAX_AGO), 3), **changes)
+
+
+def adoption(report: Request, request: Execute, ago: float) -> Adopt:
+    """Return what must precede a report of that age at a scheduler that does not know its run."""
+    late = ago if isinstance(report, Completed | Returned) else 0.0  # else the run ends with it
+    return Adopt(request=request, ago=ago, late=late)
 
 
 SCHEDULER = (

@@ -76,7 +76,7 @@ class RunRecord:
     limit: float = 0.0
     """Its whole time in seconds, without extensions; 0 until it is known."""
     flexible: bool = True
-    """True if that is the scheduler's default, which workers extend (`dida.chains.budget`)."""
+    """True if that is the scheduler's default, which workers extend (`dida.chains.worker.budget`)."""
     queued: Assignment | None = None
     """The step that was waiting for a thread when its worker last reported."""
     client: str = ""
@@ -124,6 +124,8 @@ class RunRecord:
     """True while it is known from the disk alone: it is started again if no worker reports it."""
     unsaved: bool = False
     """True while its end is not on disk yet: until then nobody may hear of it."""
+    _first_open: int = 0
+    """All steps before this position are confirmed."""
 
     @property
     def bytes(self) -> int:
@@ -172,10 +174,14 @@ class RunRecord:
     @property
     def current(self) -> Assignment | None:
         """The first step that is not confirmed."""
-        for each in self.chain:
-            if each.position not in self.confirmed:
-                return each
-        return None
+        while self._first_open in self.confirmed:
+            self._first_open += 1
+        return self.chain[self._first_open] if self._first_open < len(self.chain) else None
+
+    def reopen(self, position: int) -> bool:
+        """Take a step as not executed. Return True if it was confirmed."""
+        self._first_open = min(self._first_open, position)
+        return self.confirmed.pop(position, None) is not None
 
     def extend(self, left: float, now: float) -> None:
         """Move a flexible deadline: a worker has reported that so many seconds are left."""

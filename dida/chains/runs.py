@@ -3,36 +3,29 @@
 Pure: `now` is in seconds. A run goes on until it is done, failed, cancelled or past its deadline, so every run ends.
 When a worker is lost, another one executes its step again, with what the confirmations reported of the steps before it.
 The counts of the policy follow: each unconfirmed step of a run that goes on counts at its worker, and nothing else
-does; the first of them counts there as being executed. The newest `keep` runs are kept, fewer if they are large.
-
-The module is long because all inputs change the same table and the counts of its policy; they must stay in step.
+does; the first of them counts there as being executed. Lookup, listing and retention are in `dida.chains.run_index`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import dropwhile
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from dida.chains.catalog import Catalog, Places
 from dida.chains.changes import ChangedRuns
-from dida.chains.kept_run import KeptRun, restored
 from dida.chains.losses import ReportedLosses
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, steps, versions_after
-from dida.chains.run_ids import RunIds, computed
+from dida.chains.run_ids import computed
+from dida.chains.run_index import MAX_BYTES, MAX_LOOKED, RunIndex
 from dida.chains.run_record import DOUBT, GRACE, Carried, RunRecord
 from dida.chains.scheduling import LeastActive
-from dida.errors import NO_SUCH_RUN, SUPERSEDED, DidaError, Unavailable
+from dida.errors import SUPERSEDED, DidaError, Unavailable
 from dida.metrics import Durations
 from dida.wire.messages import FIRST, Epoch
 from dida.wire.runs import DONE, FAILED, GOING_ON
 
-MAX_BYTES = 2**28
-"""Memory limit for the outcomes of ended runs, in bytes, however few they are."""
-MAX_LOOKED = 10_000
-"""The most runs that are looked at for one page of a list."""
 SEAL = 1_000_000
 """How far above the known ones the epoch is that no other scheduler's can exceed."""
 SUSPECTS = 10
@@ -45,7 +38,7 @@ MAX_PRINTED = 256 * 1024
 """The most characters that are kept of what the operators of a run print."""
 
 
-class Runs:
+class Runs(RunIndex):
     """The table. `suffix` makes the run ids of this incarnation of the scheduler differ from those of others."""
 
     def __init__(
@@ -57,12 +50,10 @@ class Runs:
         max_bytes: int = MAX_BYTES,
         max_looked: int = MAX_LOOKED,
     ) -> None:
+        super().__init__(suffix, keep, max_bytes, max_looked)
         self.policy = policy
         self.deadline = deadline
-        self.keep = keep
-        self.max_bytes = max_bytes
-        self.max_looked = max_looked
-        self.started = self.done = self.failed = self.dropped = 0
+        self.started = self.done = self.failed = 0
         self.durations = {DONE: Durations(), FAILED: Durations()}
         self.adopted = 0
         """Runs of other incarnations of the scheduler."""
@@ -73,91 +64,11 @@ class Runs:
         self.doubts: dict[str, tuple[int, float]] = {}
         """Runs to the position of the step of which no worker has reported yet that it has it, and since when: they
         were adopted, or a worker was to hand it on."""
-        self.life = suffix
-        self.ids = RunIds()
         self.changed = ChangedRuns()
         self.catalog = Catalog()
         self.losses = ReportedLosses()
-        self._all: dict[str, RunRecord] = {}
-        self._going_on: dict[str, RunRecord] = {}
-        self._ended: dict[str, RunRecord] = {}
-        self._bytes = 0
-        """About the memory that the ended runs take."""
-
-    def __getitem__(self, id: str) -> RunRecord:
-        """Return the run; no-such-run if it is unknown or was dropped. `r7` is enough for a run of this incarnation."""
-        run = self._all.get(id) or self._all.get(f"{id}-{self.life}") or self.ids.in_short(id)
-        if run is None:
-            raise DidaError(NO_SUCH_RUN, id)
-        return run
-
-    def __contains__(self, id: str) -> bool:
-        """Return True if the run with that whole id is known."""
-        return id in self._all
-
-    def reported(self, id: str) -> RunRecord:
-        """Return a run of which a worker has reported; no-such-run if it must report the request first (`adopt`)."""
-        run = self[id]
-        if run.waits:
-            raise DidaError(NO_SUCH_RUN, id)
-        return run
-
-    def newest_first(self) -> Iterator[RunRecord]:
-        """Return all known runs, newest first."""
-        return reversed(self._all.values())
-
-    def page(
-        self, wanted: Callable[[RunRecord], bool], limit: int, first: RunRecord | None = None
-    ) -> tuple[list[RunRecord], RunRecord | None]:
-        """Return the newest `limit` of the `wanted` runs, from `first` on, and the first run of the next page.
-
-        It looks at no more than `max_looked` runs, so there may be fewer though there are more.
-        """
-        found: list[RunRecord] = []
-        runs = self.newest_first()
-        if first is not None:
-            runs = dropwhile(lambda run: run is not first, runs)
-        for looked, run in enumerate(runs):
-            if looked == self.max_looked:
-                return found, run
-            if wanted(run):
-                if len(found) == limit:
-                    return found, run
-                found.append(run)
-        return found, None
-
-    @property
-    def going_on(self) -> int:
-        """The number of runs that have not ended."""
-        return len(self._going_on)
-
-    @property
-    def open(self) -> Collection[RunRecord]:
-        """The runs that have not ended."""
-        return self._going_on.values()
-
-    @property
-    def full(self) -> bool:
-        """True while so many runs go on that there is no room for another one."""
-        return len(self._all) >= self.keep and not self._ended
 
     # --- beginning ------------------------------------------------------------------------------
-
-    def restore(self, kept: KeptRun, now: float) -> None:
-        """Take a run of an earlier incarnation of the scheduler as it was kept on disk."""
-        run = self._all[kept.id] = restored(kept, now)
-        self.ids.keep(run)
-        if run.waits:
-            self._going_on[run.id] = run
-            return
-        self._ended[run.id] = run
-        self._bytes += run.bytes
-        self._make_room()
-
-    @property
-    def waiting(self) -> list[RunRecord]:
-        """The runs that are known from the disk, and that no worker has reported."""
-        return [run for run in self._going_on.values() if run.waits]
 
     def begin_again(self, run: RunRecord, workers: Places, now: float) -> None:
         """Start a waiting run as a new execution, which gets what the storage has of the one before."""
@@ -347,14 +258,6 @@ class Runs:
         self._turn(run)
         self._make_room()
 
-    def _make_room(self) -> None:
-        while self._ended and (len(self._all) > self.keep or self._bytes > self.max_bytes):
-            oldest = self._ended.pop(next(iter(self._ended)))
-            del self._all[oldest.id]
-            self.ids.drop(oldest)
-            self._bytes -= oldest.bytes
-            self.dropped += 1
-
     # --- going on -------------------------------------------------------------------------------
 
     def request(self, run: RunRecord, scheduler: str, storage: tuple[str, ...], view: int, now: float) -> Execute:
@@ -489,7 +392,7 @@ class Runs:
     def _open_again(self, run: RunRecord, position: int) -> None:
         """Take the steps from that position on as not executed."""
         for each in run.chain[position:]:
-            if run.confirmed.pop(each.position, None) is not None:
+            if run.reopen(each.position):
                 self.policy.on_move(each.worker)
         self._turn(run)
 
@@ -733,7 +636,7 @@ class Runs:
         run.round = round
         for each in run.chain[position:]:
             if run.confirmed.get(each.position, round) < round:
-                del run.confirmed[each.position]
+                run.reopen(each.position)
                 self.policy.on_move(each.worker)
         self._turn(run)
 
@@ -762,9 +665,7 @@ class Runs:
         run.carried.clear()
         self._turn(run)
         run.ms = round((now - run.started) * 1000, 3)
-        del self._going_on[run.id]
-        self._ended[run.id] = run
-        self._bytes += run.bytes
+        self._retire(run)
         return run
 
 

@@ -304,7 +304,7 @@ def check(file: Path) -> None:
     from dida.console.application import Application
 
     if file.suffix == ".py":
-        from dida.worker.loading import operators_in
+        from dida.worker.code.loading import operators_in
 
         click.echo(f"{file}: ok, {' '.join(operators_in(file)) or 'no class with a method process_record'}")
         return

@@ -14,7 +14,7 @@ The module is a little long because it has one class for each operation.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, Generic, TypeVar
 
 from msgspec import Struct
@@ -27,9 +27,8 @@ from dida.errors import DidaError, Unavailable
 from dida.records import Change, Record
 from dida.timestamps import Timestamp
 from dida.versions import Version
-from dida.wire.grammar import structure
+from dida.wire.grammar import epoch_in, structure
 from dida.wire.messages import (
-    FIRST,
     Concern,
     Create,
     Delete,
@@ -483,17 +482,6 @@ class VersionsOperation(ClientOperation["list[tuple[Version, str]]"]):
 
 def _versions(pairs: Iterable[Sequence[str]]) -> list[tuple[Version, str]]:
     return [(Version.parse(version), value) for version, value in pairs]
-
-
-class _Named(Struct, frozen=True):
-    """What is read of the object of a reply."""
-
-    epoch: Epoch = FIRST
-
-
-def epoch_in(members: Mapping[str, Any]) -> Epoch:
-    """Return the epoch that the object of a reply names."""
-    return structure(members, _Named).epoch
 
 
 def epoch_of(problem: DidaError) -> Epoch:

@@ -32,16 +32,12 @@ from dida.chains.messages import (
     Ended,
     Execute,
     Failed,
-    Holding,
     Leaving,
-    Reassign,
     Register,
     ReportTo,
-    Returned,
-    Superseded,
 )
-from dida.chains.records import NO_MARK
-from dida.chains.run_record import DOUBT, FOREVER, Carried, RunRecord, summary
+from dida.chains.reported import on_outcome, on_report
+from dida.chains.run_record import DOUBT, FOREVER, RunRecord
 from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError, Unavailable, UserError
@@ -54,7 +50,7 @@ from dida.scheduler.dispatch import Dispatch
 from dida.scheduler.journals import Journals
 from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
-from dida.scheduler.verification import Verification
+from dida.scheduler.verification import SUPERSEDED, Verification
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.wire import grammar
@@ -223,21 +219,7 @@ class SchedulerNode(NodeCommands):
         return run.addCallback(lambda run: self._listed(request, run))
 
     def _listed(self, request: ListRuns, first: RunRecord | None) -> Reply:
-        def wanted(run: RunRecord) -> bool:
-            return (
-                request.state in (None, run.state)
-                and request.application in (None, run.application)
-                and (request.since is None or run.start >= request.since)
-                and (request.record is None or bool(run.wrote(request.record)))
-                and (request.operator is None or any(step.operator == request.operator for step in run.chain))
-            )
-
-        found, following = self.runs.page(wanted, request.limit, first)
-        more = {"next": following.id} if following is not None else {}
-        shown = [summary(run) for run in found]
-        if request.record is not None:
-            shown = [{**each, "wrote": run.wrote(request.record)} for each, run in zip(shown, found, strict=True)]
-        return ok(runs=shown, dropped=self.runs.dropped, **more)
+        return Ok((), self.runs.listing(request, first))
 
     def cmd_changes(self, request: Changes) -> Answer:
         return self._watching.watch(request)
@@ -310,38 +292,14 @@ class SchedulerNode(NodeCommands):
     # --- verbs for workers ----------------------------------------------------------------------
 
     def cmd_completed(self, request: Completed) -> Answer:
-        places = self.workers.reachable if request.choose else None
-        run, position, ms = request.run, request.position, request.ms
-        self.runs.on_printed(run, position, request.printed)
-        carried = Carried.by(request)
-        other = self.runs.on_completed(
-            run, position, self._now(), ms, request.step, request.round, places, request.epoch, carried, request.ago
-        )
-        if request.left:
-            self.runs[run].extend(request.left - request.ago, self._now())
         if self._keeping is not None:
-            self._progressed.add(self.runs[run])
-        return ok(other.worker, other.host, other.port) if other is not None else Ok()
+            self._progressed.add(self.runs.reported(request.run))
+        return on_report(self.runs, request, self.workers.reachable, self._now())
 
-    def cmd_holding(self, request: Holding) -> Answer:
-        now = self._now()
-        return ok(*(step[0] for step in request.steps if not self.runs.on_holding(request.worker, *step, now)))
+    def cmd_reassign(self, request: Request) -> Answer:
+        return on_report(self.runs, request, self.workers.reachable, self._now())
 
-    def cmd_returned(self, request: Returned) -> Answer:
-        self.runs.on_returned(request.run, request.position, request.round, self._now(), request.epoch)
-        return Ok()
-
-    def cmd_superseded(self, request: Superseded) -> Answer:
-        self.runs.on_superseded(request.run, request.by, self._now())
-        return Ok()
-
-    def cmd_reassign(self, request: Reassign) -> Answer:
-        run, position, now = request.run, request.position, self._now()
-        where = self.workers.reachable
-        step = self.runs.on_reassign(
-            run, position, request.avoid, where, now, request.round, request.epoch, request.sure
-        )
-        return ok(step.worker, step.host, step.port, step.attempt, epoch=self.runs[run].epoch)
+    cmd_returned = cmd_superseded = cmd_holding = cmd_reassign
 
     def cmd_leaving(self, request: Leaving) -> Answer:
         self.workers.leave(request.worker)
@@ -356,39 +314,15 @@ class SchedulerNode(NodeCommands):
                 self._save(run)
         return Ok()
 
-    def cmd_ended(self, request: Ended) -> Answer:
+    def cmd_ended(self, request: Ended | Failed) -> Answer:
         def take(epoch: Epoch) -> Reply:
-            self.runs.on_printed(request.run, len(request.chain) - 1, request.printed)
-            run = self.runs.on_ended(request.run, request.chain, request.after, self._now(), request.ago, epoch)
-            return self._told(run)
-
-        mark = request.chain[-1].mark if request.chain else NO_MARK
-        return self._verification.take(self.runs.reported(request.run), request.epoch, mark, take)
-
-    def cmd_failed(self, request: Failed) -> Answer:
-        def take(epoch: Epoch) -> Reply:
-            self.runs.on_printed(request.run, request.position, request.printed, request.traceback)
-            run = self.runs.on_failed(
-                request.run,
-                request.reason,
-                self._now(),
-                request.position,
-                request.chain,
-                request.after,
-                request.round,
-                request.attempt,
-                request.ago,
-                request.lost,
-                epoch,
-            )
-            return self._told(run)
+            run = on_outcome(self.runs, request, epoch, self._now())
+            self._tell(run)
+            return Ok() if run is not None else SUPERSEDED
 
         return self._verification.take(self.runs.reported(request.run), request.epoch, request.mark, take)
 
-    def _told(self, run: RunRecord | None) -> Ok:
-        """Reply to the report of an outcome: `superseded` if it does not count."""
-        self._tell(run)
-        return Ok() if run is not None else Ok(("superseded",))
+    cmd_failed = cmd_ended
 
     # --- runs -----------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from dida.services.node import number
 from dida.services.own_process import shared_reactor
 from dida.services.ports import fail
 from dida.services.stock import stock_folder
-from dida.worker.loading import OperatorFolder
+from dida.worker.code.loading import OperatorFolder
 
 
 class Options(CommonOptions):

@@ -23,12 +23,12 @@ from dida.services.node import (
 )
 from dida.services.ports import fail
 from dida.services.stock import stock_folder
-from dida.worker.confined import check
-from dida.worker.execution import DEFAULT_TIMEOUT, Operators
-from dida.worker.isolation import Bounds
-from dida.worker.loading import OperatorFolder
-from dida.worker.node import WorkerNode
-from dida.worker.printing import Streams
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.confined import check
+from dida.worker.runtime.execution import DEFAULT_TIMEOUT, Operators
+from dida.worker.runtime.isolation import Bounds
+from dida.worker.runtime.printing import Streams
+from dida.worker.server.node import WorkerNode
 
 
 class Options(NodeOptions):

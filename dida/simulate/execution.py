@@ -1,30 +1,30 @@
-"""The execution of a step by a worker of a simulation, and the handoff of its request.
+"""A simulated worker's step: performs the effects of the real state machine (`dida.chains.worker`) in virtual time.
 
-The module is a little long because a step may end in many ways, and all of them are played.
+Its operator is a generator of storage calls, each of which is logged for the checker.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import attrs
 from attrs import define
-from msgspec.structs import replace
 
 from dida import errors
-from dida.chains.journal import MAX_CALLS, Call, History, Hole, Kept, resume
+from dida.chains.journal import MAX_CALLS, Call, History
 from dida.chains.messages import Execute
-from dida.chains.records import Assignment, Mark
-from dida.chains.redo import MAX_ROUNDS, rewound, step_to_redo
-from dida.chains.run_record import GRACE, Carried, RunRecord
+from dida.chains.worker import effects
+from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
+from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
 from dida.simulate.operators import CHANCE, PROGRAMS, RETRIES, Raised
-from dida.timestamps import Timestamp, merged
+from dida.timestamps import merged
 from dida.versions import Version
-from dida.wire.messages import Epoch, Error, Fence, Fenced, No, Ok, Read, Reply, Request, UpdateIf, Write
+from dida.wire.grammar import epoch_in
+from dida.wire.messages import Error, Fence, Fenced, No, Ok, Read, Reply, Request, UpdateIf, Write
 
 if TYPE_CHECKING:
     from dida.simulate.runs import Process, SimulatedRuns
@@ -53,27 +53,20 @@ def result_of(done: Done) -> str:
     return f"{done.version} {done.value}"
 
 
-def epoch_of(reply: Error) -> Epoch:
-    number, by = reply.object["epoch"] if not isinstance(reply.object["epoch"], Epoch) else (0, "")
-    epoch: Epoch = reply.object["epoch"] if isinstance(reply.object["epoch"], Epoch) else Epoch(number, by)
-    return epoch
-
-
 class Execution:
-    """The execution of a step by a worker, and handing on."""
+    """One step on one worker."""
 
-    def __init__(self, runs: SimulatedRuns, worker: Process, request: Execute, log: list[Done] | None = None) -> None:
+    def __init__(self, runs: SimulatedRuns, worker: Process, request: Execute) -> None:
         self.runs = runs
         self.worker = worker
         self.life = worker.life
-        self.received = request
-        self.request = replace(request, meta=_copied(request))
-        self.known: Mapping[int, Kept] = {}
-        self.tries = 0
+        self.request = request
+        self.work = StepMachine(runs.states[worker.name], request, 0.0, str).run()
+        self.mine: list[Done] = []
         self.until = -1
         """Number of the last update that is known: what was delivered after it must be asked for again."""
-        self.log = list(log if log is not None else runs._logs.get((request.meta.run, request.epoch), []))
-        self.log = [done for done in self.log if done.number < request.next * MAX_CALLS]
+        log = runs._logs.get((request.meta.run, request.epoch), [])
+        self.log = [done for done in log if done.number < request.next * MAX_CALLS]
 
     def _alive(self) -> bool:
         return self.worker.alive and self.worker.life == self.life
@@ -103,60 +96,57 @@ class Execution:
             secures=secures,
         )
 
-    # --- beginning ------------------------------------------------------------------------------
+    # --- effects --------------------------------------------------------------------------------
 
-    def begin(self) -> None:
-        if self.request.ask:
-            self._fence()
-        else:
-            self._attempt(History(self.request))
-
-    def _fence(self) -> None:
-        run, epoch = self.request.meta.run, self.request.epoch
-        self.runs.fence(Fence(run, epoch=epoch), self._fenced, self._ask)
+    def resume(self, given: Any = None) -> None:
+        """Give the machine the result of its last effect, and perform the next one."""
+        runs = self.runs
+        try:
+            effect = self.work.throw(given) if isinstance(given, Exception) else self.work.send(given)
+        except StopIteration:
+            return
+        match effect:
+            case effects.Fence(request):
+                runs.fence(Fence(request.meta.run, epoch=request.epoch), self._fenced, self._ask)
+            case effects.Attempt(request, history):
+                self._attempt(request, history)
+            case effects.Secure(_, written):
+                self._secure(dict(written))
+            case effects.Offer(to, request):
+                target = runs.workers[to.worker]
+                runs.ask(self.worker, target, lambda: runs.receive(target, request), self.resume)
+            case effects.Ask(message):
+                runs.ask(self.worker, runs.scheduler, lambda: runs.answer(message), self.resume)
+            case effects.Report():
+                runs.report(self.worker, effect, [*self.log, *self.mine])
+                self.resume()
+            case effects.Pause(seconds):
+                self._later(seconds, self.resume)
 
     def _fenced(self, found: Error | list[Fenced]) -> None:
         if isinstance(found, Error):
-            self._refused(found)
+            self.resume(DidaError(found.code, object=found.object))
             return
-        before = self.request
-        try:
-            self.request, self.known = resume(self.request, found)
-        except Hole as problem:
-            self._fail(str(problem))
+        self.log, self.mine = self._log_of_journal(found), []
+        self.until = max((each.journal.call for shard in found for each in shard.updates), default=-1)
+        self.resume(found)
+
+    def _secure(self, written: dict[int, str]) -> None:
+        if not written or self.runs.plan.replicas == 1:
+            self.resume()
             return
-        if self.request.next != before.next:
-            self._move(before)
-            return
-        self.log = self._log_of_journal(found)
-        self.until = max((number for number, kept in self.known.items() if kept.entry[0] == "u"), default=-1)
-        self._attempt(History(self.request, self.known))
+        (replica, key), meta = written.popitem(), self.request.meta
 
-    def _move(self, before: Execute) -> None:
-        """Forward a request that goes on at another step than it was sent for, and tell the scheduler so."""
-        runs, request = self.runs, replace(self.request, ask=True)
-        self._over()
-        for position in range(before.next, request.next):
-            skipped = replace(request, next=position).with_step(worker=self.worker.name)
-            following = replace(skipped, next=position + 1)
-            self._completed(following, Carried(request.number, request.bytes, request.kept))
-            request = replace(request, chain=following.chain)
-        if request.next < before.next and request.round < MAX_ROUNDS:
-            back = request = self._anew(replace(request, round=request.round + 1))
-            run, now = request.meta.run, runs.cluster
-            self._tell(lambda: runs.table.on_returned(run, back.next, back.round, now.now, back.epoch))
-        self._hand_on(request)
+        def read(reply: Reply) -> None:
+            if not isinstance(reply, Error) or reply.code == errors.NO_SUCH_RECORD:
+                self._secure(written)
+            elif reply.code == errors.LOST_UPDATE:
+                self._refused(reply)
+            else:
+                self.resume(DidaError(reply.code))
 
-    def _completed(self, following: Execute, carried: Carried) -> None:
-        """Report that the step before was executed."""
-        runs, position = self.runs, following.next - 1
-        step, run, at = following.chain[position], following.meta.run, runs.cluster.now
-
-        def take() -> None:
-            now, epoch = runs.cluster.now, following.epoch
-            runs.table.on_completed(run, position, now, 1.0, step, following.round, None, epoch, carried, ago=now - at)
-
-        runs._report(self.worker, following, take)
+        ask = lambda: Read(key, after=meta.after)  # noqa: E731
+        self._ask(self.runs.shard_of(key), ask, read, errors.NO_SUCH_RECORD, avoid=replica, secures=meta.run)
 
     def _log_of_journal(self, shards: list[Fenced]) -> list[Done]:
         """Return the calls of the steps before, as the journal has them: a lost write may have been made again."""
@@ -169,13 +159,11 @@ class Execution:
 
     # --- one attempt ----------------------------------------------------------------------------
 
-    def _attempt(self, history: History) -> None:
-        self.history = history
-        step = self.request.assignment
-        self.versions: dict[str, Version] = dict(self.request.meta.versions)
-        self.after: Timestamp = dict(self.request.meta.after)
-        self.mine: list[Done] = []
-        self.generator = PROGRAMS[step.operator](self.request.meta.run, self.request.previous_output)
+    def _attempt(self, request: Execute, history: History) -> None:
+        self.request, self.history, self.versions = request, history, request.meta.versions
+        self.until = max([self.until, *(done.number for done in self.mine if done.verb != "r" and done.value is None)])
+        self.mine = []
+        self.generator = PROGRAMS[request.assignment.operator](request.meta.run, request.previous_output)
         self._send(None)
 
     def _send(self, result: Any) -> None:
@@ -195,7 +183,7 @@ class Execution:
         try:
             made = self.history.call(verb, key, *rest)
         except DidaError as problem:
-            self._fail(f"not deterministic: {problem}")
+            self._fail(NotDeterministic(problem.words[0]))
             return
         if made.entry is not None and not made.entry.lost:
             self._later(0.0005, lambda: self._from_journal(made))
@@ -240,7 +228,7 @@ class Execution:
             wanted = self.versions.get(key)
             self._ask(
                 shard,
-                lambda: Read(key, wanted, after=self.after),
+                lambda: Read(key, wanted, after=self.request.meta.after),
                 lambda reply: self._has_read(call, wanted, reply),
                 errors.NO_SUCH_RECORD,
                 errors.NO_SUCH_VERSION,
@@ -251,13 +239,15 @@ class Execution:
         if verb == "w":
             self._ask(
                 shard,
-                lambda: Write(key, rest[0], id=id, retry=False, journal=journal, after=self.after),
+                lambda: Write(key, rest[0], id=id, retry=False, journal=journal, after=self.request.meta.after),
                 lambda reply: self._has_updated(call, reply),
             )
         else:
             self._ask(
                 shard,
-                lambda: UpdateIf(key, rest[0], rest[1], id=id, retry=False, journal=journal, after=self.after),
+                lambda: UpdateIf(
+                    key, rest[0], rest[1], id=id, retry=False, journal=journal, after=self.request.meta.after
+                ),
                 lambda reply: self._has_updated(call, reply),
             )
 
@@ -272,12 +262,12 @@ class Execution:
                 self._executed(call, None, reply.code)
                 self._deliver(call, None, reply.code, None)
             elif reply.code == errors.NO_SUCH_VERSION:
-                self._fail("discarded")
+                self._fail(StepFailed("discarded"))
             else:
                 self._refused(reply)
             return
         value, version = reply.words[0], Version.parse(reply.words[1])
-        self.after = merged(self.after, reply.object["after"])
+        self.request.meta.after = merged(self.request.meta.after, reply.object["after"])
         if wanted is None:
             self.history.read(call, value, version)
         self.versions.setdefault(call.key, version)
@@ -292,12 +282,14 @@ class Execution:
             else:
                 self._refused(reply)
             return
-        self.after = merged(self.after, reply.object.get("after", {}))
+        self.request.meta.after = merged(self.request.meta.after, reply.object.get("after", {}))
         if isinstance(reply, Ok):
             version = Version.parse(reply.words[0])
             self.history.updated(call, version, self.runs.shard_of(call.key), len(self.runs.clusters))
             self.versions[call.key] = version
             self._executed(call, version, None)
+            if call.verb == "c":  # committed on all members, so the worker does not secure it
+                self.runs.secured.setdefault(self.request.meta.run, set()).add((call.key, str(version)))
             if call.entry is not None:
                 self.runs.made_again.add((self.request.meta.run, call.number))
             self._deliver(call, version, None, True)
@@ -317,185 +309,31 @@ class Execution:
 
     def _refused(self, error: Error) -> None:
         if error.code == errors.SUPERSEDED:
-            by, request = epoch_of(error), self.request
-            self._over()
-            self._tell(lambda: self.runs.table.on_superseded(request.meta.run, by, self.runs.cluster.now))
+            self.resume(StepSuperseded(epoch_in(error.object)))
         elif error.code == errors.LOST_UPDATE:
-            self._go_back(dict(error.object.get("lost", {})))
+            self.resume(StepLost(dict(error.object.get("lost", {})), _records(self.mine)))
         elif error.code == errors.UNAVAILABLE:
             self._raised(error.code)
         else:
-            self._fail(error.code)
+            self._fail(StepFailed(error.code))
 
     def _raised(self, what: str) -> None:
-        step = self.request.assignment
-        if self.tries >= RETRIES.get(step.operator, 0):
-            self._fail(f"raised {what}")
-            return
-        self.tries += 1
-        if self.history.unsure:
-            number = self.history.number
-            self.request = self._anew(replace(self.request, number=number))
-            self._fence()
-            return
-        meta = replace(self.request.meta, after=self.after)
-        self.request = replace(self.request, meta=meta)
-        updates = [done.number for done in self.mine if done.verb != "r" and done.value is None]
-        self.until = max([self.until, *updates])
-        self.history.begin()
-        self._attempt(self.history)
+        self._fail(StepFailed(f"raised {what}"), RETRIES.get(self.request.assignment.operator, 0))
 
-    def _anew(self, request: Execute) -> Execute:
-        return replace(request, epoch=Epoch(request.epoch.number + 1, self.worker.incarnation), ask=True)
-
-    def _go_back(self, lost: Timestamp) -> None:
-        request = self.request
-        position = step_to_redo(request, lost)
-        if position is None or request.round >= MAX_ROUNDS:
-            self._fail("lost")
-            return
-        self._over()
-        back = self._anew(
-            replace(rewound(request, position, lost), round=request.round + 1, number=self.history.number)
-        )
-        self._tell(
-            lambda: self.runs.table.on_returned(back.meta.run, position, back.round, self.runs.cluster.now, back.epoch)
-        )
-        self._hand_on(back)
-
-    def _over(self) -> None:
-        self.worker.steps.end(self.received)
-
-    def _tell(self, take: Callable[[], object]) -> None:
-        self.runs._report(self.worker, self.request, take)
-
-    def _fail(self, why: str) -> None:
-        request, mark, runs = self.request, self.history.mark if hasattr(self, "history") else Mark(), self.runs
-        step = request.assignment
-        self._over()
-
-        def take(epoch: Epoch) -> RunRecord | None:
-            now = runs.cluster.now
-            return runs.table.on_failed(request.meta.run, why, now, step.position, epoch=epoch)
-
-        self._tell(lambda: runs._outcome(request, mark, [], take))
+    def _fail(self, problem: StepFailed, retries: int = 0) -> None:
+        problem.mark, problem.unsure, problem.retries = self.history.mark, self.history.unsure, retries
+        self.resume(problem)
 
     def _ended(self, output: str) -> None:
         try:
             mark = self.history.end(output)
         except DidaError as problem:
-            self._fail(f"not deterministic: {problem}")
+            self._fail(NotDeterministic(problem.words[0]))
             return
-        request, runs = self.request, self.runs
-        log = [*self.log, *self.mine]
-        meta = replace(request.meta, versions=self.versions, after=self.after)
-        done = replace(request, meta=meta).with_step(
-            output=output, mark=mark, after=dict(self.after), worker=self.worker.name, records=_records(self.mine)
-        )
-        run, position = done.meta.run, done.next
-        runs._finished.setdefault(run, []).append((done.epoch, log))
-        if position + 1 == done.size:
-            self._secure(
-                done, log, {d.version.replica: d.key for d in log if d.version is not None and d.value is None}
-            )
-            return
-        self._over()
-        carried = Carried(self.history.number, self.history.bytes, self.history.travelling())
-        following = replace(done, next=position + 1, ask=self.history.more, **carried._asdict())
-        runs._logs[(run, done.epoch)] = log
-        self._completed(following, carried)
-        self._hand_on(following)
-
-    def _secure(self, done: Execute, log: list[Done], written: dict[int, str]) -> None:
-        """Copy what the run has written to a second storage node, then report its end."""
-        if written and self.runs.plan.replicas > 1:
-            replica, key = written.popitem()
-
-            def read(reply: Reply) -> None:
-                if isinstance(reply, Error) and reply.code == errors.LOST_UPDATE:
-                    self._refused(reply)
-                    return
-                self._secure(done, log, written)
-
-            ask = lambda: Read(key, latest=False, after=self.after)  # noqa: E731
-            self._ask(self.runs.shard_of(key), ask, read, errors.NO_SUCH_RECORD, avoid=replica, secures=done.meta.run)
-            return
-        runs, chain = self.runs, done.chain
-        self._over()
-
-        def take(epoch: Epoch) -> RunRecord | None:
-            return runs.table.on_ended(done.meta.run, chain, self.after, runs.cluster.now, epoch=epoch)
-
-        self._tell(lambda: runs._outcome(done, chain[-1].mark, log, take))
-
-    def _hand_on(self, request: Execute, sure: bool = True, told: bool = False) -> None:
-        """Send the request to the worker of its next step; ask for another one if that does not take it.
-
-        `told`: the scheduler was asked for a worker, and is to hear who has it.
-        """
-        runs, target = self.runs, self.runs.workers[request.assignment.worker]
-        unsure, sent, refused = 0.0, runs.cluster.now, False
-
-        def arrive() -> None:
-            nonlocal unsure, refused
-            unsure = GRACE if target.steps.has_ended(request) else 0.0
-            refused = not sure and not target.steps.covers(request)
-            if not refused:
-                runs._receive(target, request)
-
-        def taken() -> None:
-            if refused:
-                failed(True)
-            elif told or request.ask:
-                at = runs.cluster.now
-
-                def adopt() -> None:
-                    now = runs.cluster.now
-                    runs.table.on_adopt(request, now, now - at, late=now - sent + unsure)
-
-                runs._report(self.worker, request, adopt)
-
-        def failed(certain: bool) -> None:
-            self._reassign(request, sure and certain)
-
-        runs._send(self.worker, self.life, target, arrive, taken, failed)
-
-    def _reassign(self, request: Execute, sure: bool) -> None:
-        runs = self.runs
-        answer: list[tuple[Assignment, Epoch]] = []
-        elsewhere = [False]
-
-        def ask() -> None:
-            run, avoid = request.meta.run, (request.assignment.worker,)
-            try:
-                try:
-                    runs.table[run]
-                except DidaError:
-                    runs.table.on_adopt(request, runs.cluster.now)
-                step = runs.table.on_reassign(
-                    run, request.next, avoid, runs._places(), runs.cluster.now, request.round, request.epoch, sure
-                )
-                answer[:] = [(step, runs.table[run].epoch)]
-            except DidaError as problem:
-                elsewhere[0] = problem.code != errors.UNAVAILABLE
-
-        def answered() -> None:
-            if answer:
-                step, epoch = answer[0]
-                again = request.with_step(worker=step.worker, host=step.host, port=step.port, attempt=step.attempt)
-                fresh = epoch != request.epoch
-                self._hand_on(replace(again, epoch=epoch, ask=request.ask or fresh), sure or fresh, told=True)
-            elif not elsewhere[0]:
-                self._later(AGAIN, lambda: self._reassign(request, sure))
-
-        runs._send(
-            self.worker,
-            self.life,
-            runs.scheduler,
-            ask,
-            answered,
-            lambda certain: self._later(AGAIN, lambda: self._hand_on(request, sure, told=True)),
-        )
+        run, epoch = self.request.meta.run, self.request.epoch
+        log = self.runs._logs[run, epoch] = [*self.log, *self.mine]
+        self.runs._finished.setdefault(run, []).append((epoch, log))
+        self.resume(Outcome(output, _records(self.mine), mark))
 
 
 def _records(log: list[Done]) -> tuple[Access, ...]:
@@ -515,8 +353,3 @@ def _as_made(done: Done, version: Version | None) -> Done:
     if done.value is not None or version in (None, done.version):
         return done
     return attrs.evolve(done, version=version)
-
-
-def _copied(request: Execute) -> Any:
-    meta = request.meta
-    return replace(meta, versions=dict(meta.versions), after=dict(meta.after))

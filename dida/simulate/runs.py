@@ -1,7 +1,7 @@
 """Runs in a simulation: chains over the simulated storage, with a scheduler and workers that die and pause.
 
 The rules that keep the effects of a run to those of one execution are those of nodes: the scheduler's table of runs
-(`dida.chains.runs`), the journal (`dida.chains.journal`), the steps of a worker (`dida.chains.steps`). What lies
+(`dida.chains.runs`), the journal (`dida.chains.journal`), the steps of a worker (`dida.chains.worker`). What lies
 between them, messages and operators, is played here: messages get lost, and are sent again; an operator is a generator
 that yields its storage calls. In the end the updates of each run must be those of the execution whose outcome was
 taken, and what that execution has read must lie between them.
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any
@@ -25,21 +24,24 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.journal import borne_out
-from dida.chains.messages import Execute
-from dida.chains.records import Mark
+from dida.chains.messages import Adopt, Ended, Execute, Failed, adoption, aged
+from dida.chains.reported import on_outcome, on_report
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
-from dida.chains.steps import Steps
-from dida.errors import DidaError
+from dida.chains.worker.deltas import Deltas
+from dida.chains.worker.effects import Report
+from dida.chains.worker.reports import Outcomes
+from dida.chains.worker.state import WorkerState
+from dida.errors import DidaError, Unreachable
 from dida.replication.store import Store
-from dida.simulate.execution import AGAIN, Done, Execution, epoch_of, result_of
+from dida.simulate.execution import AGAIN, Done, Execution, result_of
 from dida.simulate.network import Cluster
 from dida.simulate.node import Node
 from dida.simulate.operators import CHANCE, INITIAL, PROGRAMS
 from dida.simulate.plan import NEVER, Plan
 from dida.wire import grammar
-from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Reply, Request, UpdateIf, Write
+from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
 from dida.wire.runs import DONE, GOING_ON
 
 WORKERS = 3
@@ -63,7 +65,6 @@ class Process:
     alive: bool = True
     paused: bool = False
     backlog: deque[tuple[int, Callable[[], None]]] = Factory(deque)
-    steps: Steps = Factory(Steps)
 
     @property
     def incarnation(self) -> str:
@@ -95,6 +96,13 @@ class Told:
     """The updates of the run that the storage had then: key and version."""
 
 
+def _reply(answer: Callable[[], Reply]) -> Reply:
+    try:
+        return answer()
+    except DidaError as problem:
+        return Error(problem.code, problem.words)
+
+
 class SimulatedRuns:
     """The scheduler, the workers and the runs of one simulation."""
 
@@ -107,6 +115,7 @@ class SimulatedRuns:
         self.wrong = wrong
         self.calm = False
         self.workers = {f"w{n}": Process(f"w{n}") for n in range(1, WORKERS + 1)}
+        self.states = {name: self._new_state(worker) for name, worker in self.workers.items()}
         self.scheduler = Process("sc")
         self.table = self._new_table()
         self.lost_at: dict[str, float] = {}
@@ -211,6 +220,9 @@ class SimulatedRuns:
             table.policy.on_worker(id)
         return table
 
+    def _new_state(self, worker: Process) -> WorkerState:
+        return WorkerState(worker.name, worker.incarnation, lambda: self.cluster.now, Outcomes(), deltas=Deltas(long=1))
+
     def _places(self) -> dict[str, tuple[str, int]]:
         return {id: (id, 1) for id, worker in self.workers.items() if worker.alive}
 
@@ -248,24 +260,20 @@ class SimulatedRuns:
             return
         process.life += 1
         process.alive = True
-        process.steps = Steps()
         self.cluster.say(f"{process.name} STARTS as {process.incarnation}")
         if process is self.scheduler:
             self.table = self._new_table()
             self.table.began = self.cluster.now
             self.lost_at = {}
             for worker in self.workers.values():
-                self._adopt(worker)
+                worker.do(worker.life, partial(self._adopt, worker))
+        else:
+            self.states[process.name] = self._new_state(process)
 
     def _adopt(self, worker: Process) -> None:
-        """A worker reports its steps in hand to a scheduler that has connected."""
-        since = self.cluster.now
-        for request, _ in list(worker.steps.requests("sc:1")):
-            worker.do(worker.life, partial(self._report, worker, request, partial(self._take_adopted, request, since)))
-
-    def _take_adopted(self, request: Execute, since: float) -> None:
-        late = self.cluster.now - since
-        self.table.on_adopt(request, self.cluster.now, late, late=late)
+        """A worker reports its steps to a scheduler that has connected."""
+        for report in self.states[worker.name].on_scheduler("sc:1"):
+            self.report(worker, report)
 
     # --- the scheduler --------------------------------------------------------------------------
 
@@ -288,7 +296,7 @@ class SimulatedRuns:
 
     def _dispatch(self, run: RunRecord) -> None:
         """Send the current step of a run to its worker."""
-        step, table, life = run.current, self.table, self.scheduler.life
+        step, table = run.current, self.table
         if step is None or run.state != GOING_ON:
             return
         request = table.request(run, "sc:1", (), 0, self.cluster.now)
@@ -305,76 +313,69 @@ class SimulatedRuns:
             elif not sure:
                 table.anew(run)
 
-        def taken() -> None:
-            run.progress = max(run.progress, self.cluster.now)
+        def answered(reply: Reply | DidaError) -> None:
+            if isinstance(reply, Ok):
+                run.progress = max(run.progress, self.cluster.now)
+            else:
+                refused(isinstance(reply, Error | Unreachable))
 
         worker = self.workers[step.worker]
-        self._send(self.scheduler, life, worker, lambda: self._receive(worker, request), taken, refused)
+        self.ask(self.scheduler, worker, lambda: self.receive(worker, request), answered)
 
-    def _send(
-        self,
-        source: Process,
-        life: int,
-        target: Process,
-        arrive: Callable[[], None],
-        acknowledged: Callable[[], None],
-        failed: Callable[[bool], None],
+    def ask(
+        self, source: Process, target: Process, arrive: Callable[[], Reply], then: Callable[[Reply | DidaError], None]
     ) -> None:
-        """Send a message; `failed` is called with whether it certainly did not arrive."""
-        rng, at = self.rng, self.cluster.at
-        if not target.alive:
-            at(0.002, lambda: source.do(life, lambda: failed(True)))
-            return
-        there = target.life
-        fate = rng.random() if not self.calm else 1.0
-        if fate < 0.03:  # it gets lost
-            at(LOSS, lambda: source.do(life, lambda: failed(False)))
-            return
-        done = [False]
+        """Send a request, which `arrive` answers. `then` gets the reply, or the reason why there is none."""
+        life, there, at, done = source.life, target.life, self.cluster.at, False
+
+        def answer(reply: Reply | DidaError) -> None:
+            nonlocal done
+            if not done:
+                done = True
+                then(reply)
+
+        def back(seconds: float, reply: Reply | DidaError) -> None:
+            at(seconds, lambda: source.do(life, lambda: answer(reply)))
 
         def took() -> None:
-            arrive()
-            if fate >= 0.06:  # else the acknowledgement gets lost
-                at(0.001, lambda: source.do(life, answer))
+            reply = _reply(arrive)
+            if fate >= 0.06:  # else the reply gets lost
+                back(0.001, reply)
 
-        def answer() -> None:
-            if not done[0]:
-                done[0] = True
-                acknowledged()
+        fate = self.rng.random() if not self.calm else 1.0
+        if source is target:
+            then(_reply(arrive))
+        elif not target.alive:
+            back(0.002, Unreachable())
+        elif fate < 0.03:  # the request gets lost
+            back(LOSS, DidaError(errors.TIMED_OUT))
+        else:
+            at(0.001 + self.rng.random() * 0.003, lambda: target.do(there, took))
+            back(LOSS + 0.5, DidaError(errors.TIMED_OUT))
 
-        def late() -> None:
-            if not done[0]:
-                done[0] = True
-                failed(False)
-
-        at(0.001 + rng.random() * 0.003, lambda: target.do(there, took))
-        at(LOSS + 0.5, lambda: source.do(life, late))
-
-    def _report(
-        self,
-        worker: Process,
-        request: Execute,
-        take: Callable[[], object],
-        after: Callable[[], None] | None = None,
-        at: float | None = None,
-    ) -> None:
+    def report(self, worker: Process, report: Report, log: Sequence[Done] = ()) -> None:
         """Report to the scheduler until it acknowledges; a scheduler that does not know the run adopts it first."""
-        life, since = worker.life, self.cluster.now if at is None else at
+        life, since = worker.life, self.cluster.now
 
-        def arrive() -> None:
-            try:
-                take()
-            except DidaError as problem:
-                if problem.code == errors.NO_SUCH_RUN:
-                    now = self.cluster.now
-                    self.table.on_adopt(request, now, now - since, late=now - since)
-                    with suppress(DidaError):
-                        take()
+        def arrive() -> Reply:
+            ago = self.cluster.now - since
+            if report.request.meta.run not in self.table and not isinstance(report.message, Adopt):
+                self.answer(adoption(report.message, report.request, ago))
+            return self.answer(aged(report.message, ago), log)
 
-        def again(sure: bool) -> None:
-            self.cluster.at(AGAIN, lambda: worker.do(life, lambda: self._report(worker, request, take, after, since)))
+        def answered(reply: Reply | DidaError) -> None:
+            if isinstance(reply, DidaError):
+                self.cluster.at(AGAIN, lambda: worker.do(life, send))
 
-        self._send(worker, life, self.scheduler, arrive, after or (lambda: None), again)
+        send = partial(self.ask, worker, self.scheduler, arrive, answered)
+        send()
+
+    def answer(self, message: Request, log: Sequence[Done] = ()) -> Reply:
+        """Answer a worker as a scheduler does. `log`: the calls of the execution whose outcome the message is."""
+        if isinstance(message, Ended | Failed):
+            self._outcome(message, list(log))
+            return Ok()
+        return on_report(self.table, message, self._places(), self.cluster.now)
 
     def _take(self, run: RunRecord | None, log: list[Done]) -> None:
         """Note the outcome that the scheduler has taken."""
@@ -440,11 +441,13 @@ class SimulatedRuns:
 
         ask(len(found), lambda: request, fenced)
 
-    def _outcome(
-        self, request: Execute, mark: Mark, log: list[Done], take: Callable[[Epoch], RunRecord | None]
-    ) -> None:
+    def _outcome(self, request: Ended | Failed, log: list[Done]) -> None:
         """Take an outcome as a scheduler does."""
-        run = self.table[request.meta.run]
+
+        def take(epoch: Epoch) -> RunRecord | None:
+            return on_outcome(self.table, request, epoch, self.cluster.now)
+
+        run = self.table[request.run]
         if run.sealed or run.state != GOING_ON or request.epoch < run.epoch:
             self._take(take(request.epoch), log)
             return
@@ -455,9 +458,9 @@ class SimulatedRuns:
                 return
             if isinstance(found, Error):
                 if found.code == errors.SUPERSEDED:
-                    table.on_superseded(run.id, epoch_of(found), self.cluster.now)
+                    table.on_superseded(run.id, grammar.epoch_in(found.object), self.cluster.now)
                 return
-            good = borne_out(mark, found)
+            good = borne_out(request.mark, found)
             table.on_sealed(run, epoch, self.cluster.now, good)
             if good:
                 self._take(take(epoch), log)
@@ -470,11 +473,15 @@ class SimulatedRuns:
 
     # --- workers --------------------------------------------------------------------------------
 
-    def _receive(self, worker: Process, request: Execute) -> None:
-        if worker.steps.begin(request, self.cluster.now):
-            Execution(self, worker, request).begin()
-        elif (by := worker.steps.superseding(request)) is not None:
-            self._report(worker, request, lambda: self.table.on_superseded(request.meta.run, by, self.cluster.now))
+    def receive(self, worker: Process, request: Execute) -> Reply:
+        """Answer `execute` as a worker does."""
+        meta = replace(request.meta, versions=dict(request.meta.versions), after=dict(request.meta.after))
+        reply, todo = self.states[worker.name].on_execute(replace(request, meta=meta))
+        if isinstance(todo, Execute):
+            Execution(self, worker, todo).resume()
+        elif todo is not None:
+            self.report(worker, todo)
+        return reply
 
     # --- the storage ----------------------------------------------------------------------------
 
@@ -549,8 +556,8 @@ class SimulatedRuns:
         for run, told in self.told.items():
             if told.state != DONE:
                 # an update does not outlive what its run has read before it, unless in another shard
-                discarded = told.output == "discarded" and self.plan.max_versions > 1000 and len(self.clusters) == 1
-                stuck = "was not confirmed within" in told.output
+                discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
+                stuck = "was not confirmed within" in told.output or "did not get the request" in told.output
                 if stuck or discarded or ("deterministic" in told.output and CHANCE not in self.started[run]):
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue

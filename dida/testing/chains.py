@@ -34,7 +34,7 @@ from dida.records import Record
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.versions import Version
 from dida.wire.messages import Epoch
-from dida.worker.loading import OperatorFolder
+from dida.worker.code.loading import OperatorFolder
 
 __all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
 

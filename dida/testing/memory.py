@@ -40,7 +40,7 @@ from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import Create, Delete, Replace, UpdateIf
 from dida.wire.texts import parted, plain, plain_version
-from dida.worker.run_storage import RunStorage
+from dida.worker.runtime.run_storage import RunStorage
 
 ADDRESS = StorageAddress(1, "memory", Address("memory", 1))
 TICK = 0.001

@@ -27,7 +27,7 @@ from msgspec import structs
 from dida.errors import BadRequest, UnknownVerb
 from dida.permissions import Permission
 from dida.versions import Version
-from dida.wire.messages import Error, Form, No, Ok, Reply, Request, Several, form_of
+from dida.wire.messages import FIRST, Epoch, Error, Form, No, Ok, Reply, Request, Several, form_of
 
 MAX_LINE = 2**20
 """Default limit of a line in bytes, without its line end."""
@@ -377,6 +377,15 @@ def wordless(verb: str, members: bytes, tag: str | None = None) -> bytes:
     """Return the line of a verb without words; `members` is its object."""
     line = verb.encode() if tag is None else b"#%b %b" % (tag.encode(), verb.encode())
     return line if members == b"{}" else b"%b %b" % (line, members)
+
+
+class _WithEpoch(msgspec.Struct, frozen=True):
+    epoch: Epoch = FIRST
+
+
+def epoch_in(members: Mapping[str, Any]) -> Epoch:
+    """Return the epoch that the object of a reply names."""
+    return structure(members, _WithEpoch).epoch
 
 
 def with_ignored(reply: Reply, ignored: Sequence[str]) -> Reply:

@@ -19,7 +19,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 
-from dida.worker.sources import Parts, Stamp, Text, Unreadable, compiled, neighbourly, stamp_of
+from dida.worker.code.sources import Parts, Stamp, Text, Unreadable, compiled, neighbourly, stamp_of
 
 __path__: list[str] = []  # it is a package, whose modules the finder below finds
 PREFIX = __name__ + "."

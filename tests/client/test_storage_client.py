@@ -17,7 +17,7 @@ from dida.errors import DidaError, Unavailable, UserError
 from dida.interfaces import IStorage, Record
 from dida.versions import Version
 from dida.wire.messages import Error, Read, Write
-from dida.worker.run_storage import RunStorage
+from dida.worker.runtime.run_storage import RunStorage
 from tests.support.fakes import FakeCluster, refused, the_reactor, until
 from tests.support.runs import step_request
 

@@ -31,8 +31,8 @@ from dida.testing.chains import _driven
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.versions import Version
 from dida.wire.messages import Epoch
-from dida.worker.remote import execute, look
-from dida.worker.run_storage import RunStorage
+from dida.worker.runtime.remote import execute, look
+from dida.worker.runtime.run_storage import RunStorage
 from tests.support.clusters import StorageCluster
 from tests.support.engines import CONNECTED, cluster_of
 from tests.support.fakes import the_reactor, until

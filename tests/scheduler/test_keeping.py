@@ -17,9 +17,9 @@ from dida.disk.run_table import NotNow, Row, RunTable
 from dida.scheduler import keeping
 from dida.scheduler.keeping import DISK_FAILED, Keeping
 from dida.wire.messages import Error, Ok, Write
-from dida.worker.execution import Operators
-from dida.worker.loading import OperatorFolder
-from dida.worker.node import WorkerNode
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.execution import Operators
+from dida.worker.server.node import WorkerNode
 from tests.support.fakes import refused, the_reactor, until
 from tests.support.schedulers import Silent, System
 

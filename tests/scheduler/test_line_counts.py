@@ -9,9 +9,9 @@ import pytest
 import pytest_twisted
 from twisted.internet.defer import gatherResults
 
+from dida.chains.worker.timing import Timing
 from dida.wire.grammar import LineBuffer
 from dida.wire.messages import Ok
-from dida.worker.timing import Timing
 from tests.support.schedulers import System
 
 OPERATORS = """

@@ -21,7 +21,7 @@ from dida.scheduler.node import SchedulerNode
 from dida.wire import grammar
 from dida.wire.messages import FIRST, NODE, Error, Ok, Reply, Request, UpdateIf, vocabulary
 from dida.wire.runs import Drain
-from dida.worker.node import WorkerNode
+from dida.worker.server.node import WorkerNode
 from tests.support.fakes import Port, refused, the_reactor, until
 from tests.support.schedulers import TIMING, VERBS, Silent, System
 

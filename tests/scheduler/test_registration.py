@@ -8,10 +8,10 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, globalLogPublisher
 from zope.interface import provider
 
 from dida.addresses import Address
+from dida.chains.worker.timing import Timing as WorkerTiming
 from dida.scheduler.node import SchedulerNode
 from dida.scheduler.workers import Timing
 from dida.wire.messages import Error, Ok
-from dida.worker.timing import Timing as WorkerTiming
 from tests.support.fakes import refused, the_reactor, until
 from tests.support.schedulers import TIMING, System
 

@@ -13,7 +13,7 @@ from dida.errors import UserError
 from dida.services import engines
 from dida.services.node import Listening
 from dida.services.worker import Options, makeService
-from dida.worker.node import WorkerNode
+from dida.worker.server.node import WorkerNode
 from tests.support.fakes import the_reactor
 from tests.support.netcat import ask
 from tests.support.nodes import NodeProcess, free_port

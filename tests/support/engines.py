@@ -17,10 +17,10 @@ from threading import Thread
 import pytest
 
 from dida.engines.engine import EngineAway, OnOver
-from dida.worker.remote import look
+from dida.worker.runtime.remote import look
 from tests.support.nodes import environment, free_port, until
 
-RUN = "import sys; from dida.worker.remote import execute; execute(sys.stdin.read())"
+RUN = "import sys; from dida.worker.runtime.remote import execute; execute(sys.stdin.read())"
 
 
 class LocalEngine:

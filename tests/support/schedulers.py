@@ -22,9 +22,9 @@ from dida.scheduler.workers import Timing
 from dida.wire import grammar
 from dida.wire.messages import NODE, Error, Ok, Ping, Reply, Request, SchedulerAt, vocabulary
 from dida.wire.runs import ListOperators
-from dida.worker.execution import Operators
-from dida.worker.loading import OperatorFolder
-from dida.worker.node import WorkerNode
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.execution import Operators
+from dida.worker.server.node import WorkerNode
 from tests.support.fakes import FakeCluster, Port, refused, the_reactor
 from tests.support.nodes import free_port
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dida.engines.engine import CONNECT, EngineAway
-from dida.worker.remote import execute, look
+from dida.worker.runtime.remote import execute, look
 from tests.support.engines import CONNECTED, Cluster, DaskCluster, cluster_of
 from tests.support.netcat import object_of
 from tests.support.nodes import ROOT, free_port, until

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from dida.worker.confined import entrance, landlock_version
+from dida.worker.runtime.confined import entrance, landlock_version
 from tests.support.nodes import environment
 
 ATTACK = """
 import os, resource, signal, socket, subprocess, sys
-from dida.worker.confined import enclose, limit
+from dida.worker.runtime.confined import enclose, limit
 limit(2**30, 5.0)
 enclose(sys.argv[1], "/usr", sys.argv[2])
 try:

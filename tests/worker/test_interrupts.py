@@ -14,8 +14,8 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from dida.timestamps import covers
-from dida.worker import interrupts as module
-from dida.worker.interrupts import Blocked, interrupts
+from dida.worker.runtime import interrupts as module
+from dida.worker.runtime.interrupts import Blocked, interrupts
 
 
 @pytest.fixture(autouse=True)

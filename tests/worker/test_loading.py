@@ -13,8 +13,7 @@ from typing import Any
 
 import pytest
 
-from dida.worker.loaded import Loader
-from dida.worker.loading import (
+from dida.worker.code.loading import (
     AmbiguousOperator,
     BrokenFile,
     FolderMissing,
@@ -23,7 +22,8 @@ from dida.worker.loading import (
     NoSuchOperator,
     OperatorFolder,
 )
-from dida.worker.sources import Text
+from dida.worker.code.sources import Text
+from dida.worker.loaded import Loader
 
 OPERATOR = """
 class {name}:

@@ -14,7 +14,6 @@ import pytest_twisted
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.process import ProcessReader, ProcessWriter
-from twisted.internet.task import deferLater
 from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, globalLogPublisher
 from zope.interface import provider
 
@@ -33,6 +32,10 @@ from dida.chains.messages import (
 )
 from dida.chains.records import Assignment, Meta
 from dida.chains.redo import rewound
+from dida.chains.worker.effects import Pause
+from dida.chains.worker.handoff import Handoff
+from dida.chains.worker.step import StepMachine
+from dida.chains.worker.timing import Timing
 from dida.engines.engine import Engine
 from dida.errors import DidaError
 from dida.interfaces import Access
@@ -42,14 +45,11 @@ from dida.protocols.links import ReconnectingClient, Taker
 from dida.versions import Version
 from dida.wire.messages import NODE, Epoch, Error, Ok, Read, Reply, Request, Status, Write, vocabulary
 from dida.wire.runs import Drain, ListOperators
-from dida.worker import handover
-from dida.worker.attempts import Attempts
-from dida.worker.engines import EngineSteps
-from dida.worker.execution import Operators
-from dida.worker.handover import Handoff
-from dida.worker.loading import OperatorFolder
-from dida.worker.node import WorkerNode
-from dida.worker.timing import Timing
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.engines import EngineSteps
+from dida.worker.runtime.execution import Operators
+from dida.worker.server import driver
+from dida.worker.server.node import WorkerNode
 from tests.support.fakes import FakeCluster, Port, refused, the_reactor, until
 
 reactor = the_reactor()
@@ -243,7 +243,7 @@ async def test_a_run_that_outgrows_the_line(stage: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_the_time_that_a_silent_worker_costs(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """A run has no more time left after its request was sent to a worker that did not answer."""
-    monkeypatch.setattr(handover, "HOP_TIMEOUT", 0.3)
+    monkeypatch.setattr(driver, "HOP_TIMEOUT", 0.3)
     stage.operator("return input")
     asked: list[Execute] = []
 
@@ -446,13 +446,13 @@ async def test_a_bug_of_the_worker(
     """A step that ends in a bug of the worker has failed, in the search for another worker, too; its log tells what the
     bug was."""
 
-    async def bug(*arguments: Any) -> None:
-        await deferLater(reactor, 0)
+    def bug(*arguments):
+        yield Pause(0)
         raise kind("a bug")
 
     stage.operator("return ''", ASYNC)
     worker = stage.workers["w1"]
-    monkeypatch.setattr(Attempts, "secure", bug)
+    monkeypatch.setattr(StepMachine, "_end_run", bug)
     monkeypatch.setattr(Handoff, "send", bug)
     text = "on w1: a bug at this worker; its log has the details"
     assert await stage.reason() == f"Op at position 0 {text}"
@@ -803,15 +803,28 @@ async def test_a_step_that_has_ended_where_it_is_handed_to(stage: Stage) -> None
     assert stage.told.adopted[1].late >= 1
 
 
+def on_receipt(monkeypatch, intercept):
+    """Pass the reply to each hand-off through `intercept(reply, then)`."""
+    perform, resume, offering = driver.StepTask.perform, driver.StepTask.resume, {}
+
+    def performed(task, effect):
+        offering[task] = isinstance(effect, driver.Offer)
+        return perform(task, effect)
+
+    def resumed(task, given):
+        if offering.get(task):
+            intercept(given, lambda reply: resume(task, reply))
+        else:
+            resume(task, given)
+
+    monkeypatch.setattr(driver.StepTask, "perform", performed)
+    monkeypatch.setattr(driver.StepTask, "resume", resumed)
+
+
 @pytest_twisted.ensureDeferred
 async def test_a_receipt_that_is_read_late(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker that hands on was paused: the other one may have died since, before this scheduler began."""
-    try_planned = Handoff.try_planned
-
-    def paused(self: Handoff, request: Execute, then: Any) -> None:
-        try_planned(self, request, lambda came: the_reactor().callLater(0.2, then, came))
-
-    monkeypatch.setattr(Handoff, "try_planned", paused)
+    on_receipt(monkeypatch, lambda came, then: reactor.callLater(0.2, then, came))
     stage.operator("return 'out'")
     request = stage.request("Op@w1", "Op@w2")
     gone = replace(request.chain[1], worker="gone", port=refused().port)
@@ -824,19 +837,15 @@ async def test_a_receipt_that_is_read_late(stage: Stage, monkeypatch: pytest.Mon
 async def test_a_worker_that_is_asked_again_begins_nothing(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its receipt is lost, and no scheduler begins another execution. It may have been restarted since: then it would
     execute the step again under the same ids, and take the first execution's updates for its own."""
-    try_planned = Handoff.try_planned
     replies: list[Any] = []
 
-    def unheard(self: Handoff, request: Execute, then: Any) -> None:
-        def lose(came: Any) -> None:
-            replies.append(came)
-            if len(replies) == 2:
-                stage.workers["w2"].steps._known.clear()  # as after a restart
-            then(DidaError("timed-out") if len(replies) < 3 else Error("superseded"))
+    def lose(came, then):
+        replies.append(came)
+        if len(replies) == 2:
+            stage.workers["w2"].steps._known.clear()  # as after a restart
+        then(DidaError("timed-out") if len(replies) < 3 else Error("superseded"))
 
-        try_planned(self, request, lose)
-
-    monkeypatch.setattr(Handoff, "try_planned", unheard)
+    on_receipt(monkeypatch, lose)
     stage.operator("return 'out'")
     await stage.outcome(stage.request("Op@w1", "Op@w2"))
     await until(lambda: len(replies) == 3)
@@ -1264,7 +1273,16 @@ def test_a_process_ends_with_its_worker(tmp_path: Path, body: str) -> None:
     """An operator in a process of its own does not outlive its worker, whatever it does, and leaves no traceback."""
     (tmp_path / "ops.py").write_text(HEAD + PLAIN.format(name="Op", body=f"self.storage.write('begun', ''); {body}"))
     (hears, told), (heard, says) = os.pipe(), os.pipe()
-    arguments = [sys.executable, "-m", "dida.worker.isolated", str(tmp_path), str(tmp_path), str(2**40), "60", ""]
+    arguments = [
+        sys.executable,
+        "-m",
+        "dida.worker.runtime.isolated",
+        str(tmp_path),
+        str(tmp_path),
+        str(2**40),
+        "60",
+        "",
+    ]
     command = f"import os; os.dup2({says}, 3); os.execv({sys.executable!r}, {arguments})"
     meta = {"run": "r1", "scheduler": "localhost:1"}
     task = {"operator": "Op", "meta": meta, "input": "", "previous_output": "", "deadline": 5.0}

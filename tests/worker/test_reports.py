@@ -16,8 +16,8 @@ from dida.errors import Unavailable
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import Taker
 from dida.wire.messages import Error, Ok, Request
-from dida.worker import reports as module
-from dida.worker.reports import ReportQueue
+from dida.worker.server import reports as module
+from dida.worker.server.reports import ReportQueue
 
 HERE = Address("127.0.0.1", 2000)
 STEP = Assignment("Shout", 0, "w1", "127.0.0.1", 4001)

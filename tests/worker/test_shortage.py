@@ -11,12 +11,12 @@ import pytest
 import pytest_twisted
 
 from dida.chains.messages import Ended, Failed
+from dida.chains.worker.timing import Timing
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
 from dida.wire.messages import Error
-from dida.worker.isolation import OperatorProcess
-from dida.worker.loading import LoadingError, OperatorFolder
-from dida.worker.timing import Timing
+from dida.worker.code.loading import LoadingError, OperatorFolder
+from dida.worker.runtime.isolation import OperatorProcess
 from tests.support.fakes import the_reactor
 from tests.worker.test_node import PLAIN, Stage, stage, warnings
 

@@ -10,7 +10,7 @@ from pathlib import Path
 PROGRAM = """
 import threading
 from pathlib import Path
-from dida.worker.temporary import own_folder
+from dida.worker.code.temporary import own_folder
 folder = Path(own_folder())
 (folder / "file").touch()
 for thread in threading.enumerate():

@@ -28,10 +28,10 @@ from dida.protocols.clock import sleep
 from dida.security.client import Access
 from dida.wire.messages import Error, Reply
 from dida.worker import loaded
-from dida.worker.isolated import execute as execute_task
-from dida.worker.loading import load
-from dida.worker.printing import Printed, Streams
-from dida.worker.unpacked import Unpacked
+from dida.worker.code.loading import load
+from dida.worker.code.unpacked import Unpacked
+from dida.worker.runtime.isolated import execute as execute_task
+from dida.worker.runtime.printing import Printed, Streams
 
 SPARE = 5.0
 """Time for the worker's reply beside the deadline of a storage call, in seconds."""
@@ -62,7 +62,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     files: Mapping[str, bytes]
     """The operator's file and those that it may import, by their names in the folder."""
     step: Mapping[str, Any]
-    """As a separate process gets it (`dida.worker.isolated`)."""
+    """As a separate process gets it (`dida.worker.runtime.isolated`)."""
 
 
 def versions() -> str:

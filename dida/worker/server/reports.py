@@ -21,11 +21,11 @@ from twisted.logger import Logger
 
 from dida import errors
 from dida.addresses import Address
-from dida.chains.messages import Adopt, Completed, Ended, Execute, Failed, Returned
-from dida.errors import DidaError, Unreachable
+from dida.chains.messages import MAX_AGO, Ended, Execute, Failed, adoption, aged
+from dida.errors import DidaError
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import Taker
-from dida.wire.messages import Error, Ok, Reply, Request, verb_of
+from dida.wire.messages import Error, Reply, Request, verb_of
 
 MAX_WAITING = 20_000
 """The most reports that wait for schedulers; the oldest is dropped for a newer one."""
@@ -40,8 +40,6 @@ PAUSES = (0.05, 0.1, 0.2, 0.5, 1.0)
 """Pauses between attempts to reach a scheduler, in seconds; the last one repeats."""
 AT_THE_MOMENT = 0.001
 """Age up to which an outcome is sent without its age, in seconds."""
-MAX_AGO = 86_400.0
-"""The highest age that is sent, in seconds."""
 
 _log = Logger()
 
@@ -79,22 +77,18 @@ class _Scheduler:
 
 
 class ReportQueue:
-    """The reports of one worker; `on_idle` is called when none is left.
-
-    `choose_timeout`: time-out for asking a scheduler who executes the next step, in seconds.
-    """
+    """The reports of one worker; `on_idle` is called when none is left."""
 
     def __init__(
         self,
         reactor: Any,
         pool: ConnectionPool,
         on_idle: Callable[[], None],
-        choose_timeout: float,
+        choose_timeout: float = 0.0,  # unused; released callers pass it
         max_outcomes: int = MAX_OUTCOMES,
         max_waiting: int = MAX_WAITING,
         at_once: int = AT_ONCE,
     ) -> None:
-        self.choose_timeout = choose_timeout
         self.max_outcomes = max_outcomes
         self.max_waiting = max_waiting
         self.at_once = at_once
@@ -183,24 +177,6 @@ class ReportQueue:
             _, oldest = self._outcomes.pop(next(iter(self._outcomes)))
             self._bytes -= oldest.bytes
 
-    async def choose(self, scheduler: Address, done: Completed, following: Execute) -> Execute:
-        """Report a step, and ask who executes the next one; if nobody replies, it is the one that is planned in
-        `following`."""
-        try:
-            reply = await self._pool.ask(scheduler.host, scheduler.port, done, self.choose_timeout)
-        except DidaError as problem:
-            done = replace(done, choose=False)
-            self.tell(scheduler, done, following)
-            if not isinstance(problem, Unreachable):  # it may have chosen another one
-                self.tell(scheduler, Adopt(request=following), following)
-            return following
-        if not isinstance(reply, Ok):
-            self.tell(scheduler, replace(done, choose=False), following)
-        elif len(reply.words) >= 3 and reply.words[2].isdigit():
-            worker, host, port = reply.words[:3]
-            return following.with_step(worker=worker, host=host, port=int(port))
-        return following
-
     def _send_waiting(self, scheduler: _Scheduler) -> None:
         scheduler.sending = None
         self._send(scheduler)
@@ -217,12 +193,8 @@ class ReportQueue:
         return min(max(0.0, now - report.at), MAX_AGO)
 
     def _dated(self, report: Report) -> Request:
-        """Return the message; an outcome, or a step in hand, carries its age, which is the same on every machine."""
-        ago, message = self._ago(report), report.message
-        if ago <= AT_THE_MOMENT or not isinstance(message, Adopt | Completed | Ended | Failed):
-            return message
-        changes: dict[str, Any] = {"late": round(message.late + ago, 3)} if isinstance(message, Adopt) else {}
-        return replace(message, ago=round(min(message.ago + ago, MAX_AGO), 3), **changes)
+        ago = self._ago(report)
+        return report.message if ago <= AT_THE_MOMENT else aged(report.message, ago)
 
     def _ask(self, report: Report, message: Request, take: Taker) -> None:
         to = report.to.address
@@ -230,9 +202,7 @@ class ReportQueue:
 
     def _answered(self, report: Report, came: Reply | DidaError) -> None:
         if isinstance(came, Error) and came.code == errors.NO_SUCH_RUN:
-            ago = round(self._ago(report), 3)
-            late = ago if isinstance(report.message, Completed | Returned) else 0.0  # else the run ends with it
-            adopt = Adopt(request=report.request, ago=ago, late=late)
+            adopt = adoption(report.message, report.request, round(self._ago(report), 3))
             self._ask(report, adopt, partial(self._adopted, report))
         else:
             self._acknowledged(report, came)

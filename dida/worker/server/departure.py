@@ -6,7 +6,7 @@ refused, and its sender takes another worker.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.defer import Deferred, succeed
@@ -27,7 +27,7 @@ _log = Logger()
 
 
 class Draining:
-    """The shutdown of the worker `me`. `spawn` owns the notifications; `in_hand` returns the number of unfinished
+    """The shutdown of the worker `me`. `in_hand` returns the number of unfinished
     steps; `on_end` is called when the worker may end."""
 
     def __init__(
@@ -35,7 +35,7 @@ class Draining:
         reactor: Any,
         me: str,
         pool: ConnectionPool,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        idle: Callable[[], bool],
         in_hand: Callable[[], int],
         on_end: Callable[[], None],
     ) -> None:
@@ -44,7 +44,8 @@ class Draining:
         self._reactor = reactor
         self._me = me
         self._pool = pool
-        self._spawn = spawn
+        self._idle = idle
+        self._notifying = 0
         self._in_hand = in_hand
         self._schedulers: dict[Address, None] = {}
         self._late: IDelayedCall | None = None
@@ -57,7 +58,7 @@ class Draining:
         if len(self._schedulers) > MAX_SCHEDULERS:
             del self._schedulers[next(iter(self._schedulers))]
         if self.begun:
-            self._spawn(self._take_leave(scheduler))
+            self._take_leave(scheduler)
 
     def begin(self, request: Drain, ends: bool = False) -> Deferred[Reply]:
         """Begin the shutdown. The reply comes when all is finished, or reports at the request's deadline that it is
@@ -76,7 +77,7 @@ class Draining:
             self._late = self._reactor.callLater(request.within, self._end)
             _log.info("drained: {count} operators in hand", count=self._in_hand())
             for scheduler in self._schedulers:
-                self._spawn(self._take_leave(scheduler))
+                self._take_leave(scheduler)
 
         def waits_no_more(result: Any) -> Any:
             if answer in self._waiting:
@@ -89,8 +90,8 @@ class Draining:
         return answer.addBoth(waits_no_more).addTimeout(request.deadline, self._reactor, not_yet)
 
     def on_idle(self) -> None:
-        """End if the worker is shutting down: nothing is going on."""
-        if self.begun:
+        """End if the worker is shutting down and nothing is left to do."""
+        if self.begun and not self._notifying and self._idle():
             self._end()
 
     def stop(self) -> None:
@@ -99,11 +100,15 @@ class Draining:
             self._late.cancel()
         self._late = None
 
-    async def _take_leave(self, scheduler: Address) -> None:
-        try:
-            await self._pool.ask(scheduler.host, scheduler.port, Leaving(self._me), HOP_TIMEOUT)
-        except DidaError:
-            _log.info("{to} was not notified that {id} is leaving", to=scheduler, id=self._me)
+    def _take_leave(self, scheduler: Address) -> None:
+        def answered(reply: Reply | DidaError) -> None:
+            if isinstance(reply, DidaError):
+                _log.info("{to} was not notified that {id} is leaving", to=scheduler, id=self._me)
+            self._notifying -= 1
+            self.on_idle()
+
+        self._notifying += 1
+        self._pool.send(scheduler.host, scheduler.port, Leaving(self._me), HOP_TIMEOUT, answered)
 
     def _end(self) -> None:
         if self._late is None:

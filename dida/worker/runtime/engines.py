@@ -1,7 +1,7 @@
 """The engines of a worker, and the steps that they execute for it.
 
 The worker owns such a step as it owns one in a process: its time-out, its tries and its storage calls are here. The
-engine gets a text with a ticket; the process that executes it connects and shows that (`dida.worker.remote`). The first
+engine gets a text with a ticket; the process that executes it connects and shows that (`remote`). The first
 one to do so has the step, so an engine that starts it twice executes it once. The end of that connection is the end of
 the try, and without its ticket what still runs there has no effect.
 """
@@ -28,11 +28,11 @@ from dida.errors import BAD_REQUEST, UNAVAILABLE
 from dida.protocols import tls
 from dida.protocols.lines import LineServer, ok
 from dida.wire.messages import Error, Reply
-from dida.worker.isolation import CALLS, MAX_CALLS, MAX_LINE, answered
-from dida.worker.printing import Printed
-from dida.worker.remote import Home, Task, versions
-from dida.worker.run_storage import RunStorage
-from dida.worker.threads import Threads, TimedOut
+from dida.worker.runtime.isolation import CALLS, MAX_CALLS, MAX_LINE, answered
+from dida.worker.runtime.printing import Printed
+from dida.worker.runtime.remote import Home, Task, versions
+from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.runtime.threads import Threads, TimedOut
 
 AGAIN = 1.0
 """Pause before another attempt to reach an engine, in seconds."""

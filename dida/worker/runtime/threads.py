@@ -18,7 +18,7 @@ from attrs import define, field, frozen
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from dida.chains.budget import Budget
+from dida.chains.worker.budget import Budget
 from dida.protocols.deadlines import Deadline, Deadlines
 from dida.protocols.shortage import Lacking
 

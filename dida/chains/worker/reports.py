@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 from msgspec.structs import replace
-from twisted.logger import Logger
 
-from dida.addresses import Address
 from dida.chains.journal import mark_before
 from dida.chains.messages import Completed, Ended, Execute, Failed
 from dida.chains.records import NO_MARK, Assignment, Mark
 from dida.chains.texts import MAX_REASON, bounded
+from dida.chains.worker.deltas import LONG_CHAIN
 from dida.timestamps import Timestamp
 from dida.wire import grammar
 from dida.wire.messages import Request
-from dida.worker.reports import ReportQueue
 
 SPARE = 500
 """Room on a line for its tag, and for another worker's id and host, in bytes."""
 SHORT_REASON = 60
 """Characters of a reason that is not shortened any further."""
 NO_ROOM = "(not kept: the line of this step has no room for it)"
-
-_log = Logger()
 
 
 class LineTooLong(Exception):
@@ -31,8 +27,7 @@ class LineTooLong(Exception):
 class Outcomes:
     """The outcomes of one worker's steps. No line is longer than `max_line` bytes."""
 
-    def __init__(self, reports: ReportQueue, max_line: int) -> None:
-        self._reports = reports
+    def __init__(self, max_line: int = grammar.MAX_LINE) -> None:
         self._max_line = max_line
 
     def completed(self, following: Execute, printed: str, choose: bool) -> Completed:
@@ -58,27 +53,26 @@ class Outcomes:
             printed=printed and self._fitting(printed, (step,), _most_carried(following)),
         )
 
-    def ended(self, scheduler: Address, request: Execute, printed: str) -> None:
-        """Report the end of the run; raise LineTooLong if no line can carry its outputs."""
+    def ended(self, request: Execute, printed: str) -> Ended:
+        """Return the report of the run's end; raise LineTooLong if no line can carry its outputs."""
         kept = self._fitting(printed, request.chain)
         run, after = request.meta.run, request.meta.after
         ended = Ended(run=run, chain=request.chain, epoch=request.epoch, after=after, printed=kept)
         self.check(ended, request.chain)
-        self._reports.tell(scheduler, ended, request)
+        return ended
 
     def failed(
         self,
-        scheduler: Address,
         request: Execute,
-        at: Assignment,
         why: str,
         bare: bool = False,
         lost: Timestamp | None = None,
         printed: str = "",
         mark: Mark = NO_MARK,
         trace: str = "",
-    ) -> None:
-        """Report that the run can't go on. `bare`: without the steps before, which the scheduler knows."""
+    ) -> Failed:
+        """Return the report of the run's failure. `bare`: without the steps before, which the scheduler knows."""
+        at = request.assignment
         reason = bounded(f"{at.operator} at position {at.position} {why}", MAX_REASON)
         failed = Failed(
             run=request.meta.run,
@@ -102,8 +96,7 @@ class Outcomes:
             failed = replace(
                 failed, reason=f"{failed.reason[: len(failed.reason) * 3 // 4]}…", printed="", traceback=""
             )
-        _log.warn("run {run}: {reason}", run=failed.run, reason=reason)
-        self._reports.tell(scheduler, failed, request)
+        return failed
 
     def _fits(self, failed: Failed) -> bool:
         return len(grammar.encode(failed)) + SPARE <= self._max_line
@@ -111,6 +104,12 @@ class Outcomes:
     def fitting(self, request: Execute) -> Execute:
         """Return the request, without known values if it does not fit on a line with them; raise LineTooLong if it does
         not fit without them either."""
+        if request.size > LONG_CHAIN:  # measure the chain once, then only what each step adds
+            added = request.chain[request.next - 1 : request.next] if request.chain_bytes else request.chain
+            size = request.chain_bytes + sum(len(grammar.encode_object(step)) + 1 for step in added)
+            request = replace(request, chain_bytes=size)
+            if 2 * size + _most_carried(request) < self._max_line:  # the meta record repeats the steps' keys
+                return request
         try:
             self.check(request, request.chain)
         except LineTooLong:

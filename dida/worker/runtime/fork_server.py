@@ -1,9 +1,9 @@
 """The process from which those of operators are forked. It has imported what they need, which takes them ten times as
 long as to be forked.
 
-    python -m dida.worker.fork_server
+    python -m dida.worker.runtime.fork_server
 
-Its worker (`dida.worker.forks`) sends a line of JSON for each, with a number and the words of `dida.worker.isolated`,
+Its worker (`forks`) sends a line of JSON for each, with a number and the words of `isolated`,
 and the descriptors 0 to 3 of the process. It gets `NUMBER pid PID`, and in the end `NUMBER ended STATUS`, as from
 `waitpid`; or `NUMBER failed ERRNO`. This process has no threads, and ends with its worker.
 """
@@ -22,7 +22,7 @@ from contextlib import suppress
 
 import twisted.internet.task  # noqa: F401 - most files of operators import it, and it takes long
 
-from dida.worker.isolated import main
+from dida.worker.runtime.isolated import main
 
 DESCRIPTORS = 4
 

@@ -20,35 +20,32 @@ from attrs import evolve, frozen
 from twisted.internet.defer import Deferred, DeferredSemaphore, maybeDeferred
 from twisted.python.failure import Failure
 
-from dida.chains.budget import Budget
 from dida.chains.journal import History
 from dida.chains.messages import Execute
-from dida.chains.records import NO_MARK, KnownValue, Mark
+from dida.chains.records import Mark
 from dida.chains.texts import NotAnOutput, Raised, output_of, raised, shown
+from dida.chains.worker.attempts import MAX_PAUSE
+from dida.chains.worker.budget import Budget
+from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.client.blocking import BlockingStorage
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.interfaces import ENGINES
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
-from dida.records import Access
-from dida.timestamps import Timestamp
 from dida.wire import grammar
-from dida.wire.messages import Epoch
-from dida.worker.forks import Forks
-from dida.worker.interrupts import interrupts
-from dida.worker.isolation import Bounds, OperatorProcess, environment, task_of
-from dida.worker.loading import OperatorFolder
-from dida.worker.loops import AsyncioStorage, Loop, Loops
-from dida.worker.printing import LogOfSteps, Printed
-from dida.worker.run_storage import RunStorage
-from dida.worker.threads import Threads, TimedOut
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.forks import Forks
+from dida.worker.runtime.interrupts import interrupts
+from dida.worker.runtime.isolation import Bounds, OperatorProcess, environment, task_of
+from dida.worker.runtime.loops import AsyncioStorage, Loop, Loops
+from dida.worker.runtime.printing import LogOfSteps, Printed
+from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.runtime.threads import Threads, TimedOut
 
 if TYPE_CHECKING:
-    from dida.worker.engines import EngineSteps
+    from dida.worker.runtime.engines import EngineSteps
 
-MAX_PAUSE = 3600.0
-"""The longest pause between two attempts, in seconds."""
 MAX_RETRIES = 1000
 DEFAULT_TIMEOUT = 30.0
 """The default of --operator-timeout, in seconds."""
@@ -58,21 +55,6 @@ STUCK_IMPORTS = 50
 """Files of operators whose import may never end, before no other one is loaded."""
 ASYNCIO_TEXTS = ("no running event loop", "no current event loop", "await wasn't used with future")
 """Texts of asyncio's errors where no loop runs."""
-
-
-class StepFailed(Exception):
-    """The step failed; its text goes to the client."""
-
-    lack: str = ""
-    """What this worker lacked for it: another one may be able to do it."""
-    trace: str = ""
-    """The traceback of the operator's exception, for the log."""
-    unsure: bool = False
-    """True if a call had no reply: another try is a new execution."""
-    mark: Mark = NO_MARK
-    """What the run had done."""
-    tried: Execute | None = None
-    """The request of the last try, whose epoch and numbers are used."""
 
 
 def engine_option(engine: str) -> str:
@@ -86,43 +68,6 @@ class EngineLacking(StepFailed):
     def __init__(self, engine: str) -> None:
         self.lack = engine_option(engine)
         super().__init__(f"was not executed: the worker lacks {self.lack}")
-
-
-class NotDeterministic(StepFailed):
-    """The operator, executed again, makes other calls when it sees the same: no further try can succeed."""
-
-
-class StepSuperseded(Exception):
-    """Another execution of the run goes on, in the epoch `by`: this one has stopped."""
-
-    tried: Execute | None = None
-
-    def __init__(self, by: Epoch) -> None:
-        super().__init__(f"superseded {by}")
-        self.by = by
-
-
-class StepLost(Exception):
-    """An update that the step depended on was lost with a storage node; `lost` are the streams."""
-
-    tried: Execute | None = None
-
-    def __init__(self, lost: Timestamp, records: tuple[Access, ...]) -> None:
-        super().__init__("lost")
-        self.lost = lost
-        self.records = records
-
-
-@frozen
-class Outcome:
-    """The outcome of a step; the run's timestamp is in the request's meta record."""
-
-    output: str
-    records: tuple[Access, ...]
-    mark: Mark
-    """What the run has done by the end of the step."""
-    known: tuple[KnownValue, ...]
-    """What it has read or written, for its next step."""
 
 
 @frozen
@@ -154,10 +99,6 @@ class ExecutionPolicy:
     def own_thread(self, asynchronous: bool) -> bool:
         """Return True if it is executed in a thread of the worker."""
         return not (asynchronous or self.engine) and self.isolation == "thread"
-
-    def pause(self, tries: int) -> float:
-        """Return the pause after so many retries, in seconds."""
-        return min(self.backoff * float(2 ** min(tries, 30)), MAX_PAUSE)
 
 
 @frozen
@@ -230,17 +171,6 @@ class Operators:
         self.loading.stop()
         self.loops.stop()
 
-    def policy(self, name: str) -> ExecutionPolicy:
-        """Return what the class of that name defines; the worker's defaults if the class is unknown."""
-        kind = self.folder.known(name)
-        return self._policy(kind) if kind is not None else ExecutionPolicy(self.timeout)
-
-    def _policy(self, kind: type[Any]) -> ExecutionPolicy:
-        try:
-            return policy_of(kind, self.timeout)
-        except StepFailed:
-            return ExecutionPolicy(self.timeout)
-
     async def names(self) -> OperatorNames:
         """Return the names of the operators."""
 
@@ -293,7 +223,7 @@ class Operators:
         except StepFailed as problem:
             problem.lack = problem.lack or self.lack()
             problem.unsure = bool(storage.unanswered) or history.unsure
-            problem.mark = history.mark
+            problem.mark, problem.retries, problem.backoff = history.mark, policy.retries, policy.backoff
             raise
         return Outcome(output, storage.records, mark, storage.known)
 

@@ -23,9 +23,9 @@ from zope.interface import implementer
 from dida.interfaces import IStorage
 from dida.records import Record
 from dida.versions import Version
-from dida.worker.printing import Printed
-from dida.worker.run_storage import RunStorage
-from dida.worker.threads import TimedOut
+from dida.worker.runtime.printing import Printed
+from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.runtime.threads import TimedOut
 
 BLOCKED_AFTER = 1.0
 """Time-out for a loop to process the cancellation of an operator, in seconds."""

@@ -15,7 +15,7 @@ from typing import Any
 
 from twisted.logger import Logger
 
-from dida.worker.isolated import log_all
+from dida.worker.runtime.isolated import log_all
 
 MAX_PRINTED = 64 * 1024
 """The most bytes that are kept of what a step prints."""

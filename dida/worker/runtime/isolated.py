@@ -1,4 +1,4 @@
-"""One execution of an operator in a separate process, which a worker starts: `python -m dida.worker.isolated FOLDER …`.
+"""One execution of an operator in a separate process: `python -m dida.worker.runtime.isolated FOLDER …`.
 
 The process reads its task as a line of JSON from standard input, and writes the outcome to descriptor 3. A call of the
 storage is a line there, and its reply one on standard input: the worker has the connections and the ids of the updates.
@@ -27,8 +27,8 @@ from dida.records import Record
 from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.texts import plain, plain_version
-from dida.worker.confined import enclose, limit
-from dida.worker.loading import OperatorFolder, load
+from dida.worker.code.loading import OperatorFolder, load
+from dida.worker.runtime.confined import enclose, limit
 
 TO_WORKER = 3
 """The descriptor for lines to the worker."""

@@ -13,8 +13,8 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from dida.addresses import Address
-from dida.chains.budget import Budget
 from dida.chains.messages import HOP_TIMEOUT, Execute, Holding
+from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire.messages import Ok, Reply
@@ -30,32 +30,26 @@ _log = Logger()
 
 
 class HeldSteps:
-    """The budgets of the steps on the worker `me`. `cancel` is called with runs that have ended meanwhile."""
+    """Reports the budgets of a worker's steps. `cancel` is called with runs that have ended meanwhile."""
 
     def __init__(
-        self, reactor: Any, me: str, pool: ConnectionPool, max_line: int, cancel: Callable[[str], object]
+        self, reactor: Any, state: WorkerState, pool: ConnectionPool, max_line: int, cancel: Callable[[str], object]
     ) -> None:
         self._reactor = reactor
-        self._me = me
+        self._me = state.id
         self._pool = pool
         self._per_line = max(1, max_line // ENTRY_BYTES)
         self._cancel = cancel
-        self._steps: dict[Budget, Execute] = {}
+        self._steps = state.budgets
+        self._latest = ""
         self._timer: IDelayedCall | None = None
         self._looked = 0.0
 
-    def add(self, request: Execute) -> Budget:
-        """Start a step's clock; `remove` it when the step ends."""
-        budget = Budget(request, self._reactor.seconds())
-        self._steps[budget] = request
+    def watch(self, request: Execute) -> None:
+        """Report until no step is left: one is about to begin."""
+        self._latest = request.assignment.operator
         if self._timer is None:
             self._plan()
-        return budget
-
-    def remove(self, budget: Budget) -> None:
-        """Forget a step that has ended."""
-        self._note_stall()
-        del self._steps[budget]
 
     def stop(self) -> None:
         """Send no more snapshots."""
@@ -70,8 +64,8 @@ class HeldSteps:
     def _note_stall(self) -> None:
         stalled = self._reactor.seconds() - self._looked
         if stalled > STALL:
-            self._looked += stalled
-            names = sorted({each.assignment.operator for budget, each in self._steps.items() if not budget.queued})
+            running = (each.assignment.operator for budget, each in self._steps.items() if not budget.queued)
+            names = sorted({self._latest, *running})
             _log.warn(
                 "this worker was unresponsive for {seconds:.0f} s while running {names}:"
                 ' if an operator holds the GIL, give it isolation = "process"',
@@ -81,9 +75,9 @@ class HeldSteps:
 
     def _report(self) -> None:
         self._timer = None
+        self._note_stall()
         if not self._steps:
             return
-        self._note_stall()
         self._plan()
         held: dict[str, list[tuple[str, float, bool]]] = {}
         for budget, request in self._steps.items():

@@ -20,7 +20,8 @@ _log = Logger()
 class DebugReporter:
     """The debug output of one worker; nothing waits for it."""
 
-    def __init__(self, worker: str, pool: ConnectionPool) -> None:
+    def __init__(self, worker: str, pool: ConnectionPool, on: bool = False) -> None:
+        self.on = on
         self.to: Address | None = None
         """The address of the collector, if there is one."""
         self.dropped = 0

@@ -1,4 +1,4 @@
-"""The processes of one worker's operators, forked by `dida.worker.fork_server`."""
+"""The processes of one worker's operators, forked by `dida.worker.runtime.fork_server`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from twisted.internet.process import ProcessReader, ProcessWriter
 from twisted.internet.protocol import Factory, ProcessProtocol, Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from dida.worker.fork_server import DESCRIPTORS
+from dida.worker.runtime.fork_server import DESCRIPTORS
 
 PATIENCE = 1.0
 """Time in which the server takes a request, in seconds."""
@@ -89,7 +89,7 @@ class Forks(Protocol):
         self._read = b""
 
     def start(self, protocol: ProcessProtocol, words: Sequence[str], lost: Lost) -> None:
-        """Start a process with these words, for `dida.worker.isolated`. Raises OSError."""
+        """Start a process with these words, for `dida.worker.runtime.isolated`. Raises OSError."""
         control = self._control or self._start_server()
         number, ends, given = next(self._numbers), dict[int, int](), list[int]()
         try:
@@ -113,7 +113,7 @@ class Forks(Protocol):
     def _start_server(self) -> socket.socket:
         control, theirs = socket.socketpair()
         with theirs:
-            command = [sys.executable, "-m", "dida.worker.fork_server"]
+            command = [sys.executable, "-m", "dida.worker.runtime.fork_server"]
             ends = {0: theirs.fileno(), 1: 1, 2: 2}
             self._reactor.spawnProcess(ProcessProtocol(), command[0], command, env=self._environment(), childFDs=ends)
         with control:

@@ -26,8 +26,8 @@ from dida.chains.texts import raised
 from dida.errors import DidaError, UserError
 from dida.records import is_class_name
 from dida.worker import loaded
+from dida.worker.code.sources import Outline, Parts, Stamp, Text, engine_of, processes, stamp_of
 from dida.worker.loaded import Loader
-from dida.worker.sources import Outline, Parts, Stamp, Text, engine_of, processes, stamp_of
 
 MAX_FILES = 5000
 """The most files of a folder, the nearest ones; also the most sub-folders."""

@@ -1,4 +1,4 @@
-"""Operators in separate processes, which are killed at their time-outs (see `dida.worker.isolated`)."""
+"""Operators in separate processes, which are killed at their time-outs (see `dida.worker.runtime.isolated`)."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from dida.chains.messages import Execute
 from dida.errors import BAD_REQUEST, BadRequest, DidaError
 from dida.versions import Version
 from dida.wire import grammar
-from dida.worker.confined import entrance
-from dida.worker.forks import Forks
-from dida.worker.isolated import TO_WORKER
-from dida.worker.printing import Printed
-from dida.worker.run_storage import RunStorage
-from dida.worker.sources import Parts
-from dida.worker.temporary import own_folder, remove
+from dida.worker.code.sources import Parts
+from dida.worker.code.temporary import own_folder, remove
+from dida.worker.runtime.confined import entrance
+from dida.worker.runtime.forks import Forks
+from dida.worker.runtime.isolated import TO_WORKER
+from dida.worker.runtime.printing import Printed
+from dida.worker.runtime.run_storage import RunStorage
 
 MAX_LINE = 4 * 1024 * 1024
 """The most bytes of one line from the process."""
@@ -140,7 +140,7 @@ class OperatorProcess(ProcessProtocol):
         if not before:
             forks.start(self, words, self._lost)
             return
-        command = [*before, sys.executable, "-m", "dida.worker.isolated", *words]
+        command = [*before, sys.executable, "-m", "dida.worker.runtime.isolated", *words]
         ends = {0: "w", **dict.fromkeys(OUTPUT, "r"), TO_WORKER: "r"}
         reactor.spawnProcess(self, command[0], command, env=environment(), childFDs=ends)
 

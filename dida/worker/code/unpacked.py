@@ -13,7 +13,7 @@ from threading import Lock
 import msgspec
 
 from dida.worker import loaded
-from dida.worker.temporary import own_folder
+from dida.worker.code.temporary import own_folder
 
 BY_VALUE = "__main__"
 """Part of the directory's path, and so of its modules' names, which other machines cannot import. Dask sends a task

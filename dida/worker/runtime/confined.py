@@ -18,7 +18,7 @@ import sys
 from contextlib import suppress
 
 from dida.errors import UserError
-from dida.worker.calls import LINUX, can_forbid, forbid
+from dida.worker.runtime.calls import LINUX, can_forbid, forbid
 
 OPEN_FILES = 1024
 MORE_PROCESSES = 500
@@ -65,7 +65,7 @@ def landlock_version() -> int:
 def readable(operators: str) -> list[str]:
     """Return the files and folders that an operator in the sandbox may read: not the one in which its worker runs."""
     packages = [path for path in sys.path if os.path.basename(path) in ("site-packages", "dist-packages")]
-    own = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+    own = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
     settings = [os.path.join("/etc", name) for name in SETTINGS]
     found = (*READABLE, *settings, sys.prefix, sys.base_prefix, *packages, own, operators)
     return list(dict.fromkeys(map(os.path.realpath, found)))

@@ -1,0 +1,97 @@
+"""The attempts at a step: fencing older executions, and retries."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dida import errors
+from dida.chains.journal import History, Hole, resume
+from dida.chains.messages import Execute
+from dida.chains.worker.budget import Budget
+from dida.chains.worker.effects import (
+    Attempt,
+    Fence,
+    NotDeterministic,
+    Outcome,
+    Pause,
+    StepFailed,
+    StepLost,
+    StepSuperseded,
+    Work,
+)
+from dida.chains.worker.state import WorkerState
+from dida.errors import DidaError
+from dida.wire.grammar import epoch_in
+
+MAX_PAUSE = 3600.0
+"""The longest pause between two attempts, in seconds."""
+
+
+class StepMoved(Exception):
+    """The journal says that the run goes on at another step."""
+
+    def __init__(self, request: Execute) -> None:
+        super().__init__(f"goes on at position {request.next}")
+        self.request = request
+
+
+class Attempts:
+    """The attempts at one step. `request` is always that of the latest one."""
+
+    def __init__(self, worker: WorkerState, request: Execute, budget: Budget) -> None:
+        self.request = request
+        self._worker = worker
+        self._budget = budget
+
+    def execute(self) -> Work[tuple[Outcome, History]]:
+        """Call the operator until it succeeds. Raises StepFailed, StepLost, StepSuperseded and StepMoved."""
+        history = (yield from self._fence()) if self.request.ask else History(self.request)
+        tries = 0
+        failed: StepFailed | None = None
+        while True:
+            versions = dict(self.request.meta.versions)
+            try:
+                return (yield Attempt(self.request, history, self._budget)), history
+            except (StepFailed, StepLost) as problem:
+                self.request = replace(self.request, number=history.number)
+                if isinstance(problem, NotDeterministic) and failed is not None:
+                    failed.args, failed.mark = (f"{failed}; then, {problem}",), problem.mark
+                    raise failed from None
+                if isinstance(problem, StepLost | NotDeterministic) or problem.lack:
+                    raise
+                failed = problem
+            pause = min(failed.backoff * 2.0 ** min(tries, 30), MAX_PAUSE)
+            in_time = self._budget.exempt or pause < self._budget.left(self._worker.now())
+            if tries >= failed.retries or not in_time:
+                failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
+                raise failed
+            tries += 1
+            self._worker.counts["retried"] += 1
+            yield Pause(pause)
+            again = replace(self.request, meta=replace(self.request.meta, versions=versions))
+            self.request = again.with_step(attempt=again.assignment.attempt + 1)
+            if failed.unsure:
+                self.request = self._worker.anew(self.request)
+                history = yield from self._fence()
+            else:
+                try:
+                    history.begin()
+                except Hole as hole:
+                    failed.args = (f"{failed}, and can't be tried again: {hole}",)
+                    raise failed from None
+
+    def _fence(self) -> Work[History]:
+        """Fence older executions, and return the step's calls as the journal has them."""
+        try:
+            shards = yield Fence(self._budget.stamp(self.request, self._worker.now()))
+            request, known = resume(replace(self.request, chain_bytes=0), shards)
+        except DidaError as problem:
+            if problem.code == errors.SUPERSEDED:
+                raise StepSuperseded(epoch_in(problem.object)) from None
+            raise StepFailed(f"was not executed again: its run's journal cannot be read: {problem}") from None
+        except Hole as problem:
+            raise StepFailed(f"cannot be executed again: {problem}") from None
+        if request.next != self.request.next:
+            raise StepMoved(request)
+        self.request = request
+        return History(request, known)

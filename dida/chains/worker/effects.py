@@ -1,0 +1,122 @@
+"""What a worker's state machine asks its driver to do, and how an attempt can end."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any, TypeVar
+
+from msgspec import Struct
+
+from dida.chains.journal import History
+from dida.chains.messages import Execute
+from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark
+from dida.chains.worker.budget import Budget
+from dida.records import Access
+from dida.timestamps import Timestamp
+from dida.wire.messages import Epoch, Request
+
+
+class Fence(Struct, frozen=True):
+    """Fence the run's older executions. Gives each shard's reply (none without storage), or raises DidaError."""
+
+    request: Execute
+
+
+class Attempt(Struct, frozen=True):
+    """Call the operator once. Gives an Outcome, or raises StepFailed, StepLost or StepSuperseded."""
+
+    request: Execute
+    history: History
+    budget: Budget
+
+
+class Secure(Struct, frozen=True):
+    """Copy the run's writes to a second storage node. Raises DidaError or StepLost."""
+
+    request: Execute
+    written: dict[int, str]
+    """Replica number to a key that was written there."""
+    seconds: float
+
+
+class Offer(Struct, frozen=True):
+    """Give a request to the worker of the step `to`, which may be this one. Gives the reply, or raises DidaError."""
+
+    to: Assignment
+    request: Execute
+
+
+class Ask(Struct, frozen=True):
+    """Ask the run's scheduler once. Gives the reply, or raises DidaError."""
+
+    message: Request
+    seconds: float
+
+
+class Report(Struct, frozen=True):
+    """Tell the run's scheduler until it acknowledges, without waiting. If it lacks the run, it adopts `request`."""
+
+    message: Request
+    request: Execute
+    soon: bool = True
+    """False: it may wait for the end of the turn."""
+
+
+class Pause(Struct, frozen=True):
+    """Wait."""
+
+    seconds: float
+
+
+T = TypeVar("T")
+Effect = Fence | Attempt | Secure | Offer | Ask | Report | Pause
+Work = Generator[Effect, Any, T]
+
+
+class Outcome(Struct, frozen=True):
+    """The outcome of a step; the run's timestamp is in the request's meta record."""
+
+    output: str
+    records: tuple[Access, ...]
+    mark: Mark
+    """What the run has done by the end of the step."""
+    known: tuple[KnownValue, ...] = ()
+    """What it has read or written, for its next step."""
+
+
+class StepFailed(Exception):
+    """The step failed; its text goes to the client."""
+
+    lack: str = ""
+    """What this worker lacked for it: another one may be able to do it."""
+    trace: str = ""
+    """The traceback of the operator's exception, for the log."""
+    unsure: bool = False
+    """True if a call had no reply: another try is a new execution."""
+    mark: Mark = NO_MARK
+    """What the run had done."""
+    retries: int = 0
+    """How many retries the operator allows for this failure."""
+    backoff: float = 0.0
+    """Seconds before the first retry; it doubles each time."""
+
+
+class NotDeterministic(StepFailed):
+    """The operator, executed again, makes other calls when it sees the same: no further try can succeed."""
+
+
+class StepSuperseded(Exception):
+    """Another execution of the run goes on, in the epoch `by`: this one has stopped."""
+
+    def __init__(self, by: Epoch) -> None:
+        super().__init__(f"superseded {by}")
+        self.by = by
+
+
+class StepLost(Exception):
+    """An update that the step depended on was lost with a storage node; `lost` are the streams."""
+
+    def __init__(self, lost: Timestamp, records: tuple[Access, ...]) -> None:
+        super().__init__("lost")
+        self.lost = lost
+        self.records = records

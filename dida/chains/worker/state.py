@@ -1,0 +1,85 @@
+"""What the steps of one worker share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from attrs import Factory, define
+from msgspec.structs import replace
+
+from dida.chains.messages import MAX_AGO, Adopt, Execute, Superseded
+from dida.chains.steps import Steps
+from dida.chains.worker.budget import Budget
+from dida.chains.worker.deltas import Deltas
+from dida.chains.worker.effects import Report
+from dida.chains.worker.reports import Outcomes
+from dida.chains.worker.timing import Timing
+from dida.errors import SUPERSEDED, DidaError, Unavailable
+from dida.metrics import Durations
+from dida.wire.messages import Epoch, Ok
+
+MAX_OPERATORS_COUNTED = 100
+"""The most operators, with their outcomes, that have metrics of their steps; all others share one."""
+COUNTS = ("executed", "failed", "retried", "went_back", "passed_on", "handed_elsewhere")
+
+
+@define(eq=False)
+class WorkerState:
+    """One worker process. `incarnation` names it in epochs and is never reused; `now` is a monotonic clock."""
+
+    id: str
+    incarnation: str
+    now: Callable[[], float]
+    outcomes: Outcomes
+    timing: Timing = Timing()
+    gossip_delay: float = 0.0
+    leaving: bool = False
+    steps: Steps = Factory(Steps)
+    deltas: Deltas = Factory(Deltas)
+    budgets: dict[Budget, Execute] = Factory(dict)
+    """The steps that are being executed."""
+    handing_on: dict[object, Execute] = Factory(dict)
+    """Requests that no worker has accepted yet."""
+    counts: dict[str, int] = Factory(lambda: dict.fromkeys(COUNTS, 0))
+    durations: dict[tuple[str, str], Durations] = Factory(dict)
+
+    def on_execute(self, request: Execute, refusal: str = "") -> tuple[Ok, Execute | Report | None]:
+        """Return the reply to a request, and the step to run or the report to make, if any. Raises DidaError.
+
+        `refusal`: why the worker takes no new steps now.
+        """
+        if request.base:
+            request = self.deltas.expand(request)
+        if self.steps.cancelled(request.meta.run):
+            raise DidaError(SUPERSEDED, f"run {request.meta.run} was cancelled")
+        refusal = "does not know the step" if request.repeated else refusal
+        if refusal and not self.steps.covers(request):
+            raise Unavailable(f"{self.id} {refusal}: try another worker")
+        if self.steps.begin(request, self.now()):
+            return Ok(), request
+        by = self.steps.superseding(request)
+        return Ok((), {"ended": True} if self.steps.has_ended(request) else {}), superseded(request, by) if by else None
+
+    def on_scheduler(self, scheduler: str) -> Iterator[Report]:
+        """Yield what a scheduler that has connected must hear: its runs that are here."""
+        for request, at in list(self.steps.requests(scheduler)):
+            yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_AGO)), request)
+        for request in list(self.handing_on.values()):
+            if request.meta.scheduler == scheduler:
+                yield Report(Adopt(request=request), request)
+
+    def anew(self, request: Execute) -> Execute:
+        """Return the request as a new execution, which fences the older ones first."""
+        return replace(request, epoch=Epoch(request.epoch.number + 1, self.incarnation), ask=True)
+
+    def took(self, operator: str, outcome: str, seconds: float) -> None:
+        """Count a step for the metrics."""
+        if (operator, outcome) not in self.durations:
+            operator = operator if len(self.durations) < MAX_OPERATORS_COUNTED else "others"
+            self.durations.setdefault((operator, outcome), Durations())
+        self.durations[operator, outcome].add(seconds)
+
+
+def superseded(request: Execute, by: Epoch) -> Report:
+    """Return the report that an execution was refused: the scheduler knows whether another one goes on."""
+    return Report(Superseded(run=request.meta.run, position=request.next, epoch=request.epoch, by=by), request)

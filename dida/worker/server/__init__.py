@@ -1,0 +1,1 @@
+"""The worker as a node: its verbs, its schedulers, and the driver of its steps."""

@@ -1,0 +1,183 @@
+"""Performs the effects of a step's state machine (`dida.chains.worker`) on the reactor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from attrs import Factory, define
+from twisted.internet.defer import CancelledError, Deferred, FirstError, gatherResults, succeed
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from dida.addresses import Address
+from dida.chains.messages import HOP_TIMEOUT, Execute, Failed, Returned, Superseded
+from dida.chains.worker.effects import (
+    Ask,
+    Attempt,
+    Effect,
+    Fence,
+    Offer,
+    Outcome,
+    Pause,
+    Report,
+    Secure,
+    StepFailed,
+    StepLost,
+)
+from dida.chains.worker.state import WorkerState
+from dida.chains.worker.step import StepMachine
+from dida.client.sessions import CausalContext
+from dida.client.storage_client import StorageClient
+from dida.errors import DidaError
+from dida.protocols.clock import time_of_day
+from dida.protocols.link_pool import ConnectionPool
+from dida.wire.messages import Error, Reply
+from dida.worker.runtime.execution import EngineLacking, Operators
+from dida.worker.server.collector import DebugReporter
+from dida.worker.server.reports import ReportQueue
+from dida.worker.server.shortage import Shortage
+
+_log = Logger()
+
+
+@define(eq=False)
+class StepDriver:
+    """What the steps of one worker run on. `accept` takes a request here; `on_end` is called after each step."""
+
+    reactor: Any
+    state: WorkerState
+    operators: Operators
+    storage: StorageClient
+    pool: ConnectionPool
+    reports: ReportQueue
+    shortage: Shortage
+    debug: DebugReporter
+    accept: Callable[[Execute], Reply]
+    on_end: Callable[[], None]
+    tasks: dict[StepTask, str] = Factory(dict)
+    """The steps in progress, with their runs."""
+
+    def start(self, request: Execute) -> None:
+        """Run a step that the state has accepted."""
+        task = StepTask(self, request)
+        self.tasks[task] = request.meta.run
+        task.resume(None)
+
+    def cancel(self, run: str | None = None) -> None:
+        """Cancel the steps of a run, or all."""
+        for task in [task for task, its in self.tasks.items() if run in (None, its)]:
+            task.cancel()
+
+    def report(self, report: Report) -> None:
+        """Queue a report for its scheduler, and log it if it is bad news."""
+        match report.message:
+            case Failed(run=run, reason=reason):
+                _log.warn("run {run}: {reason}", run=run, reason=reason)
+            case Returned(run=run, reason=reason, position=at):
+                _log.info("run {run}: {reason}: back to position {at}", run=run, reason=reason, at=at)
+            case Superseded(run=run, position=at, by=by):
+                _log.info("run {run}: position {at} is executed elsewhere, in epoch {by}", run=run, at=at, by=by)
+        self.reports.tell(Address.parse(report.request.meta.scheduler), report.message, report.request, report.soon)
+
+
+class StepTask:
+    """One step in progress. Callbacks drive it, which costs less on the hand-off than a coroutine would."""
+
+    def __init__(self, driver: StepDriver, request: Execute) -> None:
+        self._driver = driver
+        self._printed = driver.operators.log.of(request.meta.run, request.assignment.operator, request.next)
+        self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
+        self._work = self._machine.run()
+        self._waiting: Deferred[Any] | None = None
+
+    def resume(self, given: Any) -> None:
+        """Give the machine the result of its last effect, and perform the next ones."""
+        driver = self._driver
+        if self not in driver.tasks:
+            return
+        given = given.value if isinstance(given, Failure) else given
+        try:
+            effect = self._work.throw(given) if isinstance(given, BaseException) else self._work.send(given)
+            while isinstance(effect, Report):
+                driver.report(effect)
+                effect = next(self._work)
+            waiting = self.perform(effect)
+        except (StopIteration, CancelledError):
+            self.cancel()
+        except BaseException:  # noqa: BLE001 - a bug must not end the run in silence
+            _log.failure("a step ended in a bug")
+            why = f"on {driver.state.id}: a bug at this worker; its log has the details"
+            driver.report(self._machine.failure(self._machine.request, why, bare=True))
+            self.cancel()
+        else:
+            if waiting is not None:
+                self._waiting = waiting
+                waiting.addBoth(self.resume)
+
+    def cancel(self) -> None:
+        """End the step, and what it is waiting for."""
+        if self._driver.tasks.pop(self, None) is not None:
+            if self._waiting is not None:
+                self._waiting.cancel()
+            self._work.close()
+            self._driver.on_end()
+
+    def perform(self, effect: Effect) -> Deferred[Any] | None:
+        """Start an effect. Return its result, or None if that goes straight to `resume`."""
+        driver = self._driver
+        match effect:
+            case Attempt():
+                return Deferred.fromCoroutine(self._attempt(effect))
+            case Offer(to, request) if to.worker != driver.state.id:
+                driver.pool.send(to.host, to.port, request, HOP_TIMEOUT, self.resume)
+            case Offer(_, request):
+                try:
+                    return succeed(driver.accept(request))
+                except DidaError as problem:
+                    return succeed(Error(problem.code, problem.words))
+            case Ask(message, seconds):
+                scheduler = Address.parse(self._machine.request.meta.scheduler)
+                driver.pool.send(scheduler.host, scheduler.port, message, seconds, self.resume)
+            case Secure():
+                return Deferred.fromCoroutine(self._secure(effect))
+            case Fence(request):
+                if driver.storage.replicas.unknown:
+                    return succeed([])
+                return Deferred.fromCoroutine(driver.storage.fence(request.meta.run, request.epoch, request.left))
+            case Pause(seconds):
+                return deferLater(driver.reactor, seconds)
+        return None
+
+    async def _attempt(self, effect: Attempt) -> Outcome:
+        driver, request = self._driver, effect.request
+        try:
+            outcome = await driver.operators.execute(
+                request, driver.storage, effect.budget, effect.history, self._printed
+            )
+        except StepFailed as problem:
+            if problem.lack and not isinstance(problem, EngineLacking):
+                driver.shortage.note(problem.lack)
+            elif problem.trace and self in driver.tasks:
+                _log.warn(
+                    "run {run}: {operator} at position {position} raised:\n{trace}",
+                    run=request.meta.run,
+                    operator=request.assignment.operator,
+                    position=request.next,
+                    trace=problem.trace,
+                )
+            raise
+        if driver.debug.on:
+            driver.debug.show(request, outcome.output)
+        return outcome
+
+    async def _secure(self, effect: Secure) -> None:
+        seen = CausalContext(effect.request.meta.after, effect.request.meta.versions)
+        copies = (self._driver.storage.secure(seen, key, by, effect.seconds) for by, key in effect.written.items())
+        try:
+            await gatherResults([Deferred.fromCoroutine(each) for each in copies], consumeErrors=True)
+        except FirstError as first:
+            if seen.lost:
+                raise StepLost(seen.lost, effect.request.assignment.records) from None
+            first.subFailure.raiseException()

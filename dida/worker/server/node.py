@@ -1,0 +1,315 @@
+"""The worker on the line protocol: it executes one operator of a chain and sends the request on.
+
+`execute` is acknowledged at once, and a request that comes twice is executed once (`dida.chains.steps`). What
+becomes of the step is decided in `dida.chains.worker`, and carried out by `dida.worker.server.driver`.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall
+
+from dida.addresses import Address, NodeAddress
+from dida.chains.messages import (
+    WORKER,
+    CancelStep,
+    Execute,
+    ReportTo,
+    StepCall,
+    WorkerDebug,
+)
+from dida.chains.worker.reports import Outcomes
+from dida.chains.worker.state import WorkerState
+from dida.chains.worker.timing import Timing
+from dida.client.storage_client import StorageClient
+from dida.errors import BadRequest, Unavailable, UserError
+from dida.metrics import Metric, gauge
+from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
+from dida.protocols.link_pool import ConnectionPool
+from dida.wire import grammar
+from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
+from dida.wire.runs import Drain, ListOperators
+from dida.wire.whole import Schedulers, whole
+from dida.worker.runtime.execution import Operators
+from dida.worker.runtime.printing import Streams
+from dida.worker.server.collector import DebugReporter
+from dida.worker.server.departure import Draining
+from dida.worker.server.driver import StepDriver
+from dida.worker.server.holding import HeldSteps
+from dida.worker.server.registration import Registration
+from dida.worker.server.reports import ReportQueue
+from dida.worker.server.shortage import Shortage
+
+MAX_STEPS = 10_000
+"""Default for the most unfinished steps of a worker, those that wait for a thread included."""
+
+TURN = 0.005
+"""Time in which steps begin one after the other before everything else gets its turn, in seconds."""
+
+
+class WorkerNode(NodeCommands):
+    """A worker. `gossip_delay` is in seconds; `max_steps` is the most unfinished steps."""
+
+    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, Slow, *WORKER)
+
+    def __init__(
+        self,
+        reactor: Any,
+        me: NodeAddress,
+        operators: Operators,
+        gossip_delay: float = 0.0,
+        max_line: int = grammar.MAX_LINE,
+        debug: bool = False,
+        max_steps: int = MAX_STEPS,
+        schedulers: Iterable[Address] = (),
+        drain: float = DRAIN,
+        streams: Streams | None = None,
+        on_end: Callable[[], None] = lambda: None,
+        timing: Timing = Timing(),
+    ) -> None:
+        """`drain`: time for finishing the steps at the end, in seconds; `streams`: the standard streams, if the
+        process is the worker's own; `on_end` is called when the worker has been drained."""
+        self.me = me
+        self.operators = operators
+        self.max_line = max_line
+        self.max_steps = max_steps
+        self.storage_client = StorageClient(reactor, max_line=max_line)
+        name = f"{me.id}.{uuid.uuid4().hex[:6]}"
+        self.state = WorkerState(me.id, name, reactor.seconds, Outcomes(max_line), timing, gossip_delay)
+        self.steps, self.counts = self.state.steps, self.state.counts
+        self.shortage = Shortage(reactor, timing.lacking_time)
+        self._reactor = reactor
+        self._drain = drain
+        self._streams = streams
+        self._lacks = ""
+        """What this worker lacks, and in which moment that was."""
+        self._looked_in: object = None
+        operators.moment = self._moment
+        self._accepted: deque[Execute] = deque()
+        """Steps that have not begun."""
+        self._beginning = False
+        """True while they begin, in this turn of the reactor or the next one."""
+        self._later: IDelayedCall | None = None
+        self._schedulers = Schedulers()
+        self.registration = Registration(reactor, me, schedulers, timing.register_every)
+        self._pool = ConnectionPool(reactor, max_line)
+        self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
+        self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
+        self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
+        self.debug_reporter = DebugReporter(me.id, self._pool, debug)
+        self._driver = StepDriver(
+            reactor,
+            self.state,
+            operators,
+            self.storage_client,
+            self._pool,
+            self.reports,
+            self.shortage,
+            self.debug_reporter,
+            self._accept,
+            self.departure.on_idle,
+        )
+
+    @property
+    def debug(self) -> bool:
+        """True if each step is logged."""
+        return self.debug_reporter.on
+
+    @property
+    def gossip_delay(self) -> float:
+        """Seconds before a request is handed on."""
+        return self.state.gossip_delay
+
+    @gossip_delay.setter
+    def gossip_delay(self, seconds: float) -> None:
+        self.state.gossip_delay = seconds
+
+    def start(self) -> None:
+        """Begin to watch the storage, and register at the schedulers."""
+        if self._streams is not None:
+            self._streams.start()
+        self.storage_client.start()
+        self.operators.start()
+        self.registration.start()
+
+    def stop(self) -> None:
+        """Cancel everything that is going on."""
+        self._accepted.clear()
+        if self._later is not None and self._later.active():
+            self._later.cancel()
+        self.registration.stop()
+        self.departure.stop()
+        self.reports.stop()
+        self._driver.cancel()
+        self._held.stop()
+        self.storage_client.stop()
+        self.operators.stop()
+        self._pool.stop()
+        if self._streams is not None:
+            self._streams.stop()
+
+    # --- verbs ----------------------------------------------------------------------------------
+
+    def cmd_execute(self, request: Execute) -> Answer:
+        try:
+            self.storage_client.learn(request.meta.view, request.meta.storage)
+            Address.parse(request.meta.scheduler)
+        except UserError as problem:
+            raise BadRequest(f"meta: {problem}") from None
+        return self._accept(request)
+
+    def peer_request(self, request: StepCall, connection: LineServer) -> Answer:
+        """Answer the process of an engine."""
+        if self.operators.engines is None:
+            raise Unavailable("this worker has no engine")
+        return self.operators.engines.on_call(request, connection)
+
+    def _accept(self, request: Execute) -> Ok:
+        """Accept a request; Unavailable if there are too many, or the worker is leaving."""
+        reply, todo = self.state.on_execute(request, self._refusal())
+        if isinstance(todo, Execute):
+            self._accepted.append(todo)
+            if not self._beginning:
+                self._begin_accepted()
+        elif todo is not None:
+            self._driver.report(todo)
+        return reply
+
+    def _idle(self) -> bool:
+        return not (self._driver.tasks or self._accepted or self.reports.waiting)
+
+    def _refusal(self) -> str:
+        """Return why this worker takes no further operators; empty if it does."""
+        if self.departure.begun:
+            return "is leaving"
+        if (moment := self._moment()) != self._looked_in:
+            self._looked_in, self._lacks = moment, self.shortage.now()
+        if lack := self._lacks:
+            return f"has no more {lack}"
+        if self.steps.in_hand >= self.max_steps:
+            return f"has {self.max_steps} operators to execute already"
+        return ""
+
+    def _moment(self) -> tuple[int, int]:
+        """Return the same as long as neither a line was read nor a millisecond has passed: what is found out about the
+        machine in that time holds for all steps that came before."""
+        return self.reads, int(self._reactor.seconds() * 1000)
+
+    def _begin_accepted(self) -> None:
+        """Begin the accepted steps, one after the other: a step that ends at once may hand its run on to this worker,
+        and a long chain of such steps must neither call itself again and again nor hold up everything else."""
+        ends = self._reactor.seconds() + TURN
+        self._beginning = True
+        try:
+            while self._accepted:
+                request = self._accepted.popleft()
+                self._held.watch(request)
+                self._driver.start(request)
+                if self._accepted and self._reactor.seconds() >= ends:
+                    self._later = self._reactor.callLater(0, self._begin_accepted)
+                    return
+        finally:
+            self._beginning = self._later is not None and self._later.active()
+
+    def cmd_cancel(self, request: CancelStep) -> Answer:
+        self.steps.cancel(request.run)
+        self._driver.cancel(request.run)
+        return Ok()
+
+    def cmd_report(self, request: ReportTo) -> Answer:
+        try:
+            scheduler = Address.parse(request.url)
+        except UserError as problem:
+            raise BadRequest(str(problem)) from None
+        for report in self.state.on_scheduler(str(scheduler)):
+            self._driver.report(report)
+        self.reports.tell_outcomes(scheduler, request.life)
+        self.departure.know(scheduler)
+        return self.reports.when_told(scheduler).addCallback(self._reported)
+
+    def _reported(self, result: None) -> Ok:
+        storage = [str(each) for each in self.storage_client.replicas.living]
+        return ok(self.me.id, **({"storage": storage} if storage else {}))
+
+    def cmd_drain(self, request: Drain) -> Deferred[Reply]:
+        return self._leave(request)
+
+    def _leave(self, request: Drain, ends: bool = False) -> Deferred[Reply]:
+        for scheduler in self.registration.leave():
+            self.departure.know(scheduler)
+        self.state.leaving = True
+        answer = self.departure.begin(request, ends)
+        self.departure.on_idle()
+        return answer
+
+    def leave(self) -> Deferred[Any]:
+        """Notify the schedulers and finish the open steps."""
+        return self._leave(Drain(within=self._drain, deadline=self._drain), ends=True)
+
+    def cmd_operators(self, request: ListOperators) -> Answer:
+        return Deferred.fromCoroutine(self._list())
+
+    async def _list(self) -> Ok:
+        names = await self.operators.names()
+        more = {"classes": names.classes, "unable": names.unable}
+        return ok(operators=names.operators, **{name: value for name, value in more.items() if value})
+
+    def cmd_scheduler(self, request: SchedulerAt) -> Answer:
+        self._schedulers.note(request.where, self._reactor.seconds())
+        return Ok()
+
+    def cmd_system(self, request: System) -> Answer:
+        return whole(self.storage_client.replicas.living, self._schedulers.living(self._reactor.seconds()), [self.me])
+
+    def cmd_debug(self, request: WorkerDebug) -> Answer:
+        try:
+            self.debug_reporter.to = Address.parse(request.to) if request.to and request.switch == "on" else None
+        except UserError as problem:
+            raise BadRequest(str(problem)) from None
+        self.debug_reporter.on = request.switch == "on"
+        return Ok()
+
+    def cmd_slow(self, request: Slow) -> Answer:
+        self.gossip_delay = request.ms / 1000
+        return Ok()
+
+    def cmd_status(self, request: Status) -> Answer:
+        replicas = self.storage_client.replicas
+        return ok(
+            id=self.me.id,
+            role="worker",
+            url=str(self.me.address),
+            pid=os.getpid(),
+            ready=True,
+            alive=[each.id for each in replicas.living],
+            dead=list(replicas.dead),
+            draining=self.departure.begun,
+            schedulers=self.registration.states,
+            active=self.steps.in_hand,
+            waiting=self.operators.threads.waiting,
+            stuck_threads=self.operators.threads.stuck,
+            reports=self.reports.waiting,
+            gossip_delay=round(self.gossip_delay * 1000),
+            debug=self.debug,
+            **({"engines": self.operators.engines.states} if self.operators.engines is not None else {}),
+            **self.counts,
+            duplicates=self.steps.duplicates,
+            undelivered=self.reports.undelivered,
+            debug_dropped=self.debug_reporter.dropped,
+            **self.about_port(),
+        )
+
+    def metrics(self) -> Iterator[Metric]:
+        """Return the metrics of the steps."""
+        took = [({"operator": name, "outcome": how}, found) for (name, how), found in self.state.durations.items()]
+        yield Metric("step_duration_seconds", "Time that a step takes, with its tries.", took)
+        yield gauge("steps_active", "Steps that are executed, or wait here.", self.steps.in_hand)
+        again = [({"why": "raised"}, self.counts["retried"]), ({"why": "lost-update"}, self.counts["went_back"])]
+        yield Metric("step_retries_total", "Executions beyond the first one.", again, counter=True)
+        yield gauge("stuck_threads", "Threads whose operators have outlived their time.", self.operators.threads.stuck)

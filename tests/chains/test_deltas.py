@@ -1,0 +1,31 @@
+"""Long chains travel as deltas."""
+
+import pytest_twisted
+
+from dida.wire import grammar
+from tests.scheduler.test_long_work import define
+
+
+def requests_to(worker):
+    seen, execute = [], worker.cmd_execute
+    worker.cmd_execute = lambda request: seen.append(len(grammar.encode(request))) or execute(request)
+    return seen
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_hop_does_not_grow_with_the_chain(system):
+    define(system, "Step", "pass")
+    system.start()
+    sizes = requests_to(system.workers[1])
+    result = await system.run("13" + " Step" * 200)
+    assert [step["output"] for step in result.object["steps"]] == ["+" * count for count in range(1, 201)]
+    assert sorted(sizes)[len(sizes) // 2] < sizes[0] / 5
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_worker_that_has_forgotten_the_chain_gets_all_of_it(system, monkeypatch):
+    monkeypatch.setattr("dida.chains.worker.deltas.MAX_BYTES", 0)
+    calls = define(system, "Step", "pass")
+    system.start()
+    assert (await system.run("13" + " Step" * 20)).words == ("done", "+" * 20)
+    assert len(calls()) == 20
