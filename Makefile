@@ -16,55 +16,47 @@ override PYTHON := $(or $(call first,$(asked)),$(error there is no $(asked): ins
 ENV := .venv-$(or $(version),$(error $(asked) is older than Python 3.11: say make PYTHON=/path/to/python))
 endif
 BIN := $(ENV)/bin
-LOCKED := $(ENV)/.locked
+RUNTIME := $(ENV)/.runtime
+INSTALLED := $(ENV)/.installed
 READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test long check docs format lock clean simulate bugs torture soak clocks endurance chains disks blackouts stops secured engine ray hosts orders rolling runs makespan bench compare evaluate wheel lowest
+SCENARIOS := smoke torture partition hosts chains orders disks blackouts stops rolling clocks endurance soak runs
+.PHONY: help demo test unit long check docs format lock clean simulate bugs chaos $(SCENARIOS)
+.PHONY: secured engine ray makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
 # As an installation does it: a node starts in a quarter less time.
 compile = @$(BIN)/python -m compileall -q dida
+install = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-deps
+JOBS ?= auto
+# Without cached bytecode, every worker would compile every test file on every run.
+pytest = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n $(JOBS) $(if $(STRICT),--fail-on-skip)
 
 help:
-	$(say) "make" "what it does"
-	$(say) "demo" "play pmscripts/demo: two runs of a chain, and the crash of a storage node between them"
-	$(say) "test" "check, then all tests, two processes of them; TESTS='tests/wire -k words' runs some, SIDES=1 has one"
-	$(say) "simulate" "1,000 seeds of the storage's simulation, all faults; SEEDS=0-19999 STATE=FILE for a soak that can be stopped"
-	$(say) "bugs" "how many seeds the simulator needs to find each deliberate bug"
-	$(say) "torture" "real storage nodes under crashes, pauses and joins for a minute, then the checkers"
-	$(say) "soak" "1.1 million writes with a member killed: logs and memory stay bounded"
-	$(say) "clocks" "a whole system under load, the clocks of some or all nodes stepped by an hour, for five minutes"
-	$(say) "endurance" "ten minutes of busy cores and short pauses, a minute of a stopped node: nobody is taken for dead"
-	$(say) "long" "the tests that take minutes: scripts, torture, partitions, soak, hosts"
-	$(say) "" "PYTHON=python3.13 takes that version, in an environment of its own: .venv-3.13"
-	$(say) "check" "ruff (format and lint), mypy --strict, imports, and the docs as a site"
-	$(say) "docs" "the documentation as a site, build/site/index.html"
-	$(say) "chains" "the long form of the tests that kill workers, schedulers and storage under chains (some minutes)"
-	$(say) "disks" "storage nodes with data folders: restarts of everything, and disks that are bad, slow, full or gone"
-	$(say) "blackouts" "five of them killed at once under load, BLACKOUTS=20 times, then the checkers"
-	$(say) "stops" "three storage nodes stopped in order, and started in every order, 40 s apart, under load (6 minutes)"
-	$(say) "secured" "the contract of storage and clients, with certificates on all connections; TESTS=tests/system for others"
-	$(say) "engine" "get Dask (ENGINE=ray: Ray) into the environment: its tests are left out without it"
-	$(say) "ray" "the tests of operators on a Ray cluster, in a network namespace"
-	$(say) "hosts" "one system on three hosts (network namespaces; root): cut off, PCS killed, puppetmaster killed"
-	$(say) "orders" "200 orders for 50 items at once, workers and storage killed and paused; ROUNDS=50 of them"
-	$(say) "rolling" "five storage nodes and three workers restarted one after the other, ten times, under load (5 minutes)"
-	$(say) "makespan" "both policies with operators of 10 ms and 1 s on four workers, against the ideal"
-	$(say) "runs" "10,000 runs: the memory of scheduler, workers and storage stays flat"
-	$(say) "bench" "speed beside bare Twisted and the peers that are there; ROWS=chains for some, FULL=1 for all and longer"
-	$(say) "compare" "speed and CPU seconds beside another clone, WITH=FOLDER, in seven alternating turns (4 minutes)"
-	$(say) "evaluate" "the report's three experiments, and what lies behind them, as a page with plots (7 minutes)"
-	$(say) "wheel" "build dist/*.whl, and play the baseline with what it installs into an empty environment"
-	$(say) "lowest" "test with the lowest dependency versions that pyproject.toml allows"
-	$(say) "format" "let ruff put the code in order"
-	$(say) "lock" "choose the newest versions of what pyproject.toml asks for, and lock them"
-	$(say) "clean" "remove what was built, cached and logged, and the environments"
+	@echo "Try it"
+	$(say) "  demo" "run a chain twice, with a storage node crash in between; KEEP=1 adds the dashboard"
+	$(say) "  docs" "build the documentation: build/site/index.html"
+	@echo "Develop"
+	$(say) "  test" "run the checks and the tests; TESTS='tests/wire -k words' runs only those tests"
+	$(say) "  unit" "run only the tests that start no processes"
+	$(say) "  check" "check formatting, lint, types, imports and the documentation"
+	$(say) "  format" "format the code and apply lint fixes"
+	@echo "Inject faults"
+	$(say) "  simulate" "run the deterministic simulator; SEEDS=0-999"
+	$(say) "  chaos" "run a fault scenario on real processes; lists them without SCENARIO=NAME"
+	@echo "Measure"
+	$(say) "  bench" "run the benchmarks; ROWS=chains selects some, FULL=1 runs all for longer"
+	$(say) "  compare" "compare throughput and CPU time with another clone; WITH=DIRECTORY"
+	@echo "Package"
+	$(say) "  wheel" "build dist/*.whl and try it in an empty environment"
+	$(say) "  clean" "remove build output, caches, logs and environments"
+	@printf '\n%s\n' "CONTRIBUTING.md describes the other targets and options."
 
 comma := ,
-demo: $(READY)
+demo: $(INSTALLED)
 ifdef KEEP
 	@{ cat pmscripts/demo; echo "http g1 localhost:8080"; } | $(BIN)/twistd -n puppetmaster --keep
 else
@@ -77,10 +69,11 @@ endif
 	    "less pmscripts/demo" "what was played" \
 	    "less docs/tutorial/first-run.md" "the same, explained"
 
-SIDES ?= 2
-test: check
-	$(say) "tests" "running"
-	@$(BIN)/python -m $(if $(TESTS)$(filter 1,$(SIDES)),pytest,tools.sides) -m "not long" $(TESTS)
+test: $(if $(TESTS),$(READY),check)
+	@$(pytest) -m "not long" $(TESTS)
+
+unit: $(READY)
+	@$(pytest) -m "not long and not system" $(TESTS)
 
 long: $(READY)
 	@$(BIN)/pytest -m long
@@ -91,6 +84,36 @@ simulate: $(READY)
 
 bugs: $(READY)
 	@$(BIN)/python -m tools.bugs
+
+ifdef SCENARIO
+chaos: $(filter $(SCENARIOS),$(SCENARIO))
+	$(if $(filter-out $(SCENARIOS),$(SCENARIO)),$(error unknown scenario '$(SCENARIO)': make chaos lists them))
+else
+chaos:
+	@printf '%s\n\n' "Usage: make chaos SCENARIO=NAME"
+	$(say) "smoke" "short partition, torture and disk runs, as in CI"
+	$(say) "torture" "crash, pause and add storage nodes for a minute, then check the history"
+	$(say) "partition" "split the network between five storage nodes (needs root)"
+	$(say) "hosts" "isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)"
+	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
+	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
+	$(say) "disks" "restart from disk, and run with corrupt, slow, full or missing disks"
+	$(say) "blackouts" "kill five storage nodes at once under load; BLACKOUTS=20"
+	$(say) "stops" "stop three storage nodes and restart them in every order (6 minutes)"
+	$(say) "rolling" "do ten rolling restarts under load (5 minutes)"
+	$(say) "clocks" "step node clocks by an hour under load (5 minutes)"
+	$(say) "endurance" "check that busy cores and short pauses evict no node (11 minutes)"
+	$(say) "soak" "check that memory stays bounded over 1.1 million writes with a member down"
+	$(say) "runs" "check that memory stays bounded over 10,000 runs"
+endif
+
+DISK_TESTS := tests/system/test_disks.py tests/system/test_chains.py tests/test_docs.py
+smoke: $(READY)
+	@$(pytest) $(DISK_TESTS) tests/system/test_partition.py tests/system/test_torture.py \
+	    -k "disk or everything or test_partition or test_torture"
+
+partition: $(READY)
+	@$(BIN)/pytest tests/system/test_partition.py
 
 torture: $(READY)
 	@$(BIN)/python -m tools.torture --seconds 60 --nodes 5 --clients 20
@@ -124,7 +147,7 @@ chains: $(READY)
 	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_chains.py tests/system/test_lost_writes.py
 
 disks: $(READY)
-	@$(BIN)/pytest tests/system/test_disks.py tests/system/test_chains.py tests/test_docs.py -k "disk or everything"
+	@$(pytest) $(DISK_TESTS) -k "disk or everything"
 
 BLACKOUTS ?= 20
 blackouts: $(READY)
@@ -134,7 +157,7 @@ stops: $(READY)
 	@$(BIN)/python -m tools.stop_orders
 
 secured: $(READY)
-	@TESTS_TLS=1 $(BIN)/pytest $(or $(TESTS),tests/contract) -m "not long"
+	@TESTS_TLS=1 $(pytest) $(or $(TESTS),tests/contract) -m "not long"
 
 hosts: $(READY)
 	@$(BIN)/pytest tests/system/test_hosts.py -rs
@@ -142,7 +165,7 @@ hosts: $(READY)
 ENGINE ?= dask
 engine: $(READY)
 	$(say) "engine" "getting $(ENGINE)"
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check --require-hashes --no-deps -r requirements-$(ENGINE).lock
+	@$(install) --require-hashes -r requirements/$(ENGINE).lock
 
 ray:
 	@$(MAKE) engine ENGINE=ray
@@ -196,30 +219,38 @@ lowest:
 	@"$(PYTHON)" -m venv --clear build/lowest
 	@"$(PYTHON)" -m tools.lowest $(EXTRAS) > build/lowest/constraints.txt
 	@build/lowest/bin/python -m pip install -q --disable-pip-version-check -c build/lowest/constraints.txt \
-	    -e '.[$(EXTRAS)]' hypothesis pytest pytest-timeout pytest-twisted
-	@build/lowest/bin/pytest -q -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
+	    -e '.[$(EXTRAS)]' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
+	@build/lowest/bin/pytest -q -n $(JOBS) -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
 	    tests/security tests/wire tests/services/test_traces.py tests/system/test_deployment.py \
 	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory
 
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host
 lock: $(READY)
-	@$(compiled) --extra test --extra develop --extra otel --extra tls --output-file requirements.lock pyproject.toml
-	@for each in dask ray; do $(compiled) --extra $$each --constraint requirements.lock \
-	    --output-file requirements-$$each.lock pyproject.toml || exit; done
+	@$(compiled) --extra test --extra develop --extra otel --extra tls --output-file requirements/dev.lock pyproject.toml
+	@$(compiled) --build-deps-for editable --constraint requirements/dev.lock \
+	    --output-file requirements/runtime.lock pyproject.toml
+	@for each in dask ray; do $(compiled) --extra $$each --constraint requirements/dev.lock \
+	    --output-file requirements/$$each.lock pyproject.toml || exit; done
 	$(say) "lock" "ok"
 
-$(LOCKED): requirements.lock
-	@printf '%-8s %s\n' "set up" "$(ENV) with the versions of requirements.lock (half a minute)"
+# The environment grows in three steps: runtime dependencies, DIDA itself, development tools.
+$(RUNTIME): requirements/runtime.lock requirements/dev.lock
+	$(say) "set up" "installing DIDA into $(ENV)"
 	@test -n "$(version)" || { echo "$(PYTHON) is older than Python 3.11: say make PYTHON=/path/to/python" >&2; exit 1; }
 	@"$(PYTHON)" -m venv --clear $(ENV)
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check --require-hashes --no-deps -r requirements.lock
+	@$(install) --require-hashes -r requirements/runtime.lock
 	@touch $@
 
-$(READY): $(LOCKED) setup.py pyproject.toml
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index --editable .
-	@$(BIN)/python -m pip check -qq
+$(INSTALLED): $(RUNTIME) setup.py pyproject.toml
+	@$(install) --no-build-isolation --no-index --editable .
 	$(compile)
+	@touch $@
+
+$(READY): $(INSTALLED)
+	$(say) "set up" "installing the development tools into $(ENV)"
+	@$(install) --require-hashes -r requirements/dev.lock
+	@$(BIN)/python -m pip check -qq
 	@touch $@
 
 clean:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import compileall
 import functools
 import gc
 import inspect
 import os
 import signal
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,16 +22,18 @@ from twisted.python.failure import Failure
 from zope.interface import provider
 
 from tests.support import secured
-from tests.support.nodes import NodeProcess, free_port
+from tests.support.nodes import ROOT, NodeProcess, free_port
 from tests.support.schedulers import System
-from tests.support.turns import Room
 
 settings.register_profile("default", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("ci", settings.get_profile("default"), derandomize=True, print_blob=True)
 settings.register_profile("thorough", settings.get_profile("default"), max_examples=10_000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci" if os.environ.get("CI") else "default"))
 
-ROOM = pytest.StashKey[Room]()
+pytest_plugins = ["tests.support.skips"]
+
+MAX_WORKERS = 8
+SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}
 FROZEN_EACH = 20
 """Tests after which what they left is no longer searched for garbage."""
 _finished: list[str] = []
@@ -39,29 +42,28 @@ SETTLING_TURNS = 50
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """One of two sides (`tools.sides`) shares a room with the other one."""
+    if not hasattr(session.config, "workerinput"):
+        compileall.compile_dir(ROOT / "dida", quiet=2)  # once, instead of in every node process
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # by a shell's `&`; children would ignore it, too
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if secured.SECURED:
         secured.begin()
-    room = os.environ.pop("TESTS_ROOM", "")  # it is not for a pytest that a test starts
-    if room:
-        session.config.stash[ROOM] = Room(Path(room))
 
 
-def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
-    """What is counted here goes into the closing line of both sides."""
-    if ROOM in config.stash:
-        config.stash[ROOM].tell({kind: len(found) for kind, found in terminalreporter.stats.items()})
+def pytest_xdist_auto_num_workers() -> int:
+    """Use two workers per core, because many tests mostly wait."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return min(2 * cores, MAX_WORKERS)
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, bool | None, bool | None]:
-    """A test that is marked `alone` waits until no other one runs; only then its time-out begins."""
-    if ROOM not in item.config.stash:
-        return (yield)
-    with item.config.stash[ROOM].entered(alone=item.get_closest_marker("alone") is not None):
-        return (yield)
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Mark the system tests and run their files first, so that no slow file is left for the end."""
+    for item in items:
+        if item.path.parent in SYSTEM_DIRECTORIES or "start_node" in item.fixturenames:
+            item.add_marker("system")
+    slow = {item.path for item in items if item.get_closest_marker("system")}
+    items.sort(key=lambda item: item.path not in slow)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -368,7 +368,7 @@ def test_the_demo(place: Place) -> None:
     end = output.index("Next:")
     place.compare(output[output.index("playing") : end], played)
     alone = {name: value for name, value in os.environ.items() if name not in ("PYTHON", "MAKEFLAGS", "MAKELEVEL")}
-    make = ["make", "-n", "-o", ".venv/.ready", "demo"]
+    make = ["make", "-n", "-o", ".venv/.installed", "demo"]
     recipe = subprocess.run(make, cwd=ROOT, env=alone, capture_output=True, text=True)
     play, _, hints = recipe.stdout.partition("\n")
     assert play.endswith("twistd -n puppetmaster < pmscripts/demo")

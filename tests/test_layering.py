@@ -65,12 +65,20 @@ def at_import(tree: ast.Module) -> ast.Module:
         def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> None:
             return None
 
-    stripped = Bodies().visit(ast.parse(ast.unparse(tree)))
+    stripped = Bodies().visit(tree)
     assert isinstance(stripped, ast.Module)
     return stripped
 
 
-each_module = pytest.mark.parametrize("path", SOURCES, ids=name_of)
+def violations(rule, paths):
+    """Return what a rule objects to, by module."""
+    found = {}
+    for path in paths:
+        try:
+            rule(name_of(path), ast.parse(path.read_text()))
+        except AssertionError as problem:
+            found[name_of(path)] = str(problem)
+    return found
 
 
 def test_a_planted_import_is_found(tmp_path: Path) -> None:
@@ -87,42 +95,55 @@ def test_a_planted_import_is_found(tmp_path: Path) -> None:
     assert "dida.wire.grammar -> dida.protocols.lines" in broken.stdout
 
 
-@pytest.mark.parametrize("path", [path for path in SOURCES if is_core(name_of(path))], ids=name_of)
-def test_the_core_is_pure(path: Path) -> None:
+def test_the_core_is_pure() -> None:
     """The core knows some packages that only compute, and the standard library: no Twisted, sockets or threads."""
-    may_use = CORE_MAY_USE | (CONSOLE_MAY_USE if name_of(path).startswith("dida.console") else set())
-    for module, name in imports(ast.parse(path.read_text())):
-        package = module.partition(".")[0]
-        assert package in may_use | {"dida"} | sys.stdlib_module_names - CORE_MAY_NOT_USE, module
-        assert package != "time", "the clock comes in as an argument"
-        assert (module, name) == ("random", "Random") or package != "random", "a random.Random comes in as an argument"
-    for node in ast.walk(ast.parse(path.read_text())):
-        assert not (isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "open"), "a file"
+
+    def rule(importer, tree):
+        may_use = CORE_MAY_USE | (CONSOLE_MAY_USE if importer.startswith("dida.console") else set())
+        for module, name in imports(tree):
+            package = module.partition(".")[0]
+            assert package in may_use | {"dida"} | sys.stdlib_module_names - CORE_MAY_NOT_USE, module
+            assert package != "time", "the clock comes in as an argument"
+            assert (module, name) == ("random", "Random") or package != "random", (
+                "a random.Random comes in as an argument"
+            )
+        for node in ast.walk(tree):
+            assert not (isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "open"), (
+                "a file"
+            )
+
+    assert violations(rule, [path for path in SOURCES if is_core(name_of(path))]) == {}
 
 
-@each_module
-def test_nobody_installs_a_reactor_by_importing(path: Path) -> None:
+def test_nobody_installs_a_reactor_by_importing() -> None:
     """The reactor is imported in functions only, and so comes in as an argument nearly everywhere."""
-    for module, name in imports(at_import(ast.parse(path.read_text()))):
-        assert "reactor" not in (module.rpartition(".")[2], name) or not module.startswith("twisted.internet")
+
+    def rule(importer, tree):
+        for module, name in imports(at_import(tree)):
+            assert "reactor" not in (module.rpartition(".")[2], name) or not module.startswith("twisted.internet")
+
+    assert violations(rule, SOURCES) == {}
 
 
-@pytest.mark.parametrize("path", [path for path in SOURCES if name_of(path) != CLOCK], ids=name_of)
-def test_clock_and_chance_come_in(path: Path) -> None:
+def test_clock_and_chance_come_in() -> None:
     """Nobody asks the machine for the time, or its common random numbers, behind the reactor's back."""
-    for node in ast.walk(ast.parse(path.read_text())):
-        if (
-            isinstance(node, ast.Call)
-            and isinstance(node.func, ast.Attribute)
-            and isinstance(node.func.value, ast.Name)
-        ):
-            called = (node.func.value.id, node.func.attr)
-            assert called[0] not in CLOCKS, ".".join(called)
-            assert called[0] != "random" or called[1] in ("Random", "SystemRandom"), ".".join(called)
-    for module, name in imports(ast.parse(path.read_text())):
-        assert module not in CLOCKS or name_of(path) in DATES, f"from {module} import {name}"
-        assert (module, name) != ("twisted.python.runtime", "seconds"), "the time of day under another name"
-        assert (module, name) != (CLOCK, "time_of_day") or name_of(path) in TIME_OF_DAY, "what is it for?"
+
+    def rule(importer, tree):
+        for node in ast.walk(tree):
+            if (
+                isinstance(node, ast.Call)
+                and isinstance(node.func, ast.Attribute)
+                and isinstance(node.func.value, ast.Name)
+            ):
+                called = (node.func.value.id, node.func.attr)
+                assert called[0] not in CLOCKS, ".".join(called)
+                assert called[0] != "random" or called[1] in ("Random", "SystemRandom"), ".".join(called)
+        for module, name in imports(tree):
+            assert module not in CLOCKS or importer in DATES, f"from {module} import {name}"
+            assert (module, name) != ("twisted.python.runtime", "seconds"), "the time of day under another name"
+            assert (module, name) != (CLOCK, "time_of_day") or importer in TIME_OF_DAY, "what is it for?"
+
+    assert violations(rule, [path for path in SOURCES if name_of(path) != CLOCK]) == {}
 
 
 def test_the_time_of_day_is_read_in_one_function() -> None:

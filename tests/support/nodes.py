@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import itertools
 import os
+import random
 import re
 import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -24,18 +27,28 @@ START_TIME = 20.0
 """Seconds that a node may take to be ready."""
 
 _T = TypeVar("_T")
-_SIDE = int(os.environ.get("TESTS_SIDE", "0"))
-"""Which half of the ports is ours: tests that run side by side have none in common."""
-_candidates = (20_000 + 6000 * _SIDE + (os.getpid() * 61 + number) % 6000 for number in itertools.count())
+PORT_BLOCKS = range(12_000, 32_500, 500)
+"""The first port of each block. All are below the range that the kernel uses for outgoing connections."""
 
 
 def free_port() -> int:
-    """A TCP port that nobody listens on now.
+    """Return an unused TCP port that no other test process will pick."""
+    for port in itertools.islice(_own_ports(), PORT_BLOCKS.step):
+        if _is_free(port):
+            return port
+    _own_ports.cache_clear()  # the block is full
+    return free_port()
 
-    It is below those that the kernel takes for outgoing connections, and processes begin at different places: a
-    port that was free stays so until its node listens there.
-    """
-    return next(filter(_is_free, _candidates))
+
+@cache
+def _own_ports() -> Iterator[int]:
+    """Reserve a block of TCP ports by holding its first UDP port until this process exits."""
+    for first in random.SystemRandom().sample(PORT_BLOCKS, len(PORT_BLOCKS)):
+        with socket.socket(type=socket.SOCK_DGRAM) as lock, suppress(OSError):
+            lock.bind(("127.0.0.1", first))
+            lock.detach()
+            return itertools.cycle(range(first, first + PORT_BLOCKS.step))
+    raise OSError("all test ports are reserved: run fewer test processes at once")
 
 
 def _is_free(port: int) -> bool:

@@ -1,0 +1,39 @@
+"""The safeguards of the test suite itself."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.nodes import PORT_BLOCKS, environment, free_port
+
+pytestmark = pytest.mark.system
+
+SKIPS = """
+import pytest
+def test_called(): pytest.skip("no browser")
+@pytest.mark.skipif(True, reason="not root")
+def test_marked(): pass
+def test_expected(): pytest.skip("it takes Linux 6.12")
+"""
+
+
+def python(*arguments, cwd=None):
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=cwd, env=environment(), capture_output=True, text=True, timeout=50).stdout
+
+
+@pytest.mark.parametrize(
+    ("options", "summary"), [((), "4 skipped"), (("--fail-on-skip",), "1 failed, 1 skipped, 2 errors")]
+)
+def test_unexpected_skips_fail_only_on_request(tmp_path, options, summary):
+    (tmp_path / "test_functions.py").write_text(SKIPS)
+    (tmp_path / "test_module.py").write_text("import pytest; pytest.importorskip('not_installed')")
+    plugins = "--disable-plugin-autoload", "-p", "tests.support.skips"
+    assert summary in python("-m", "pytest", *plugins, "--continue-on-collection-errors", *options, cwd=tmp_path)
+
+
+def test_processes_never_share_a_port():
+    ours = {free_port() for _ in range(PORT_BLOCKS.step)}
+    theirs = python("-c", "from tests.support.nodes import free_port; print(free_port())")
+    assert int(theirs) not in ours
