@@ -13,7 +13,7 @@ from benchmarks import report, rows
 from benchmarks.load import LoadFailed, NoCompiler
 from benchmarks.nodes import end_what_was_started
 from benchmarks.report import Row
-from tests.support.nodes import ROOT
+from tools.harness.nodes import ROOT
 
 FULL = {"seconds": 3.0, "turns": 5}
 """The values that `--full` stands for, unless options override them."""

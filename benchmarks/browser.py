@@ -17,15 +17,15 @@ from statistics import mean, median, quantiles
 from threading import Thread
 from typing import TYPE_CHECKING
 
+from benchmarks.bench import Bench
 from benchmarks.entry import gateway
 from benchmarks.nodes import Chains, chains, resident
 from benchmarks.report import Beside, Figure, Row, Target
-from tests.support.netcat import ask, object_of
+from tools.harness.netcat import ask, object_of
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-    from benchmarks.rows import Bench
 
 KEPT = 10_000
 """Runs that the scheduler keeps, and the list of runs shows."""

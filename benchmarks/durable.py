@@ -11,14 +11,11 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING
 
+from benchmarks.bench import Bench
 from benchmarks.load import Load, closed_loop, one_by_one, timed
 from benchmarks.nodes import populate, storage
 from benchmarks.report import Beside, Figure, Row, Target
-
-if TYPE_CHECKING:
-    from benchmarks.rows import Bench
 
 CLIENTS = 50
 APPENDS = """

@@ -8,16 +8,14 @@ from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from benchmarks.bench import Bench
 from benchmarks.nodes import chains
 from benchmarks.report import Beside, Figure, Row, Target
-from tests.support.engines import DaskCluster
-from tests.support.netcat import ask
-from tests.support.nodes import until
-
-if TYPE_CHECKING:
-    from benchmarks.rows import Bench
+from tools.harness.engines import DaskCluster
+from tools.harness.netcat import ask
+from tools.harness.nodes import until
 
 
 def _pass_on(text: str) -> str:

@@ -12,16 +12,13 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.request import urlopen
 
+from benchmarks.bench import Bench
 from benchmarks.load import Load, LoadFailed, closed_loop, timed
 from benchmarks.nodes import chains, populate, storage
 from benchmarks.report import Beside, Figure, Row, Target
-from tests.support.nodes import NodeProcess, free_port, until
-
-if TYPE_CHECKING:
-    from benchmarks.rows import Bench
+from tools.harness.nodes import NodeProcess, free_port, until
 
 CHAIN = ("AsyncOperator",) * 3
 CONNECTIONS = 50

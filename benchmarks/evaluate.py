@@ -19,12 +19,12 @@ from typing import Any
 import attrs
 
 from benchmarks import crashes, report, scale, scripts
+from benchmarks.dimensions import MEASURES, PARTS, POLICIES, REPLICAS
 from benchmarks.nodes import chains, end_what_was_started
 from benchmarks.scripts import Playing
-from tests.support.nodes import ROOT
+from tools.harness.nodes import ROOT
 
 TIMED = Path(__file__).with_name("timed")
-REPLICAS = (1, 2, 4, 8)
 GOSSIP_DELAY = 0.1
 """Seconds that a LOCK round of the baseline is held back (its nodes' option), where there is another replica."""
 REPORT = {
@@ -35,10 +35,6 @@ REPORT = {
     "best_case": 2216.0,
 }
 """The report's figures, in ms."""
-POLICIES = ("least-active", "round-robin")
-PARTS = ("operators", "reads and writes", "gossip delay", "commit", "hand-over")
-"""What a run waits for: its operators' own work, the storage over the network, the delay that the node's option puts
-before a LOCK round, the commit's lock and rounds, and the way from worker to worker."""
 
 
 def main(words: Sequence[str]) -> int:
@@ -173,10 +169,6 @@ def scaling(seconds: float) -> dict[str, Any]:
         for name, sizes in (("one group", one), ("groups of 4", groups))
     }
     return {"one group": [*map(attrs.asdict, one)], "groups of 4": [*map(attrs.asdict, groups)], "laws": laws}
-
-
-MEASURES = ("messages", "most_messages", "bytes", "converged", "killed", "silent", "change_messages")
-"""Of `scale.Size`: what has a growth law."""
 
 
 if __name__ == "__main__":

@@ -16,9 +16,9 @@ from pathlib import Path
 from attrs import define, field
 
 from benchmarks.load import Load, LoadFailed, timed
-from tests.support.clusters import StorageCluster
-from tests.support.netcat import Netcat, ask, object_of
-from tests.support.nodes import ROOT, TWISTD, NodeProcess, environment, free_port, until
+from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import Netcat, ask, object_of
+from tools.harness.nodes import ROOT, TWISTD, NodeProcess, environment, free_port, until
 
 OPERATORS = Path(__file__).with_name("operators")
 KEYS = 1000

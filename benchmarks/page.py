@@ -10,7 +10,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-from benchmarks.evaluate import MEASURES, PARTS, POLICIES, REPLICAS
+from benchmarks.dimensions import MEASURES, PARTS, POLICIES, REPLICAS
 
 WIDTHS = (46, 12, 22, 14)
 COLOURS = ("#4477aa", "#66ccee", "#ccbb44", "#ee6677", "#bbbbbb")

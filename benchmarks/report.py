@@ -6,7 +6,6 @@ import importlib.metadata
 import json
 import os
 import platform
-import subprocess
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Any
 import attrs
 from attrs import field, frozen
 
-from tests.support.nodes import ROOT
+from tools.harness.nodes import commit
 
 WIDTHS = (42, 12, 30, 6)
 """Characters of the columns: what, DIDA, beside, ratio; the target follows."""
@@ -161,15 +160,6 @@ def _text(path: str) -> str:
         return Path(path).read_text()
     except OSError:
         return ""
-
-
-def commit() -> str:
-    """Return the commit of this source tree, with a + if files were changed since."""
-    try:
-        words = ["git", "-C", str(ROOT), "describe", "--always", "--abbrev=12", "--dirty=+"]
-        return subprocess.run(words, check=True, capture_output=True, text=True, timeout=10).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
-        return "unknown"
 
 
 def raw(rows: Iterable[Row], notes: Sequence[str], begun: dict[str, Any]) -> dict[str, Any]:

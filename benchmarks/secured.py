@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING
 
+from benchmarks.bench import Bench
 from benchmarks.load import LoadFailed, timed
 from benchmarks.nodes import OPERATORS, resident
 from benchmarks.report import Beside, Figure, Row, Target
@@ -24,10 +24,7 @@ from dida.protocols.clock import utc
 from dida.security.authority import create, issue
 from dida.security.client import Access
 from dida.security.identity import Identity
-from tests.support.nodes import NodeProcess, environment, free_port
-
-if TYPE_CHECKING:
-    from benchmarks.rows import Bench
+from tools.harness.nodes import NodeProcess, environment, free_port
 
 CONNECTIONS = 50
 RUNS = 1000

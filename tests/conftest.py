@@ -21,9 +21,9 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, global
 from twisted.python.failure import Failure
 from zope.interface import provider
 
-from tests.support import secured
-from tests.support.nodes import ROOT, NodeProcess, free_port
 from tests.support.schedulers import System
+from tools.harness import secured
+from tools.harness.nodes import ROOT, NodeProcess, free_port
 
 settings.register_profile("default", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("ci", settings.get_profile("default"), derandomize=True, print_blob=True)

@@ -27,8 +27,6 @@ import dida.errors
 from dida.console.commands import COMMANDS as CONSOLE_COMMANDS
 from dida.placement import Ring
 from dida.replication.outputs import CHANGING, OTHER_VIEW
-from tests.support.netcat import Netcat
-from tests.support.nodes import ROOT, environment, free_port, until
 from tests.support.traces import collecting
 from tools.doc_tables import (
     _TABLE,
@@ -49,6 +47,8 @@ from tools.doc_tables import (
     cells,
     with_tables,
 )
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import ROOT, environment, free_port, until
 
 # --- what the tables of docs/reference/protocol.md are made from --------------------------------------------
 

@@ -13,8 +13,8 @@ import pytest
 
 from dida.testing import every_crash
 from tests.support.engines import DaskCluster
-from tests.support.nodes import ROOT, TWISTD, environment, free_port
 from tests.test_docs import Place, alike, blocks, commands_of
+from tools.harness.nodes import ROOT, TWISTD, environment, free_port
 
 EXAMPLES = ROOT / "examples"
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/script") if path.parent.name != "pi")

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.nodes import PORT_BLOCKS, environment, free_port
+from tools.harness.nodes import PORT_BLOCKS, environment, free_port
 
 pytestmark = pytest.mark.system
 
@@ -35,5 +35,5 @@ def test_unexpected_skips_fail_only_on_request(tmp_path, options, summary):
 
 def test_processes_never_share_a_port():
     ours = {free_port() for _ in range(PORT_BLOCKS.step)}
-    theirs = python("-c", "from tests.support.nodes import free_port; print(free_port())")
+    theirs = python("-c", "from tools.harness.nodes import free_port; print(free_port())")
     assert int(theirs) not in ours

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import ROOT, TWISTD, free_port, on_free_ports
+from tools.harness.nodes import ROOT, TWISTD, free_port, on_free_ports
 
 COMMANDS = ["dida-pcs", "dida-scheduler", "dida-storage", "dida-worker", "puppetmaster"]
 SHIPPED = ["dida", "operators", "pmscripts", "twisted", "setup.py", "pyproject.toml", "MANIFEST.in"]

@@ -30,7 +30,7 @@ from dida.versions import Version
 from dida.wire import messages
 from dida.wire.messages import NODE, Request, form_of
 from dida.worker.server.node import WorkerNode
-from tests.support.nodes import ROOT
+from tools.harness.nodes import ROOT
 
 _TABLE = re.compile(
     r"(<!-- table: (verbs|shapes|types|transitions|options|interface) ?([\w ]*) -->\n)(.*?)(<!-- end -->)", re.DOTALL

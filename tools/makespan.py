@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from dida.chains.scheduling import POLICIES
-from tests.support.nodes import NodeProcess, free_port
+from tools.harness.nodes import NodeProcess, free_port
 
 WORKERS = 4
 IN_FLIGHT = 8

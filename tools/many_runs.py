@@ -11,9 +11,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.clusters import StorageCluster
-from tests.support.netcat import object_of
-from tests.support.nodes import ROOT, NodeProcess, free_port
+from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import object_of
+from tools.harness.nodes import ROOT, NodeProcess, free_port
 
 KEYS = 100
 WINDOW = 50

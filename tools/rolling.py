@@ -19,9 +19,9 @@ from pathlib import Path
 
 from dida.client import Client, connect
 from dida.errors import DidaError
-from tests.support.daemons import Daemon, end
-from tests.support.netcat import Netcat
-from tests.support.nodes import free_port
+from tools.harness.daemons import Daemon, end
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import free_port
 
 OPERATORS = """
 class CountOperator:

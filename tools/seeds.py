@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.report import commit
 from dida.simulate.__main__ import Report, _seeds, in_parallel
+from tools.harness.nodes import commit
 
 
 def main(words: Sequence[str]) -> int:

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.support.clusters import StorageCluster
-from tests.support.nodes import until
+from tools.harness.clusters import StorageCluster
+from tools.harness.nodes import until
 
 KEYS = 1000
 WINDOW = 200

@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 
 from tests.support.clocks import HOUR, Clocks, library
-from tests.support.netcat import Netcat, object_of
-from tests.support.nodes import NodeProcess, free_port
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.nodes import NodeProcess, free_port
 from tools.torture import Torture
 
 STEP_EVERY = 2.0

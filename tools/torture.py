@@ -26,9 +26,9 @@ from dida.simulate import checkers
 from dida.simulate.history import FAILED, LOST, NO, OK, Event, by_key
 from dida.timestamps import Timestamp, merged
 from dida.versions import Version
-from tests.support.clusters import StorageCluster
-from tests.support.netcat import Netcat, object_of
-from tests.support.nodes import NodeProcess, until
+from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.nodes import NodeProcess, until
 
 CAS_KEYS = ("cas0", "cas1", "cas2")
 MIXED_KEYS = ("mix0", "mix1", "mix2")

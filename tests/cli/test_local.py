@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from tests.support.nodes import free_port
+from tools.harness.nodes import free_port
 
 
 @pytest.mark.parametrize(

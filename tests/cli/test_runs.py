@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 import dida
 from dida.cli.main import main
-from tests.support.nodes import environment, until
 from tests.support.whole import Whole
+from tools.harness.nodes import environment, until
 
 
 @pytest.fixture(scope="module")

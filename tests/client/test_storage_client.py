@@ -77,7 +77,6 @@ async def test_any_text(storage_client: StorageClient) -> None:
         await storage_client.read("key")
 
 
-@pytest.mark.alone
 @pytest_twisted.ensureDeferred
 async def test_a_crash_is_survived(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """When the owner's process is killed, in the middle of an update too, the next replica serves, at once."""
@@ -96,7 +95,6 @@ async def test_a_crash_is_survived(storage_client: StorageClient, cluster: FakeC
     assert len(cluster.group.records["13"]) == 1
 
 
-@pytest.mark.alone
 @pytest_twisted.ensureDeferred
 async def test_a_silent_replica_costs_one_try(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """A replica that is paused costs a part of the deadline, once; then it is asked last."""
@@ -112,7 +110,6 @@ async def test_a_silent_replica_costs_one_try(storage_client: StorageClient, clu
     assert reactor.seconds() - began < 0.5
 
 
-@pytest.mark.alone
 @pytest_twisted.ensureDeferred
 async def test_a_view_change_ends_the_waiting(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """When a silent replica is declared dead, what waits for it goes to the next one at that moment."""
@@ -192,7 +189,6 @@ async def test_without_watch() -> None:
         cluster.close()
 
 
-@pytest.mark.alone
 @pytest_twisted.ensureDeferred
 async def test_nobody_there() -> None:
     """With no node to reach an operation is unavailable at its deadline, with the reason."""

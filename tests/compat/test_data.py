@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dida.disk import archive
-from tests.support.netcat import object_of
+from tools.harness.netcat import object_of
 
 pytestmark = pytest.mark.system
 

@@ -19,8 +19,8 @@ from dida.addresses import StorageAddress
 from dida.interfaces import Record
 from dida.testing import Crash, run_chain
 from dida.versions import Version
-from tests.support.nodes import environment
 from tests.support.whole import Whole
+from tools.harness.nodes import environment
 
 HERE = Path(__file__).parent
 PROGRAMS = {

@@ -26,8 +26,8 @@ from dida.interfaces import Change
 from dida.plain.blocking import Client
 from dida.versions import Version
 from tests.support.fakes import the_reactor
-from tests.support.nodes import ROOT, free_port, until
 from tests.support.whole import Whole
+from tools.harness.nodes import ROOT, free_port, until
 
 
 @pytest.fixture(scope="module")

@@ -8,10 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters import StorageCluster
-from tests.support.nodes import until
-
-pytestmark = pytest.mark.alone
+from tools.harness.clusters import StorageCluster
+from tools.harness.nodes import until
 
 ONE_ROUND = [
     "prepare.send=kill",

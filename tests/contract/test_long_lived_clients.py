@@ -14,8 +14,8 @@ from dida.client.outcomes import Started
 from dida.errors import DidaError
 from dida.wire.messages import Error, Ok, System
 from dida.wire.runs import Run
-from tests.support.nodes import environment, until
 from tests.support.whole import Whole
+from tools.harness.nodes import environment, until
 
 FORKS = """
 import asyncio, inspect, os, sys

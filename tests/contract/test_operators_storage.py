@@ -33,11 +33,11 @@ from dida.versions import Version
 from dida.wire.messages import Epoch
 from dida.worker.runtime.remote import execute, look
 from dida.worker.runtime.run_storage import RunStorage
-from tests.support.clusters import StorageCluster
 from tests.support.engines import CONNECTED, cluster_of
 from tests.support.fakes import the_reactor, until
 from tests.support.runs import step_request
 from tests.worker.test_node import Stage, no_pipes
+from tools.harness.clusters import StorageCluster
 
 Engines = Mapping[str, Engine]
 

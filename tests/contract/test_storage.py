@@ -15,10 +15,10 @@ import pytest
 
 from dida.replication.messages import PROTOCOL
 from dida.wire.grammar import quote
-from tests.support.clusters import StorageCluster
-from tests.support.netcat import Netcat, object_of
-from tests.support.nodes import NodeProcess, free_port, until
-from tests.support.secured import SECURED
+from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.nodes import NodeProcess, free_port, until
+from tools.harness.secured import SECURED
 
 
 @pytest.fixture(scope="module")
@@ -290,7 +290,6 @@ def test_an_impossible_after_ends_at_the_deadline(node: Netcat, key: str) -> Non
     assert words_of(lost)[:2] == ["error", "lost-update"]
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize("deadline", [0, 0.1, 0.5])
 def test_nothing_waits_longer_than_its_deadline(node: Netcat, key: str, deadline: float) -> None:
     """The answer is there by the deadline, not after it; what needs no waiting is done even with none at all."""

@@ -11,7 +11,7 @@ import pytest
 
 from dida.disk import writer
 from dida.disk.log import Found, Log, read
-from tests.support.nodes import until
+from tools.harness.nodes import until
 
 
 def test_a_failed_sync_is_not_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

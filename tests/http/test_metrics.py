@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.nodes import ROOT, NodeProcess, free_port
 from tests.support.whole import Whole
+from tools.harness.nodes import ROOT, NodeProcess, free_port
 
 pytestmark = pytest.mark.system
 MONITORING = ROOT / "monitoring"

@@ -20,7 +20,7 @@ from dida.wire.messages import Status
 from tests.support.desk import Wire
 from tests.support.fake_pcs import FakeTable
 from tests.support.fakes import Port, refused, the_reactor, until
-from tests.support.netcat import object_of
+from tools.harness.netcat import object_of
 
 ROW = '"asked":false,"ended":"","id":"w1","line":"","log":"logs/w1.log"'
 

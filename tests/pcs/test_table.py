@@ -33,8 +33,8 @@ from dida.services.pcs import Options, makeService
 from dida.wire.messages import ListRecords, Status
 from tests.support.desk import Wire
 from tests.support.fakes import Port, refused, until
-from tests.support.nodes import ROOT, free_port
 from tests.support.stub_node import StubNode
+from tools.harness.nodes import ROOT, free_port
 
 
 def _reactor() -> Any:

@@ -17,7 +17,7 @@ from dida.protocols.links import ReconnectingClient
 from dida.wire.messages import Ping, Reply
 from tests.protocols.test_lines import READ, Server
 from tests.support.desk import Listener, turn
-from tests.support.netcat import Netcat
+from tools.harness.netcat import Netcat
 
 
 @pytest.fixture

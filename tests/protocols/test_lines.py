@@ -20,7 +20,7 @@ from dida.protocols import lines
 from dida.protocols.lines import LineServerFactory, ok
 from dida.wire.messages import Request, vocabulary
 from tests.support.desk import Desk, Listener, Nod, Wire, turn
-from tests.support.netcat import Netcat
+from tools.harness.netcat import Netcat
 
 
 class Server:

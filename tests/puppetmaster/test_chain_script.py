@@ -15,7 +15,7 @@ from dida.protocols.lines import Answer, NodeCommands
 from dida.wire.messages import NODE, Error, Ok, Reply, Request, vocabulary
 from dida.wire.runs import Result, Run
 from tests.support.fakes import FakeCluster, Port, the_reactor
-from tests.support.nodes import ROOT, environment
+from tools.harness.nodes import ROOT, environment
 
 
 class Scheduler(NodeCommands):

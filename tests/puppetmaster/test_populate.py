@@ -14,8 +14,8 @@ from dida.console.data_files import Row
 from dida.errors import UserError
 from dida.puppetmaster.populate import AT_ONCE, populate
 from dida.wire.messages import Error, Reply, Request, Write
-from tests.support.clusters import StorageCluster
 from tests.support.fakes import FakeCluster, the_reactor, until
+from tools.harness.clusters import StorageCluster
 
 reactor = the_reactor()
 

@@ -34,9 +34,9 @@ from dida.wire.messages import Error, Ok, Slow
 from tests.support.desk import Wire
 from tests.support.fake_pcs import FakeScheduler, FakeTable
 from tests.support.fakes import FakeCluster, Port, refused, the_reactor, until
-from tests.support.netcat import object_of
-from tests.support.nodes import ROOT
 from tests.support.screens import Screen
+from tools.harness.netcat import object_of
+from tools.harness.nodes import ROOT
 
 NODES = "storage s1 {s1} 5\nstorage s2 {s2} 5\nworker w1 localhost:4001 0\nscheduler sc {sc}\n"
 

@@ -151,7 +151,6 @@ async def test_a_run_that_goes_on_shows_its_steps(system: System) -> None:
     assert found == ["ReaderOperator"]
 
 
-@pytest.mark.alone
 @pytest_twisted.ensureDeferred
 async def test_result_waits_so_long_and_no_longer(system: System) -> None:
     """`result` answers when the run has ended; `{timeout}` bounds the wait; an unknown run is named."""
@@ -182,7 +181,6 @@ async def test_a_run_of_which_nothing_is_heard(system: System) -> None:
     assert result.words == ("failed", "A at position 0 on x was not confirmed within the run's 0.3 s")
 
 
-@pytest.mark.alone
 @pytest_twisted.ensureDeferred
 async def test_a_worker_that_dies_is_replaced(system: System) -> None:
     """When the process of a worker dies, the steps that it had are executed by another, and it gets no more of them."""

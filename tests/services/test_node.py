@@ -20,8 +20,8 @@ from dida.services import node, own_process, ports
 from dida.services.node import NodeOptions, Options, listening
 from dida.services.ports import bind
 from tests.support.desk import Desk
-from tests.support.netcat import Netcat
-from tests.support.nodes import NodeProcess, environment, free_port
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import NodeProcess, environment, free_port
 
 COMMANDS = ("dida-storage", "dida-worker", "dida-scheduler", "dida-pcs", "puppetmaster")
 

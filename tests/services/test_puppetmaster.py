@@ -21,7 +21,7 @@ from dida.services.puppetmaster import Options, PuppetMasterService, makeService
 from dida.wire.messages import Ok, Ping
 from tests.support.desk import Wire
 from tests.support.fakes import the_reactor
-from tests.support.nodes import free_port
+from tools.harness.nodes import free_port
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ from dida.addresses import NodeAddress, StorageAddress
 from dida.services.node import Listening
 from dida.services.scheduler import Options, makeService
 from tests.support.fakes import the_reactor
-from tests.support.netcat import ask, object_of
-from tests.support.nodes import NodeProcess, free_port
+from tools.harness.netcat import ask, object_of
+from tools.harness.nodes import NodeProcess, free_port
 
 OPERATOR = """
 class Shout:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dida.services.stock import stock_folder
-from tests.support.nodes import ROOT
+from tools.harness.nodes import ROOT
 
 
 def test_a_source_tree_has_its_stock_folders_at_the_top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,8 +15,8 @@ from dida.services.node import Listening
 from dida.services.worker import Options, makeService
 from dida.worker.server.node import WorkerNode
 from tests.support.fakes import the_reactor
-from tests.support.netcat import ask
-from tests.support.nodes import NodeProcess, free_port
+from tools.harness.netcat import ask
+from tools.harness.nodes import NodeProcess, free_port
 
 
 def parsed(*words: str) -> Options:

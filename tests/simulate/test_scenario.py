@@ -11,9 +11,9 @@ from dida.replication.failpoints import FAILPOINTS
 from dida.replication.gossip import ReplicaState
 from dida.simulate.__main__ import main
 from dida.simulate.scenario import Simulation, plan_of
-from tests.support.nodes import ROOT, environment
 from tools.bugs import BUGS, BrokenPatch, seeds_needed
 from tools.deliberate import Bug
+from tools.harness.nodes import ROOT, environment
 
 QUICK = (
     "timestamp table says what was sent",

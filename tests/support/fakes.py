@@ -43,7 +43,7 @@ from dida.wire.messages import (
     Write,
     vocabulary,
 )
-from tests.support.nodes import free_port
+from tools.harness.nodes import free_port
 
 
 class Port:

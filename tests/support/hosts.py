@@ -10,7 +10,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from tests.support.netcat import Netcat
+from tools.harness.netcat import Netcat
 
 CLONE_NEWNET = 0x40000000
 

@@ -26,7 +26,7 @@ from dida.worker.code.loading import OperatorFolder
 from dida.worker.runtime.execution import Operators
 from dida.worker.server.node import WorkerNode
 from tests.support.fakes import FakeCluster, Port, refused, the_reactor
-from tests.support.nodes import free_port
+from tools.harness.nodes import free_port
 
 reactor = the_reactor()
 STOCK = str(Path(__file__).parent.parent.parent / "operators")

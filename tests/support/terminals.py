@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from tests.support.nodes import environment, until
 from tests.support.screens import Screen
+from tools.harness.nodes import environment, until
 
 _COLOURS = re.compile(r"\x1b\[\d*m")
 

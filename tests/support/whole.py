@@ -5,8 +5,8 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.support.clusters import StorageCluster
-from tests.support.nodes import ROOT, NodeProcess, free_port, until
+from tools.harness.clusters import StorageCluster
+from tools.harness.nodes import ROOT, NodeProcess, free_port, until
 
 OPERATORS = """
 import time

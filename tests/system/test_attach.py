@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.netcat import Netcat
-from tests.support.nodes import until
 from tests.system.test_scripts import ONE_OF_EACH, Console, _listens, runs
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

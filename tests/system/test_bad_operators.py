@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters import StorageCluster
-from tests.support.netcat import object_of
-from tests.support.nodes import TWISTD, NodeProcess, environment, free_port, until
-from tests.support.secured import SECURED
+from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import object_of
+from tools.harness.nodes import TWISTD, NodeProcess, environment, free_port, until
+from tools.harness.secured import SECURED
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

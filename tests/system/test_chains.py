@@ -16,9 +16,9 @@ import pytest
 from dida.interfaces import Access
 from dida.simulate import checkers
 from dida.wire.grammar import structure
-from tests.support.clusters import StorageCluster
-from tests.support.netcat import Netcat, object_of
-from tests.support.nodes import NodeProcess, free_port, until
+from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.nodes import NodeProcess, free_port, until
 
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(900)]
 

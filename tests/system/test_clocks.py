@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.clocks import HOUR, Clocks
-from tests.support.clusters import StorageCluster
-from tests.support.nodes import ROOT, TWISTD, environment, free_port, until
+from tools.harness.clusters import StorageCluster
+from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until
 from tools.stepping import Stepping
 
 pytestmark = pytest.mark.system

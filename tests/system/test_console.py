@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import ROOT, TWISTD, free_port
 from tests.support.terminals import Terminal
+from tools.harness.nodes import ROOT, TWISTD, free_port
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.nodes import ROOT, TWISTD, environment
+from tools.harness.nodes import ROOT, TWISTD, environment
 
 pytestmark = pytest.mark.system
 

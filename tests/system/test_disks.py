@@ -19,8 +19,8 @@ from dida.simulate import checkers
 from dida.simulate.history import FOREVER, OK, UNKNOWN
 from dida.versions import Version
 from tests.cli.test_data import dida
-from tests.support.clusters import StorageCluster
-from tests.support.nodes import ROOT, until
+from tools.harness.clusters import StorageCluster
+from tools.harness.nodes import ROOT, until
 from tools.stop_orders import Plan, results
 from tools.torture import Torture, stored_at
 

@@ -17,10 +17,10 @@ import pytest
 from dida.engines.engine import CONNECT, EngineAway
 from dida.worker.runtime.remote import execute, look
 from tests.support.engines import CONNECTED, Cluster, DaskCluster, cluster_of
-from tests.support.netcat import object_of
-from tests.support.nodes import ROOT, free_port, until
-from tests.support.secured import SECURED
 from tests.system.test_chains import System
+from tools.harness.netcat import object_of
+from tools.harness.nodes import ROOT, free_port, until
+from tools.harness.secured import SECURED
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

@@ -15,11 +15,9 @@ from random import Random
 
 import pytest
 
-from tests.support.clusters import StorageCluster
-from tests.support.nodes import environment, until
-from tests.support.secured import SECURED
-
-pytestmark = pytest.mark.alone
+from tools.harness.clusters import StorageCluster
+from tools.harness.nodes import environment, until
+from tools.harness.secured import SECURED
 
 LONG = bool(os.environ.get("DIDA_LONG"))
 """Whether the tests take the time that users' nodes may take: `make endurance`."""
@@ -191,7 +189,7 @@ def test_two_nodes_with_one_number(start: Callable[..., StorageCluster], tmp_pat
     """A second node with a replica number that is taken is told so, and the first goes on."""
     cluster = start(2)
     cluster.ports[9] = cluster.ports[2]
-    from tests.support.nodes import NodeProcess, free_port
+    from tools.harness.nodes import NodeProcess, free_port
 
     port = free_port()
     url = f"http://127.0.0.1:{port}"

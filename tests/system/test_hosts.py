@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from tests.support.hosts import Hosts, Unmakeable
-from tests.support.netcat import Netcat
-from tests.support.nodes import ROOT, TWISTD, environment, free_port, until
 from tests.system.test_scripts import ADDED, FAILED, records, runs
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

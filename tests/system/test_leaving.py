@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dida.disk import archive
-from tests.support.clusters import StorageCluster
+from tools.harness.clusters import StorageCluster
 
 
 def test_told_to_end(tmp_path: Path) -> None:

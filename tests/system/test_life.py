@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.daemons import Daemon, end, lives
-from tests.support.netcat import Netcat, object_of
-from tests.support.nodes import TWISTD, NodeProcess, environment, free_port, until
+from tools.harness.daemons import Daemon, end, lives
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.nodes import TWISTD, NodeProcess, environment, free_port, until
 
 SLOW = """
 import multiprocessing

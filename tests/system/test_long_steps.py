@@ -3,8 +3,8 @@
 import pytest
 
 import dida
-from tests.support.nodes import until
 from tests.support.whole import Whole
+from tools.harness.nodes import until
 
 pytestmark = pytest.mark.system
 OPERATORS = """

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.netcat import object_of
-from tests.support.nodes import until
+from tools.harness.netcat import object_of
+from tools.harness.nodes import until
 from tools.many_runs import KEPT, ManyRuns
 
 pytestmark = pytest.mark.system

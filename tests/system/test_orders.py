@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.clusters import StorageCluster
-from tests.support.netcat import Netcat, object_of
-from tests.support.nodes import until
 from tests.system.test_chains import DEADLINE, System
+from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.nodes import until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(3600)]
 

@@ -18,8 +18,8 @@ from benchmarks.load import pipelined
 from dida.addresses import Address
 from dida.plain.blocking import Client, connect
 from dida.protocols.clock import time_of_day
-from tests.support.nodes import NodeProcess, environment, free_port, until
-from tests.support.secured import SECURED
+from tools.harness.nodes import NodeProcess, environment, free_port, until
+from tools.harness.secured import SECURED
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page

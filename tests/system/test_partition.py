@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.hosts import Hosts, Unmakeable
-from tests.support.netcat import Netcat
-from tests.support.nodes import TWISTD, environment, until
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import TWISTD, environment, until
 
 pytestmark = pytest.mark.long
 

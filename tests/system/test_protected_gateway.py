@@ -20,8 +20,8 @@ from dida.permissions import OF_PEOPLE, Permission
 from dida.plain.blocking import connect
 from dida.protocols.clock import monotonic, time_of_day
 from dida.security import tokens
-from tests.support.nodes import environment, free_port, until
-from tests.support.secured import SECURED
+from tools.harness.nodes import environment, free_port, until
+from tools.harness.secured import SECURED
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(SECURED, reason="these have their own certificates")]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.hosts import Hosts, Unmakeable
-from tests.support.nodes import ROOT, TWISTD, environment, until
+from tools.harness.nodes import ROOT, TWISTD, environment, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(120)]
 GUIDE = ROOT / "docs" / "howto" / "protect-a-system.md"

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.nodes import ROOT, environment
+from tools.harness.nodes import ROOT, environment
 
 
 def rolling(*words: str) -> None:

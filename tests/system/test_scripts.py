@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.netcat import Netcat
-from tests.support.nodes import ROOT, TWISTD, environment, free_port, until
 from tests.support.terminals import Terminal
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until
 
 pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(180)]
 

@@ -30,9 +30,9 @@ from dida.security.credentials import Credentials
 from dida.security.identity import Identity
 from dida.wire.messages import Write
 from tests.support.fakes import the_reactor
-from tests.support.netcat import object_of
-from tests.support.nodes import TWISTD, NodeProcess, environment, free_port, until
-from tests.support.secured import SECURED
+from tools.harness.netcat import object_of
+from tools.harness.nodes import TWISTD, NodeProcess, environment, free_port, until
+from tools.harness.secured import SECURED
 
 pytestmark = pytest.mark.skipif(SECURED, reason="these have certificates of their own")
 PEOPLE = ("admin", "runner", "viewer")

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.netcat import Netcat, object_of
-from tests.support.nodes import until
 from tests.system.test_scripts import Console, _listens
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.nodes import until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

@@ -17,8 +17,8 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from tests.support.nodes import environment, free_port, until
 from tests.support.whole import OPERATORS
+from tools.harness.nodes import environment, free_port, until
 
 pytestmark = pytest.mark.system
 DIDA = [sys.executable, "-m", "dida.cli.main"]

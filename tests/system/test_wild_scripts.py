@@ -95,8 +95,8 @@ def test_check(console: Console) -> None:  # noqa: F811
 def test_the_own_pcs_is_killed(console: Console) -> None:  # noqa: F811
     """The puppetmaster starts another PCS, which takes up the nodes; in the end none is left."""
     process = console.start(ONE_OF_EACH + "populate four_records\nexpect 14 changed\nclient 13 three_increments\n")
-    from tests.support.netcat import Netcat
-    from tests.support.nodes import until
+    from tools.harness.netcat import Netcat
+    from tools.harness.nodes import until
 
     until("the data is there", lambda: any(line.startswith("populate") for line in console.output), 60)
     with Netcat(console.pcs) as pcs:

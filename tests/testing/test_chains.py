@@ -16,7 +16,7 @@ import dida.testing.chains
 from dida.errors import DidaError
 from dida.testing import Crash, MemoryStorage, NotDeterministic, every_crash, execute_chain, run_chain
 from tests.support.fakes import the_reactor
-from tests.support.nodes import ROOT
+from tools.harness.nodes import ROOT
 
 STOCK = str(ROOT / "operators")
 CHAIN = ["AddOperator", "UpdateAndChainOperator", "AddOperator"]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dida.worker.runtime.confined import entrance, landlock_version
-from tests.support.nodes import environment
+from tools.harness.nodes import environment
 
 ATTACK = """
 import os, resource, signal, socket, subprocess, sys

@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 
 from dida.protocols.deadlines import SLACK, Deadlines
 from dida.worker.runtime.threads import Threads, TimedOut
-from tests.support.nodes import until
+from tools.harness.nodes import until
 
 SECONDS = 10.0
 """More than any of these calls takes."""

@@ -7,7 +7,7 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.support.nodes import TWISTD, environment
+from tools.harness.nodes import TWISTD, environment
 
 
 class Daemon:

@@ -7,7 +7,7 @@ import socket
 from types import TracebackType
 from typing import Any
 
-from tests.support.secured import secured
+from tools.harness.secured import secured
 
 
 class Netcat:

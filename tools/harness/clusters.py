@@ -6,7 +6,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.support.nodes import NodeProcess, free_port, until
+from tools.harness.nodes import NodeProcess, free_port, until
 
 
 class StorageCluster:

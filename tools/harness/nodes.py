@@ -17,8 +17,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.support.netcat import Netcat, object_of
-from tests.support.secured import prepare
+from tools.harness.netcat import Netcat, object_of
+from tools.harness.secured import prepare
 
 ROOT = Path(__file__).parent.parent.parent
 TWISTD = (sys.executable, "-c", "from twisted.scripts.twistd import run; run()")
@@ -78,6 +78,15 @@ def until(what: str, condition: Callable[[], _T], seconds: float = START_TIME) -
 def environment(more: Mapping[str, str] | None = None) -> dict[str, str]:
     """For a process that runs this source tree, from whatever folder; `more` counts before the rest."""
     return {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1", **(more or {})}
+
+
+def commit() -> str:
+    """Return the commit of this source tree, with a + if files were changed since."""
+    try:
+        words = ["git", "-C", str(ROOT), "describe", "--always", "--abbrev=12", "--dirty=+"]
+        return subprocess.run(words, check=True, capture_output=True, text=True, timeout=10).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
 
 
 def _limited(descriptors: int) -> tuple[str, ...]:
