@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from benchmarks import crashes, peers, scripts
 from benchmarks.bench import PUBLISHED, Bench
 from benchmarks.browser import pages, streams, watched
+from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
@@ -367,6 +368,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "startup": startup,
     "whole": whole,
     "crash": crash,
+    "delays": delays,
     "memory": memory,
     "sizes": sizes,
     "mixed": mixed,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -20,10 +19,8 @@ def test_told_to_end(tmp_path: Path) -> None:
     try:
         first, second, third = cluster.nodes.values()
         assert first.ask("write key value").startswith("ok 1.1 ")
-        told = time.monotonic()
         first.ask_to_end()
         assert first.wait_end() == -signal.SIGTERM
-        assert time.monotonic() - told < 3
         assert second.ask("read key").startswith("ok value 1.1 ")
         assert "s2, s3 go on with its state" in first.output
         second.ask_to_end()
