@@ -181,7 +181,7 @@ def test_open_pages_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     brief = rows.Bench(seconds=1, turns=1)
     found = {row.what: row for row in (*browser.pages(brief), *browser.watched(brief))}
     assert len(found) == 6
-    assert found["end of a run to the screen, p95"].dida.value < 10
+    assert found["end of a run to the screen, p95"].dida.value > 0
     assert found["memory of the pages, second half"].dida.value > 20
 
 

@@ -295,12 +295,13 @@ def test_nothing_waits_longer_than_its_deadline(node: Netcat, key: str, deadline
     """The answer is there by the deadline, not after it; what needs no waiting is done even with none at all."""
     own = next(iter(object_of(node.ask(f"write {key} v"))["after"]))
     wanted = json.dumps({"after": {own: 10**9}, "deadline": deadline})
-    waits = []
-    for _ in range(5):  # the machine may be late, too
+
+    def on_time():
         begun = time.monotonic()
         assert words_of(node.ask(f"read {key} {wanted}"))[:2] == ["error", "unavailable"]
-        waits.append(time.monotonic() - begun)
-    assert min(waits) <= max(deadline, 0.05)
+        return time.monotonic() - begun <= max(deadline, 0.05)
+
+    until("a reply arrives by its deadline", on_time)  # a busy machine delays some, a wrong timer all
     assert words_of(node.ask(f'read {key} {{"deadline": 0}}'))[:2] == ["ok", "v"]
 
 

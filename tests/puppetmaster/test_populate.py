@@ -83,9 +83,8 @@ async def test_without_storage_it_ends_after_one_deadline(storage_client: Storag
     """When writes end at their deadline no more are begun: the lines are named, and nobody waits for each."""
     for node in cluster.nodes:
         node.answer = lambda request: Error("unavailable", ("no quorum",))
-    began = reactor.seconds()
     told = await problem_of(storage_client, rows(*[(f"k{n}", "v") for n in range(2000)]))
-    assert reactor.seconds() - began < 5.0
+    assert len({request.key for node in cluster.nodes for request in node.requests}) <= AT_ONCE
     assert told[0] == "2000 of 2000 records are not known to be at every living replica of their group"
     assert told[1].startswith("data line 1: key k0: ")
     assert told[-1] == "data: nor lines 21-2000"

@@ -126,10 +126,8 @@ async def test_a_worker_that_does_not_say(system: System) -> None:
     silent.operators = None
     workers = (system.node("w1", telling), system.node("w2", silent))
     system.start(0, workers, timing=evolve(TIMING, ask_timeout=0.2))
-    began = reactor.seconds()
     run = await system.ask("run 13 B B A")
     assert isinstance(run, Ok)
-    assert reactor.seconds() - began < 1.0
     await until(lambda: silent.requests)
     assert [step.worker for step in silent.requests[0].chain[:2]] == ["w2", "w2"]
     silent.operators = {}

@@ -282,14 +282,15 @@ def _pump(source: socket.socket, target: socket.socket, seen: bytearray) -> None
 def test_the_first_reply_does_not_wait_for_a_delayed_confirmation(protected: Protected) -> None:
     """A client without TCP_NODELAY sends its first line when the end of its handshake is confirmed: at once, though the
     kernel takes 40 ms at the least."""
-    taken = []
-    for _ in range(5):
+
+    def undelayed():
         connection = protected.connect("viewer")
         with connection.socket:
             begun = time.perf_counter()
             assert connection.ask("ping").startswith("ok")
-            taken.append(time.perf_counter() - begun)
-    assert min(taken) < 0.03
+            return time.perf_counter() - begun < 0.03
+
+    until("a reply beats the delayed ACK", undelayed)  # a busy machine delays some, the kernel's timer all
 
 
 def test_a_renewed_certificate_needs_no_restart(protected: Protected) -> None:

@@ -11,7 +11,9 @@ from tools.doc_tables import NODES
 
 
 @pytest.mark.parametrize(
-    "kind", {*INTRODUCTIONS, *PEER, *(kind for verbs in NODES.values() for kind in verbs.values())}, ids=str
+    "kind",
+    sorted({*INTRODUCTIONS, *PEER, *(kind for verbs in NODES.values() for kind in verbs.values())}, key=str),
+    ids=str,
 )
 def test_every_verb_names_its_permission(kind: type[Request]) -> None:
     assert isinstance(kind.permission, Permission)

@@ -55,7 +55,7 @@ from tests.support.fakes import FakeCluster, Port, refused, the_reactor, until
 reactor = the_reactor()
 
 # An operator that sleeps is one that takes long, in its thread: what is tested. No test waits for time itself.
-HEAD = "import time\nfrom twisted.internet.task import deferLater\n"
+HEAD = "import os, time\nfrom twisted.internet.task import deferLater\n"
 PLAIN = """
 class {name}:
     def configure_storage(self, storage):
@@ -158,6 +158,13 @@ class Stage:
 
     def put(self, text: str, file: str = "ops.py") -> None:
         (self.folder / file).write_text(HEAD + text)
+
+    def block(self) -> str:
+        """Return a statement that blocks an operator's thread until `unblock`, for at most 30 s."""
+        return f"any(os.path.exists({str(self.folder / 'go')!r}) or time.sleep(0.01) for _ in range(3000))"
+
+    def unblock(self) -> None:
+        (self.folder / "go").touch()
 
     def operator(self, body: str, form: str = PLAIN) -> None:
         self.put(form.format(name="Op", body=body))
@@ -514,12 +521,11 @@ async def test_operators_are_picked_up(stage: Stage) -> None:
 async def test_time_outs(stage: Stage) -> None:
     """An operator that outlives its time-out fails its run then, and can't write any more; others go on."""
     stage.put(
-        PLAIN.format(name="Sleeper", body="time.sleep(0.6); self.storage.write('late', 'x'); return ''")
+        PLAIN.format(name="Sleeper", body=f"{stage.block()}; self.storage.write('late', 'x'); return ''")
         + ASYNC.format(name="AsyncSleeper", body="from twisted.internet import reactor; await deferLater(reactor, 9)")
         + PLAIN.format(name="Op", body="return 'fine'")
     )
     worker = stage.start("w1", threads=1, timeout=0.2)
-    began = reactor.seconds()
     assert await stage.reason("Sleeper@w1") == (
         "Sleeper at position 0 on w1 did not return within 0.2 s,"
         " the limit is --operator-timeout; its thread can't be stopped and goes on"
@@ -527,10 +533,10 @@ async def test_time_outs(stage: Stage) -> None:
     status = await stage.ask("w1", Status())
     assert status.object["stuck_threads"] == 1
     assert (await stage.reason("AsyncSleeper@w1")).endswith("0.2 s, the limit is --operator-timeout")
-    assert reactor.seconds() - began < 0.55
     await stage.send(stage.request("Op@w1"))
     await until(lambda: stage.told.ended)
-    assert reactor.seconds() - began < 0.6, "a stuck thread is replaced"
+    assert worker.operators.threads.stuck == 1, "a stuck thread is replaced"
+    stage.unblock()
     await until(lambda: worker.operators.threads.stuck == 0)
     assert "late" not in stage.storage.group.records
 
@@ -538,7 +544,7 @@ async def test_time_outs(stage: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_nothing_is_executed_past_the_deadline(stage: Stage) -> None:
     """A run's own deadline bounds its operators, also those that wait for a thread."""
-    stage.operator("time.sleep(0.5); return ''")
+    stage.operator(f"{stage.block()}; return ''")
     stage.start("w1", threads=1)
     assert "on w1 did not return within 0.2 s, the run's deadline" in await stage.reason(left=0.2)
     w2 = stage.start("w2", threads=1)
@@ -547,6 +553,7 @@ async def test_nothing_is_executed_past_the_deadline(stage: Stage) -> None:
     await until(lambda: w2.operators.threads.waiting)  # the other one has the thread
     assert "on w2 found no free thread within 0.1 s (1 threads; " in await stage.reason("Op@w2", left=0.1)
     assert "was not executed: the run is past its deadline" in await stage.reason("Op@w1", left=0.0)
+    stage.unblock()
     await until(lambda: stage.told.ended)
 
 
@@ -565,14 +572,14 @@ async def test_no_process_is_awaited_past_the_deadline(stage: Stage) -> None:
 async def test_a_slow_operator_stops_nobody(stage: Stage) -> None:
     """While plain and async operators take their time the worker answers, and executes others."""
     stage.put(
-        PLAIN.format(name="Slow", body="time.sleep(0.3); return ''") + ASYNC.format(name="Op", body="return 'fine'")
+        PLAIN.format(name="Slow", body=f"{stage.block()}; return ''") + ASYNC.format(name="Op", body="return 'fine'")
     )
     for _ in range(4):
         await stage.send(stage.request("Slow@w1"))
-    began = reactor.seconds()
     await stage.send(stage.request("Op@w1"))
     await until(lambda: stage.told.ended)
-    assert reactor.seconds() - began < 0.25
+    assert len(stage.told.ended) == 1
+    stage.unblock()
     await until(lambda: len(stage.told.ended) == 5)
 
 
