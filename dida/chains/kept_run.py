@@ -41,6 +41,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     values: tuple[KnownValue, ...] = ()
     left: float | None = None
     """What remained of a deadline that the client gave."""
+    limit: float = 0.0
     done: tuple[Assignment, ...] = ()
     """The steps before the current one."""
     carried: Carried = Carried()
@@ -66,6 +67,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         return replace(
             asked,
             left=None if run.flexible else max(0.0, run.ends - now),
+            limit=run.limit,
             done=tuple(run.chain[:position]),
             carried=run.carried.get(position - 1, Carried()),
             epoch=run.epoch,
@@ -101,7 +103,7 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         epoch=kept.epoch,
         started=now,
         ends=FOREVER if waits and kept.left is None else now + (kept.left or 0.0),
-        limit=kept.left or 0.0,
+        limit=kept.limit,
         flexible=kept.left is None,
         waits=waits,
         since=kept.since,

@@ -164,7 +164,8 @@ class Runs(RunIndex):
             named = ""
         then = now - ago
         began = then - max(0.0, (request.limit or self.deadline) - request.left)
-        limit = request.limit if request.flexible is False else min(request.limit or self.deadline, self.deadline)
+        fixed = request.flexible is False or (kept is not None and not kept.flexible)  # older workers drop the member
+        limit = request.limit if fixed else min(request.limit or self.deadline, self.deadline)
         run = RunRecord(
             id=id,
             input=request.input,
@@ -172,7 +173,7 @@ class Runs(RunIndex):
             started=began,
             ends=max(now + DOUBT, min(then + request.left, began + limit)),
             limit=limit,
-            flexible=request.flexible is not False,
+            flexible=not fixed,
             progress=now,
             since=dict(request.since),
             after=dict(request.meta.after),

@@ -44,7 +44,7 @@ class Writes(Fails):
 class Whole:
     """Two storage nodes, a worker and a scheduler, as processes."""
 
-    def __init__(self, folder: Path, *options: str, storage=()) -> None:
+    def __init__(self, folder: Path, *options: str, storage=(), scheduler=()) -> None:
         """`options` are for all nodes but the gateway."""
         self.folder = folder
         self._options = options
@@ -54,7 +54,7 @@ class Whole:
         (operators / "of_the_test.py").write_text(OPERATORS)
         self.port, worker = free_port(), free_port()
         self.worker = self._start("dida-worker", "w1", worker, "--operators", str(operators))
-        self._rest = ("--worker", f"w1=http://127.0.0.1:{worker}", *self.storage.members)
+        self._rest = ("--worker", f"w1=http://127.0.0.1:{worker}", *self.storage.members, *scheduler)
         self.start_scheduler()
 
     def start_scheduler(self) -> None:

@@ -24,10 +24,14 @@ class Neighbour:
         time.sleep(2)
 
 class HoldsGil(Neighbour):
+    timeout = 300
+
     def work(self, path):
         ctypes.PyDLL(None).sleep(7)
 
 class Quiet(Neighbour):
+    timeout = 30
+
     def work(self, path):
         self.storage.write("quiet", "1")
         time.sleep(4)
@@ -55,7 +59,7 @@ class Swaps(Neighbour):
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
-    made = Whole(tmp_path_factory.mktemp("whole"), storage=("--session-ttl", "3"))
+    made = Whole(tmp_path_factory.mktemp("whole"), storage=("--session-ttl", "3"), scheduler=("--run-deadline", "6"))
     (made.folder / "operators" / "slow.py").write_text(OPERATORS)
     yield made
     made.end()
@@ -70,9 +74,9 @@ def d(whole):
 def test_a_step_that_holds_the_gil_runs_once_on_a_lone_worker(whole, d, tmp_path):
     """So do the steps that were running beside it or were sent meanwhile, and the log says what to do."""
     before, holder, during = (tmp_path / name for name in ("before", "holder", "during"))
-    runs = [d.run(str(before), ["Neighbour"]), d.run(str(holder), ["HoldsGil"])]
+    runs = [d.run(str(before), ["Neighbour"], deadline=40), d.run(str(holder), ["HoldsGil"])]
     until("it holds the GIL", holder.exists)
-    runs.append(d.run(str(during), ["Neighbour"]))
+    runs.append(d.run(str(during), ["Neighbour"], deadline=40))
     for run in runs:
         run.result(40)
     assert [path.read_text() for path in (before, holder, during)] == ["x"] * 3

@@ -20,6 +20,8 @@ class Budget:
         """True while the step waits for a thread or a process slot."""
         self.exempt = False
         """True while the operator's own limits apply in place of the run's deadline."""
+        self.allowance = 0.0
+        """The operator's timeout, if that is longer than the time that the run has left."""
         self.granted = request.left
         """The time that was left when the operator last started."""
         self.changed = False

@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 
 from dida.addresses import NodeAddress
 from dida.chains.messages import Execute, StepCall
+from dida.chains.worker.budget import Budget
 from dida.engines.engine import Engine, EngineAway, EngineRefused
 from dida.errors import BAD_REQUEST, UNAVAILABLE
 from dida.protocols import tls
@@ -52,8 +53,7 @@ class _Step:
     storage: RunStorage
     printed: Printed
     limit: float
-    left: float
-    """The time at which the run ends."""
+    budget: Budget
     outcome: Deferred[Any] = field(factory=Deferred)
     timer: IDelayedCall | None = None
     begun: bool = False
@@ -111,17 +111,19 @@ class EngineSteps:
         storage: RunStorage,
         printed: Printed,
         limit: float,
-        left: float,
+        budget: Budget,
     ) -> Any:
         """Return the message with the outcome, or TimedOut.
 
-        `limit` is the time for a process to begin it, and then for the execution, in seconds.
+        `limit` is the time for a process to begin it, and then for the execution, in seconds. The wait is extended
+        while the engine is busy with this worker's other steps.
         """
         link = self._links[engine]
         ticket, at = token_urlsafe(32), request.assignment
         key = f"{at.operator}-{request.meta.run}-{at.position}-{at.attempt}-{token_hex(4)}"
-        step = _Step(link, storage, printed, limit, self._reactor.seconds() + left)
-        step.timer = self._reactor.callLater(min(limit, left), self._late, step)
+        step = _Step(link, storage, printed, limit, budget)
+        budget.set_queued(True, self._reactor.seconds())
+        step.timer = self._reactor.callLater(limit, self._late, step)
         self._steps[ticket] = step
         link.submit(key, Task(home=self._home(ticket), files=files, step=task), step)
         try:
@@ -133,8 +135,11 @@ class EngineSteps:
             link.abandon(key)
 
     def _late(self, step: _Step) -> None:
+        now = self._reactor.seconds()
         if step.begun:
             step.end(TimedOut(True))
+        elif (left := step.budget.left(now)) and now < step.link.busy_until:
+            step.timer = self._reactor.callLater(min(step.limit, left), self._late, step)
         else:
             step.end(
                 {"failed": f"failed: {UNAVAILABLE}: {step.link.name} has not begun it in time ({step.link.state})"}
@@ -165,7 +170,10 @@ class EngineSteps:
             step.end({"failed": f"was not executed: the process of {step.link.name} {mismatch.words[0]}"})
             return mismatch
         assert step.timer is not None
-        step.timer.reset(max(0.0, min(step.limit, step.left - self._reactor.seconds())))
+        now = self._reactor.seconds()
+        step.budget.set_queued(False, now)
+        step.link.busy_until = max(step.link.busy_until, now + step.limit)
+        step.timer.reset(step.limit if step.budget.exempt else min(step.limit, step.budget.granted))
         connection.admit(MAX_LINE)
         lost = f"lost its {step.link.name} worker, which had begun it"
         connection.on_gone = partial(step.end, {"failed": lost})
@@ -194,6 +202,8 @@ class EngineLink:
     def __init__(self, reactor: Any, name: str, engine: Engine) -> None:
         self.name = name
         self.state = "not reached"
+        self.busy_until = 0.0
+        """The time by which the steps that it has begun must have ended."""
         self._reactor = reactor
         self._engine = engine
         self._threads = Threads(reactor, 1)

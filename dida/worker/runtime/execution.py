@@ -12,7 +12,7 @@ import asyncio
 import inspect
 import os
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
@@ -151,6 +151,8 @@ class Operators:
         self._forks = Forks(reactor, environment)
         self.loops = Loops(reactor)
         self.loading = Threads(reactor, 1, spare=STUCK_IMPORTS)  # reading and executing files may take a while
+        self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
+        """Tells a step's scheduler that it may take so many seconds."""
         self.moment: Callable[[], object] = object
         """Returns the same as before as long as no change of a file can matter to the steps that begin."""
         self._checked: dict[str, KnownOperator] = {}
@@ -209,6 +211,9 @@ class Operators:
         limit = policy.timeout if budget.exempt else min(policy.timeout, budget.granted)
         if budget.granted <= 0:
             raise StepFailed("was not executed: the run is past its deadline")
+        if limit > max(budget.granted, budget.allowance) and self.announce is not None:
+            budget.allowance = limit
+            await self.announce(request, limit)
         deadline = min(storage_client.deadline, limit)
         loop = self._loop(policy, asynchronous) if policy.loop else None
         apart = loop.after_effects if loop is not None else None
@@ -258,8 +263,7 @@ class Operators:
                 printed.leave(printing)
 
         if policy.engine:
-            left = 2 * limit if budget.exempt else left  # the limit applies to the wait, then to the execution
-            work = Deferred.fromCoroutine(self._on_engine(policy.engine, request, storage, limit, left, printed))
+            work = Deferred.fromCoroutine(self._on_engine(policy.engine, request, storage, limit, budget, printed))
         elif policy.isolation == "process":
             bounds = evolve(self._bounds, pass_env=policy.pass_env)
             work = Deferred.fromCoroutine(self._in_process(request, storage, limit, budget, printed, bounds))
@@ -400,17 +404,17 @@ class Operators:
         return _output_in(outcome) if outcome else TimedOut(True)
 
     async def _on_engine(
-        self, engine: str, request: Execute, storage: RunStorage, limit: float, left: float, printed: Printed
+        self, engine: str, request: Execute, storage: RunStorage, limit: float, budget: Budget, printed: Printed
     ) -> Any:
         """Let an engine execute the operator."""
         if self.engines is None or engine not in self.engines.names:
             raise EngineLacking(engine)
         name = request.assignment.operator
         task = task_of(request, self.folder.module_of(name), storage.deadline)
-        files = await self.loading.run(lambda: self.folder.sources(name), self.timeout, left)
+        files = await self.loading.run(lambda: self.folder.sources(name), self.timeout, budget.granted)
         if isinstance(files, TimedOut):
             raise StepFailed("was not executed: reading its files takes too long")
-        outcome = await self.engines.execute(engine, request, task, files, storage, printed, limit, left)
+        outcome = await self.engines.execute(engine, request, task, files, storage, printed, limit, budget)
         return outcome if isinstance(outcome, TimedOut) else _output_in(outcome)
 
     def _lateness(self, late: TimedOut, thread: bool, policy: ExecutionPolicy, limit: float, left: float) -> str:

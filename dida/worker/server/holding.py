@@ -7,6 +7,7 @@ have no limits of their own are never mentioned.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall
@@ -51,6 +52,12 @@ class HeldSteps:
         if self._timer is None:
             self._plan()
 
+    async def announce(self, request: Execute, seconds: float) -> None:
+        """Report a long timeout before the operator starts: if it holds the GIL, no snapshot gets out."""
+        to = Address.parse(request.meta.scheduler)
+        with suppress(DidaError):
+            await self._pool.ask(to.host, to.port, Holding(self._me, ((request.meta.run, seconds, False),)), 1.0)
+
     def stop(self) -> None:
         """Send no more snapshots."""
         if self._timer is not None:
@@ -82,7 +89,7 @@ class HeldSteps:
         held: dict[str, list[tuple[str, float, bool]]] = {}
         for budget, request in self._steps.items():
             if budget.changed:
-                entry = request.meta.run, round(budget.left(self._looked), 3), budget.queued
+                entry = request.meta.run, round(max(budget.allowance, budget.left(self._looked)), 3), budget.queued
                 held.setdefault(request.meta.scheduler, []).append(entry)
         for url, steps in held.items():
             to = Address.parse(url)

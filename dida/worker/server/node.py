@@ -102,6 +102,7 @@ class WorkerNode(NodeCommands):
         self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
+        operators.announce = self._held.announce
         self.debug_reporter = DebugReporter(me.id, self._pool, debug)
         self._driver = StepDriver(
             reactor,
