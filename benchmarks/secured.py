@@ -19,7 +19,7 @@ from benchmarks.bench import Bench
 from benchmarks.load import LoadFailed, timed
 from benchmarks.nodes import OPERATORS, resident
 from benchmarks.report import Beside, Figure, Row, Target
-from dida.plain.blocking import Client, connect
+from dida.client.sync import Client, connect
 from dida.protocols.clock import utc
 from dida.security.authority import create, issue
 from dida.security.client import Access

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from dida.compat import MovedModules
 
 if TYPE_CHECKING:
-    from dida.plain import aio
-    from dida.plain.blocking import connect
+    from dida import aio
+    from dida.client.sync import connect
 
 __all__ = ["aio", "connect"]
 __version__ = "0.1.0"
@@ -28,7 +28,7 @@ sys.meta_path.insert(0, MovedModules())  # first: a leftover __pycache__ directo
 
 def __getattr__(name: str) -> Any:
     if name == "connect":
-        return import_module("dida.plain.blocking").connect
+        return import_module("dida.client.sync").connect
     if name == "aio":
-        return import_module("dida.plain.aio")
+        return import_module("dida.aio")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

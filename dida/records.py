@@ -45,3 +45,10 @@ class Access(Struct, frozen=True):
     these found another version). `absent`: one of these found that this version's record has been deleted."""
     key: str
     version: Version
+
+
+class Page(Struct, frozen=True):
+    """Some records: key to (version, value), newest first. `next` is the key of the next page, or None."""
+
+    records: dict[str, list[tuple[Version, str]]]
+    next: str | None

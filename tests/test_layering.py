@@ -42,7 +42,7 @@ def is_core(module: str) -> bool:
     """Return whether a module only computes."""
     top, _, below = module.partition(".")
     room = below.partition(".")[0]
-    return top == "dida" and (room in PURE or (ROOT / "dida" / f"{room}.py").exists())
+    return top == "dida" and room != "aio" and (room in PURE or (ROOT / "dida" / f"{room}.py").exists())
 
 
 def imports(tree: ast.AST) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,7 @@ from dida.cli.state import CONFIG, FOLDER, read_state, running_pid
 from dida.errors import DidaError, Unavailable
 
 if TYPE_CHECKING:
-    from dida.plain.blocking import Client
+    from dida.client.sync import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -61,7 +61,7 @@ def urls_of(given: str | None) -> list[str]:
 def _identify(urls: list[str], project: str, timeout: float) -> bool:
     """Return whether any of these nodes belongs to `project`. Raises Unavailable if one belongs to another project."""
     from dida.addresses import Address
-    from dida.plain.sockets import Connections
+    from dida.client.sockets import Connections
     from dida.security.client import Access
     from dida.wire.messages import Status
 
@@ -84,7 +84,7 @@ def _identify(urls: list[str], project: str, timeout: float) -> bool:
 @contextmanager
 def system(url: str | None, **options: Any) -> Iterator[Client]:
     """Connect to the system for one command. `options`: those of `dida.connect`."""
-    from dida.plain.blocking import connect
+    from dida.client.sync import connect
 
     with connect(*urls_of(url), **options) as client:
         yield client

@@ -179,7 +179,7 @@ def shell(node: str | None, url: str | None) -> None:
 
     A token in DIDA_TOKEN is shown first.
     """
-    from dida.plain.shell import talk
+    from dida.client.shell import talk
 
     if node is not None and ":" not in node:
         with system(url) as d:

@@ -18,8 +18,8 @@ from dida.text import decode_text
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
+    from dida.client.sync import Client, Run
     from dida.console.style import Page
-    from dida.plain.blocking import Client, Run
 
 FAILED = 1
 """Exit status when a run has failed."""

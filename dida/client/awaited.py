@@ -11,12 +11,11 @@ from types import TracebackType
 from typing import Any, Protocol, TypeVar
 
 from dida.client.conversation import Call, Conversation
-from dida.client.operations import Page
 from dida.client.outcomes import Outcome, Started, windowed
-from dida.records import Change, Record
+from dida.client.storage import AsyncListableStorage
+from dida.records import Change
 from dida.timestamps import Timestamp
-from dida.versions import Version
-from dida.wire.messages import Concern, Create, Delete, Ok, Replace, Request, UpdateIf
+from dida.wire.messages import Ok, Request
 from dida.wire.runs import ListRuns
 
 T = TypeVar("T")
@@ -29,44 +28,16 @@ class Drive(Protocol):
         """Begin a call at once; what it returns can also be cancelled."""
 
 
-class Storage:
+class Storage(AsyncListableStorage):
     """The records of a system."""
 
     def __init__(self, talk: Conversation, drive: Drive) -> None:
         self._talk = talk
         self._drive = drive
+        self.deadline = talk.deadline
 
-    def read(self, key: str, version: Version | None = None) -> Awaitable[Record]:
-        """Return the record, the newest version or that one. Errors: no-such-record, no-such-version."""
-        return self._drive(self._talk.read(key, version))
-
-    def write(self, key: str, value: str, concern: Concern = 1) -> Awaitable[Version]:
-        """Write a new version. `concern`: the replicas that must have it before the call returns, or "all"."""
-        return self._drive(self._talk.write(key, value, concern))
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Awaitable[Version | None]:
-        """Write a new version if the value is `old`; else return None."""
-        return self._drive(self._talk.swap(UpdateIf, key, old, new))
-
-    def replace(self, key: str, version: Version, new: str) -> Awaitable[Version | None]:
-        """Write a new version if `version` is the newest one; else return None."""
-        return self._drive(self._talk.swap(Replace, key, version, new))
-
-    def create(self, key: str, value: str) -> Awaitable[Version | None]:
-        """Write the first version of a record; return None if there is one."""
-        return self._drive(self._talk.swap(Create, key, value))
-
-    def delete(self, key: str, version: Version | None = None) -> Awaitable[Version | None]:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return self._drive(self._talk.swap(Delete, key, version))
-
-    def versions(self, key: str) -> Awaitable[list[tuple[Version, str]]]:
-        """Return the kept versions of a record with their values, newest first."""
-        return self._drive(self._talk.versions(key))
-
-    def records(self, start: str = "", limit: int = 1000, prefix: str = "") -> Awaitable[Page]:
-        """Return records from the key `start` on, whose keys begin with `prefix`; `next` is where more begin."""
-        return self._drive(self._talk.records(start, limit, prefix))
+    def call(self, request: Request) -> Awaitable[Any]:
+        return self._drive(self._talk.call(request))
 
     async def watch(self, key: str) -> AsyncIterator[Change]:
         """Return an iterator over the changes of a record, or with `P*` of all whose keys begin with P, from now on:

@@ -17,23 +17,21 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from threading import Event, Lock, Thread
 from types import TracebackType
-from typing import Any, Protocol, cast
+from typing import Any
 
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import maybeDeferred
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida import errors
 from dida.addresses import Address, StorageAddress
 from dida.client.forks import PerProcess
-from dida.client.operations import Page
+from dida.client.storage import AsyncStorage, ListableStorage, Storage
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError, UserError
 from dida.interfaces import IStorage
-from dida.records import Record
 from dida.timestamps import Timestamp
-from dida.versions import Version
-from dida.wire.messages import DEFAULT_DEADLINE, Concern
+from dida.wire.messages import DEFAULT_DEADLINE, Request
 
 MARGIN = 2.0
 """Time that a blocking call waits past its deadline for the error from the reactor, in seconds."""
@@ -57,79 +55,23 @@ def blocking(reactor: Any, seconds: float, call: Callable[..., Any], *arguments:
     return result
 
 
-class AwaitedStorage(Protocol):
-    """A storage whose calls return Deferreds: that of a client, or of a step of a run."""
-
-    @property
-    def deadline(self) -> float:
-        """Time-out for one call, in seconds."""
-
-    @property
-    def read(self) -> Callable[..., Deferred[Record]]:
-        """Return the record under a key."""
-
-    @property
-    def write(self) -> Callable[..., Deferred[Version]]:
-        """Write a new version."""
-
-    @property
-    def update_if_value_is(self) -> Callable[..., Deferred[Version | None]]:
-        """Compare and swap."""
-
-    @property
-    def replace(self) -> Callable[..., Deferred[Version | None]]:
-        """Compare and swap by version."""
-
-    @property
-    def create(self) -> Callable[..., Deferred[Version | None]]:
-        """Write the first version."""
-
-    @property
-    def delete(self) -> Callable[..., Deferred[Version | None]]:
-        """Delete a record."""
-
-
 @implementer(IStorage)
-class BlockingStorage:
+class BlockingStorage(Storage):
     """A storage for code in a thread other than the reactor's: each call returns or raises the outcome."""
 
-    def __init__(self, reactor: Any, storage: AwaitedStorage) -> None:
+    def __init__(self, reactor: Any, storage: AsyncStorage) -> None:
         self._reactor = reactor
         self._storage = storage
+        self.deadline = storage.deadline
 
-    @property
-    def deadline(self) -> float:
-        return self._storage.deadline
-
-    def read(self, key: str, version: Version | None = None) -> Record:
-        """Return the record, the newest or that version."""
-        return cast(Record, self._wait(self._storage.read, key, version))
-
-    def write(self, key: str, value: str) -> Version:
-        """Write a new version."""
-        return cast(Version, self._wait(self._storage.write, key, value))
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
-        """Compare and swap; return None if the value is not `old`."""
-        return cast("Version | None", self._wait(self._storage.update_if_value_is, key, old, new))
-
-    def replace(self, key: str, version: Version, new: str) -> Version | None:
-        """Write a new version if `version` is the newest one; else return None."""
-        return cast("Version | None", self._wait(self._storage.replace, key, version, new))
-
-    def create(self, key: str, value: str) -> Version | None:
-        """Write the first version of a record; return None if there is one."""
-        return cast("Version | None", self._wait(self._storage.create, key, value))
-
-    def delete(self, key: str, version: Version | None = None) -> Version | None:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return cast("Version | None", self._wait(self._storage.delete, key, version))
+    def call(self, request: Request) -> Any:
+        return self._wait(self._storage.call, request)
 
     def _wait(self, call: Callable[..., Any], *arguments: Any) -> Any:
         return blocking(self._reactor, self.deadline + MARGIN, call, *arguments)
 
 
-class Client(BlockingStorage):
+class Client(BlockingStorage, ListableStorage):
     """The storage, for any thread but the reactor's. `close` it at the end, or use it in a `with` statement."""
 
     def __init__(self, reactor: Any, storage_client: StorageClient) -> None:
@@ -151,23 +93,6 @@ class Client(BlockingStorage):
                 own = StorageClient(reactor, self._storage_client.replicas.living, self.deadline)
                 own.after.update(self.after)
                 Client.__init__(self, reactor, own)
-
-    def write(self, key: str, value: str, concern: Concern = 1) -> Version:
-        """Write a new version. `concern`: the number of replicas that must have it before the call returns, or
-        "all"."""
-        version: Version = self._wait(self._storage_client.write, key, value, concern)
-        return version
-
-    def records(self, start: str = "", limit: int = 1000, prefix: str = "") -> Page:
-        """Return records from the key `start` on, as one replica (of each group) has them, whose keys begin with
-        `prefix`."""
-        page: Page = self._wait(self._storage_client.records, start, limit, None, prefix)
-        return page
-
-    def versions(self, key: str) -> list[tuple[Version, str]]:
-        """Return the kept versions of a record, newest first."""
-        kept: list[tuple[Version, str]] = self._wait(self._storage_client.versions, key)
-        return kept
 
     @property
     def after(self) -> Timestamp:

@@ -24,25 +24,19 @@ from dida.addresses import Address, StorageAddress
 from dida.client.operations import (
     ClientOperation,
     ListOperation,
-    Page,
     Pause,
-    ReadOperation,
-    Swap,
-    SwapOperation,
-    VersionsOperation,
     WatchOperation,
-    WriteOperation,
     joined,
+    operation_of,
 )
 from dida.client.outcomes import Outcome, RunFailed, Started, may_have_begun
 from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds
 from dida.errors import FORBIDDEN, TLS_REQUIRED, BadRequest, DidaError, Unavailable, Unreachable, UserError
-from dida.records import Change, Record
+from dida.records import Change, Page
 from dida.timestamps import Timestamp
-from dida.versions import Version
 from dida.wire.grammar import structure
-from dida.wire.messages import DEFAULT_DEADLINE, Concern, Error, Member, Ok, Reply, Request, Status, System
+from dida.wire.messages import DEFAULT_DEADLINE, Error, ListRecords, Member, Ok, Reply, Request, Status, System
 from dida.wire.runs import (
     DONE,
     FAILED,
@@ -55,7 +49,7 @@ from dida.wire.runs import (
     Result,
     Run,
 )
-from dida.wire.texts import parted, plain, plain_version
+from dida.wire.texts import plain
 
 T = TypeVar("T")
 
@@ -418,39 +412,13 @@ class Conversation:
 
     # --- the storage ----------------------------------------------------------------------------
 
-    def read(self, key: str, version: Version | None) -> Call[Record]:
-        """Return the record, the newest or that version."""
-        (key,), version = plain(key), plain_version(version)
-        return (
-            yield from self._storage(lambda ends: ReadOperation(self.nodes.replicas, self.seen, key, ends, version))
-        )
+    def call(self, request: Request) -> Call[Any]:
+        """Execute a storage request; the result is that of its method in `dida.client.storage`."""
+        if isinstance(request, ListRecords):
+            return self._list(request.from_, request.limit, request.prefix)
+        return self._storage(lambda ends: operation_of(request, self.nodes.replicas, self.seen, ends, self._ids))
 
-    def write(self, key: str, value: str, concern: Concern) -> Call[Version]:
-        """Write a new version. `concern`: the replicas that must have it before, or "all"."""
-        key, value = plain(key, value)
-        return (
-            yield from self._storage(
-                lambda ends: WriteOperation(self.nodes.replicas, self.seen, key, ends, value, concern, ids=self._ids)
-            )
-        )
-
-    def swap(self, kind: type[Swap], key: str, *words: str | Version | None) -> Call[Version | None]:
-        """Do an update that depends on the newest version; return None if it does not apply."""
-        version, texts = parted(kind, words)
-        key, *texts = plain(key, *texts)
-        rest = (*version, *texts)
-        return (
-            yield from self._storage(
-                lambda ends: SwapOperation(self.nodes.replicas, self.seen, key, ends, kind, rest, ids=self._ids)
-            )
-        )
-
-    def versions(self, key: str) -> Call[list[tuple[Version, str]]]:
-        """Return the kept versions of a record, newest first."""
-        return (yield from self._storage(lambda ends: VersionsOperation(self.nodes.replicas, self.seen, key, ends)))
-
-    def records(self, start: str, limit: int, prefix: str) -> Call[Page]:
-        """Return records from the key `start` on, whose keys begin with `prefix`."""
+    def _list(self, start: str, limit: int, prefix: str) -> Call[Page]:
         if self.nodes.replicas.unknown:
             yield from self.find()
         pages = []

@@ -7,8 +7,6 @@ client keeps from one operation to the next is in `dida.client.sessions`.
 `dida.client.replicas` knows the replicas. When one does not reply, or can't serve, the operation asks the next one on
 the ring with the same update id. An attempt gets only a part of the remaining time, so that a paused replica does not
 use it up.
-
-The module is a little long because it has one class for each operation.
 """
 
 from __future__ import annotations
@@ -23,11 +21,12 @@ from dida import errors
 from dida.addresses import StorageAddress
 from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds, RunUpdate
+from dida.client.verbs import arguments_of
 from dida.errors import DidaError, Unavailable
-from dida.records import Change, Record
+from dida.records import Change, Page, Record
 from dida.timestamps import Timestamp
 from dida.versions import Version
-from dida.wire.grammar import epoch_in, structure
+from dida.wire.grammar import MAX_LINE, epoch_in, structure
 from dida.wire.messages import (
     Concern,
     Create,
@@ -422,13 +421,6 @@ class FenceOperation(ClientOperation[Fenced]):
         return structure(reply.object, Fenced)
 
 
-class Page(Struct, frozen=True):
-    """Some records: key to (version, value), newest first. `next` is the key of the next page, or None."""
-
-    records: dict[str, list[tuple[Version, str]]]
-    next: str | None
-
-
 def joined(pages: Sequence[Page], limit: int) -> Page:
     """Join the pages of several groups, which begin at the same key, into one page."""
     following = [page.next for page in pages if page.next is not None]
@@ -482,6 +474,26 @@ class VersionsOperation(ClientOperation["list[tuple[Version, str]]"]):
 
 def _versions(pairs: Iterable[Sequence[str]]) -> list[tuple[Version, str]]:
     return [(Version.parse(version), value) for version, value in pairs]
+
+
+def operation_of(
+    request: Request,
+    replicas: ReplicaDirectory,
+    seen: CausalContext,
+    ends: float,
+    ids: RequestIds | RunUpdate,
+    max_line: int = MAX_LINE,
+) -> ClientOperation[Any]:
+    """Return the operation that executes a request. Raises at once if no storage node would accept it."""
+    kind: Any = type(request)
+    if type(request) is Versions:
+        return VersionsOperation(replicas, seen, request.key, ends)
+    words = arguments_of(request, max_line)
+    if kind is Read:
+        return ReadOperation(replicas, seen, words[0], ends, words[1])
+    if kind is Write:
+        return WriteOperation(replicas, seen, words[0], ends, *words[1:], ids=ids)
+    return SwapOperation(replicas, seen, words[0], ends, kind, words[1:], ids=ids)
 
 
 def epoch_of(problem: DidaError) -> Epoch:

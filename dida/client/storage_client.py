@@ -6,8 +6,6 @@ another thread.
 
     storage = StorageClient(reactor, [StorageAddress.parse("1=s1@localhost:5001")])
     record = await storage.read("13")
-
-The module is a little long because it has every call of the storage.
 """
 
 from __future__ import annotations
@@ -32,44 +30,40 @@ from dida.client.operations import (
     ListOperation,
     NoOther,
     NoteOperation,
-    Page,
     Pause,
-    ReadOperation,
     SecureOperation,
     Swap,
-    SwapOperation,
     Try,
-    VersionsOperation,
-    WriteOperation,
     joined,
+    operation_of,
 )
 from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds, RunUpdate
+from dida.client.storage import AsyncListableStorage
 from dida.errors import BadRequest, DidaError, Unreachable, UserError
 from dida.interfaces import IStorage
 from dida.protocols.clock import steady
 from dida.protocols.links import LinkListener, ReconnectingClient
 from dida.protocols.shortage import Lacking, lack_of_descriptors
-from dida.records import Record
+from dida.records import Page, Record
 from dida.timestamps import Timestamp, merged
 from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
     Concern,
-    Create,
-    Delete,
     Epoch,
     Error,
     Fenced,
+    ListRecords,
     Member,
-    Replace,
+    Read,
     Reply,
-    UpdateIf,
+    Request,
     View,
     Watch,
+    Write,
 )
-from dida.wire.texts import parted, plain, plain_version
 
 WATCH_SECONDS = 5.0
 """Time-out for one `watch`, in seconds; a node that does not answer it costs only that."""
@@ -79,7 +73,7 @@ _T = TypeVar("_T")
 
 
 @implementer(IStorage)
-class StorageClient:
+class StorageClient(AsyncListableStorage):
     """The storage as one client sees it. `deadline`: time-out for one operation, in seconds.
 
     It connects on first use. `start` also begins to watch the nodes, `stop` closes all connections. From then on the
@@ -112,32 +106,12 @@ class StorageClient:
 
     # --- operations -----------------------------------------------------------------------------
 
-    def read(self, key: str, version: Version | None = None) -> Deferred[Record]:
-        """Return the record, the newest or that version."""
-        return maybeDeferred(self.read_as, self.seen, key, version, self.deadline)
+    def call(self, request: Request) -> Deferred[Any]:
+        if isinstance(request, ListRecords):
+            return self.records(request.from_, request.limit, prefix=request.prefix)
+        return maybeDeferred(self.call_as, self.seen, request, self.deadline)
 
-    def write(self, key: str, value: str, concern: Concern = 1) -> Deferred[Version]:
-        """Write a new version. `concern`: the number of replicas that must have it before the Deferred fires, or
-        "all"."""
-        return maybeDeferred(self.write_as, self.seen, key, value, self.deadline, concern=concern)
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Deferred[Version | None]:
-        """Compare and swap; return None if the value is not `old`."""
-        return maybeDeferred(self.swap_as, self.seen, self.deadline, UpdateIf, key, old, new)
-
-    def replace(self, key: str, version: Version, new: str) -> Deferred[Version | None]:
-        """Write a new version if `version` is the newest one; else return None."""
-        return maybeDeferred(self.swap_as, self.seen, self.deadline, Replace, key, version, new)
-
-    def create(self, key: str, value: str) -> Deferred[Version | None]:
-        """Write the first version of a record; return None if there is one."""
-        return maybeDeferred(self.swap_as, self.seen, self.deadline, Create, key, value)
-
-    def delete(self, key: str, version: Version | None = None) -> Deferred[Version | None]:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return maybeDeferred(self.swap_as, self.seen, self.deadline, Delete, key, version)
-
-    def records(
+    def records(  # type: ignore[override] # `at` was released as the third argument
         self, start: str = "", limit: int = 1000, at: StorageAddress | None = None, prefix: str = ""
     ) -> Deferred[Page]:
         """Return records from the key `start` on, as one replica has them: any (of each group), or the one at `at`.
@@ -169,24 +143,26 @@ class StorageClient:
                 if problem.code != errors.LOST_UPDATE:
                     raise
 
-    def versions(self, key: str) -> Deferred[list[tuple[Version, str]]]:
-        """Return the kept versions of a record, newest first."""
-        operation = VersionsOperation(self.replicas, self.seen, key, self._ends(self.deadline))
-        return self._carry_out(operation)
-
     @property
     def after(self) -> Timestamp:
         """The timestamp of what this client has seen; a run that gets it sees that, too."""
         return self.seen.after
 
+    def call_as(
+        self, seen: CausalContext, request: Request, seconds: float, ids: RunUpdate | None = None
+    ) -> Deferred[Any]:
+        """Execute a request for a client that has seen `seen`; raise at once if no storage node would accept it."""
+        ends = self._ends(seconds)
+        return self._carry_out(operation_of(request, self.replicas, seen, ends, ids or self.ids, self.max_line))
+
+    # `read_as`, `write_as` and `swap_as` are released spellings of `call_as`.
+
     def read_as(self, seen: CausalContext, key: str, version: Version | None, seconds: float) -> Deferred[Record]:
-        """Do `read` for a client that has seen `seen`; raise at once if no storage node would take the key."""
-        (key,), version = self._plain(key), plain_version(version)
         known = seen.known(key, version)
         if known is not None:
             seen.on_known(known)
             return succeed(known)
-        return self._carry_out(ReadOperation(self.replicas, seen, key, self._ends(seconds), version))
+        return self.call_as(seen, Read(key, version), seconds)
 
     def write_as(
         self,
@@ -197,27 +173,12 @@ class StorageClient:
         ids: RunUpdate | None = None,
         concern: Concern = 1,
     ) -> Deferred[Version]:
-        """Do `write` for a client that has seen `seen`; raise at once if no storage node would take the texts."""
-        key, value = self._plain(key, value)
-        ends = self._ends(seconds)
-        operation = WriteOperation(self.replicas, seen, key, ends, value, concern, ids=ids or self.ids)
-        return self._carry_out(operation)
+        return self.call_as(seen, Write(key, value, concern), seconds, ids)
 
     def swap_as(
-        self,
-        seen: CausalContext,
-        seconds: float,
-        kind: type[Swap],
-        key: str,
-        *words: str | Version | None,
-        ids: RunUpdate | None = None,
+        self, seen: CausalContext, seconds: float, kind: type[Swap], key: str, *words: Any, ids: RunUpdate | None = None
     ) -> Deferred[Version | None]:
-        """Do an update that depends on the newest version, for a client that has seen `seen`; raise as `write_as`."""
-        version, texts = parted(kind, words)
-        key, *texts = self._plain(key, *texts)
-        rest = (*version, *texts)
-        operation = SwapOperation(self.replicas, seen, key, self._ends(seconds), kind, rest, ids=ids or self.ids)
-        return self._carry_out(operation)
+        return self.call_as(seen, kind(key, *words), seconds, ids)
 
     async def note_as(self, seen: CausalContext, key: str, seconds: float, ids: RunUpdate) -> None:
         """Send a part of a run's journal to the shard that holds `key`."""
@@ -247,10 +208,6 @@ class StorageClient:
 
     def _ends(self, seconds: float) -> float:
         return cast(float, self.reactor.seconds()) + seconds
-
-    def _plain(self, *texts: object) -> tuple[str, ...]:
-        """Refuse texts that no storage node would accept, before one breaks the connection because of them."""
-        return plain(*texts, max_line=self.max_line)
 
     def _carry_out(self, operation: ClientOperation[_T]) -> Deferred[_T]:
         """Carry out an operation. Nearly all end with the first reply: that takes no coroutine."""

@@ -24,7 +24,7 @@ from dida.http.exchange import Exchange, Response, Route, problem_response
 from dida.http.relay import NodeLine, pass_line
 from dida.records import Record
 from dida.versions import Version
-from dida.wire.messages import Create, Delete, Replace
+from dida.wire.messages import Create, Delete, ListRecords, Read, Replace, Versions, Write
 from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ListRuns, Operators
 
 MAX_WAIT = 50.0
@@ -213,7 +213,7 @@ def _only_if_absent(headers: Mapping[str, str]) -> bool:
 
 def read_record(request: Exchange) -> Call[Response]:
     (key,) = request.words
-    record = yield from request.talk.read(key, request.query.version)
+    record = yield from request.talk.call(Read(key, request.query.version))
     return Response(200, {"key": key, "value": record.value, "version": record.version}, _etag(record.version))
 
 
@@ -222,11 +222,11 @@ def write_record(request: Exchange) -> Call[Response]:
     value, match = request.body.value, _matching(request.headers)
     absent = _only_if_absent(request.headers)
     if match is not None:
-        version = yield from request.talk.swap(Replace, key, match, value)
+        version = yield from request.talk.call(Replace(key, match, value))
     elif absent:
-        version = yield from request.talk.swap(Create, key, value)
+        version = yield from request.talk.call(Create(key, value))
     else:
-        version = yield from request.talk.write(key, value, 1)
+        version = yield from request.talk.call(Write(key, value))
     if version is None:
         return (yield from _refused(request, key))
     return Response(200, {"key": key, "version": version}, _etag(version))
@@ -236,8 +236,8 @@ def delete_record(request: Exchange) -> Call[Response]:
     (key,) = request.words
     match = _matching(request.headers)
     if _only_if_absent(request.headers):  # either the condition fails, or there is nothing to delete
-        return _exists(MOVED_ON, key, (yield from request.talk.read(key, None)))
-    version = yield from request.talk.swap(Delete, key, match)
+        return _exists(MOVED_ON, key, (yield from request.talk.call(Read(key))))
+    version = yield from request.talk.call(Delete(key, match))
     if version is None and match is None:
         raise DidaError(errors.NO_SUCH_RECORD, key)
     if version is None:
@@ -249,7 +249,7 @@ def _refused(request: Exchange, key: str) -> Call[Response]:
     """Return what is there instead of what was to be replaced."""
     status = MOVED_ON if "if-match" in request.headers else CONFLICT
     try:
-        record = yield from request.talk.read(key, None)
+        record = yield from request.talk.call(Read(key))
     except DidaError as problem:
         if problem.code != errors.NO_SUCH_RECORD:
             raise
@@ -264,14 +264,14 @@ def _exists(status: int, key: str, record: Record) -> Response:
 
 def list_records(request: Exchange) -> Call[Response]:
     query: RecordsQuery = request.query
-    page = yield from request.talk.records(query.cursor, query.limit, query.prefix)
+    page = yield from request.talk.call(ListRecords(query.limit, query.cursor, query.prefix))
     records = [{"key": key, "value": v[0][1], "version": v[0][0]} for key, v in page.records.items()]
     return Response(200, {"records": records, **_cursor(page.next)})
 
 
 def list_versions(request: Exchange) -> Call[Response]:
     (key,) = request.words
-    versions = yield from request.talk.versions(key)
+    versions = yield from request.talk.call(Versions(key))
     if not versions:
         raise DidaError(errors.NO_SUCH_RECORD, key)
     return Response(200, {"key": key, "versions": [{"version": v, "value": value} for v, value in versions]})

@@ -28,12 +28,11 @@ from dida.chains.journal import History, Kept, resume
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, Step, steps
 from dida.chains.texts import NotAnOutput, output_of, raised
+from dida.client.storage import AsyncStorage, Storage
 from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.interfaces import IStorage
-from dida.records import Record
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
-from dida.versions import Version
-from dida.wire.messages import Epoch
+from dida.wire.messages import Epoch, Read, Request
 from dida.worker.code.loading import OperatorFolder
 
 __all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
@@ -144,7 +143,7 @@ class _Died(BaseException):
 
 
 @implementer(IStorage)
-class _Mortal:
+class _Mortal(Storage):
     """The storage of a step whose worker may die right after a call: `die` is called then, and raises or returns."""
 
     def __init__(self, storage: StepView, crash: Crash | None, die: Callable[[], None]) -> None:
@@ -154,61 +153,26 @@ class _Mortal:
         self._reads_count = crash is not None and crash.update is None
         self._die = die
 
-    def read(self, key: str, version: Version | None = None) -> Record:
-        if not self._reads_count:
-            return self._storage.read(key, version)
-        return self._called(self._storage.read, key, version)
-
-    def write(self, key: str, value: str) -> Version:
-        return self._called(self._storage.write, key, value)
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
-        return self._called(self._storage.update_if_value_is, key, old, new)
-
-    def replace(self, key: str, version: Version, new: str) -> Version | None:
-        return self._called(self._storage.replace, key, version, new)
-
-    def create(self, key: str, value: str) -> Version | None:
-        return self._called(self._storage.create, key, value)
-
-    def delete(self, key: str, version: Version | None = None) -> Version | None:
-        return self._called(self._storage.delete, key, version)
-
-    def _called(self, call: Callable[..., _T], *arguments: Any) -> _T:
+    def call(self, request: Request) -> Any:
         try:
-            return call(*arguments)
+            return self._storage.call(request)
         finally:
-            if self._left is not None:
+            if self._left is not None and (self._reads_count or not isinstance(request, Read)):
                 self._left -= 1
                 if not self._left:
                     self._die()
 
 
 @implementer(IStorage)
-class _Awaited:
+class _Awaited(AsyncStorage):
     """The same for an `async` operator, which awaits every call."""
 
     def __init__(self, storage: _Mortal) -> None:
         self.deadline = storage.deadline
         self._storage = storage
 
-    async def read(self, key: str, version: Version | None = None) -> Record:
-        return self._storage.read(key, version)
-
-    async def write(self, key: str, value: str) -> Version:
-        return self._storage.write(key, value)
-
-    async def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
-        return self._storage.update_if_value_is(key, old, new)
-
-    async def replace(self, key: str, version: Version, new: str) -> Version | None:
-        return self._storage.replace(key, version, new)
-
-    async def create(self, key: str, value: str) -> Version | None:
-        return self._storage.create(key, value)
-
-    async def delete(self, key: str, version: Version | None = None) -> Version | None:
-        return self._storage.delete(key, version)
+    async def call(self, request: Request) -> Any:
+        return self._storage.call(request)
 
 
 class _Chain:

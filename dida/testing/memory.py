@@ -21,25 +21,21 @@ from dida.client.operations import (
     ClientOperation,
     ListOperation,
     Pause,
-    ReadOperation,
-    Swap,
-    SwapOperation,
     VersionsOperation,
-    WriteOperation,
+    operation_of,
 )
 from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds
+from dida.client.storage import Storage
 from dida.client.storage_client import StorageClient
 from dida.interfaces import IStorage
-from dida.records import Record
 from dida.replication.config import Config
 from dida.replication.messages import Member
 from dida.replication.outputs import Answer, Output
 from dida.replication.replica import Replica
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Create, Delete, Replace, UpdateIf
-from dida.wire.texts import parted, plain, plain_version
+from dida.wire.messages import Request
 from dida.worker.runtime.run_storage import RunStorage
 
 ADDRESS = StorageAddress(1, "memory", Address("memory", 1))
@@ -50,7 +46,7 @@ _T = TypeVar("_T")
 
 
 @implementer(IStorage)
-class View:
+class View(Storage):
     """The storage as one client sees it."""
 
     deadline = 10.0
@@ -60,45 +56,9 @@ class View:
         self._seen = seen
         self._ids = ids
 
-    def read(self, key: str, version: Version | None = None) -> Record:
-        """Return the record, the newest or that version."""
-        (key,), version = plain(key), plain_version(version)
-        known = self._seen.known(key, version)
-        if known is not None:
-            return known
+    def call(self, request: Request) -> Any:
         node = self._node
-        return node.carry_out(ReadOperation(node.replicas, self._seen, key, node.now + self.deadline, version))
-
-    def write(self, key: str, value: str) -> Version:
-        """Write a new version."""
-        key, value = plain(key, value)
-        node = self._node
-        ends = node.now + self.deadline
-        return node.carry_out(WriteOperation(node.replicas, self._seen, key, ends, value, ids=self._ids))
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
-        """Compare and swap; return None if the value is not `old`."""
-        return self._swap(UpdateIf, key, old, new)
-
-    def replace(self, key: str, version: Version, new: str) -> Version | None:
-        """Write a new version if `version` is the newest one; else return None."""
-        return self._swap(Replace, key, version, new)
-
-    def create(self, key: str, value: str) -> Version | None:
-        """Write the first version of a record; return None if there is one."""
-        return self._swap(Create, key, value)
-
-    def delete(self, key: str, version: Version | None = None) -> Version | None:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return self._swap(Delete, key, version)
-
-    def _swap(self, kind: type[Swap], key: str, *words: str | Version | None) -> Version | None:
-        version, texts = parted(kind, words)
-        key, *texts = plain(key, *texts)
-        rest = (*version, *texts)
-        node = self._node
-        ends = node.now + self.deadline
-        return node.carry_out(SwapOperation(node.replicas, self._seen, key, ends, kind, rest, ids=self._ids))
+        return node.carry_out(operation_of(request, node.replicas, self._seen, node.now + self.deadline, self._ids))
 
 
 class MemoryStorage(View):
@@ -139,7 +99,7 @@ class MemoryStorage(View):
 
 
 @implementer(IStorage)
-class StepView:
+class StepView(Storage):
     """The storage as one attempt of a step sees it: what workers give to operators, with calls that return at once."""
 
     def __init__(self, storage: MemoryStorage, meta: Meta, history: History, known: Iterable[KnownValue] = ()) -> None:
@@ -147,29 +107,8 @@ class StepView:
         self.deadline = storage.deadline
         self.run = RunStorage(self._client, meta, storage.deadline, history, None, known)
 
-    def read(self, key: str, version: Version | None = None) -> Record:
-        """Return the record: that version, or the one that the run has seen, or the newest."""
-        return self._client.result(self.run.read(key, version))
-
-    def write(self, key: str, value: str) -> Version:
-        """Write a new version."""
-        return self._client.result(self.run.write(key, value))
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
-        """Compare and swap; return None if the value is not `old`."""
-        return self._client.result(self.run.update_if_value_is(key, old, new))
-
-    def replace(self, key: str, version: Version, new: str) -> Version | None:
-        """Write a new version if `version` is the newest one; else return None."""
-        return self._client.result(self.run.replace(key, version, new))
-
-    def create(self, key: str, value: str) -> Version | None:
-        """Write the first version of a record; return None if there is one."""
-        return self._client.result(self.run.create(key, value))
-
-    def delete(self, key: str, version: Version | None = None) -> Version | None:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return self._client.result(self.run.delete(key, version))
+    def call(self, request: Request) -> Any:
+        return self._client.result(self.run.call(request))
 
 
 class MemoryClient(StorageClient):
@@ -179,6 +118,7 @@ class MemoryClient(StorageClient):
         self._node = storage._node
         self.reactor = _Later(self._node)
         self.deadline = storage.deadline
+        self.ids = storage._ids
         self.max_line = grammar.MAX_LINE
         self.replicas = self._node.replicas
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from dida import errors
 from dida.errors import BadRequest, DidaError
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Delete, Replace, Request
 
 ENVELOPE = 4096
 """Bytes of a line that are reserved for everything but key and value."""
@@ -38,17 +35,6 @@ def plain_version(version: object) -> Version | None:
     if version is None or isinstance(version, Version):
         return version
     raise BadRequest(f"a version must be a Version, not {type(version).__name__}: use Version.parse")
-
-
-def parted(kind: type[Request], words: Sequence[object]) -> tuple[tuple[Version | None, ...], Sequence[object]]:
-    """Return the version among the words after the key of an update, if it has one, and the texts; bad-request if the
-    version is none."""
-    if kind not in (Replace, Delete):
-        return (), words
-    version = plain_version(words[0])
-    if version is None and kind is Replace:
-        raise BadRequest("a version must be a Version, not NoneType: use Version.parse")
-    return (version,), words[1:]
 
 
 def _check(text: str) -> None:

@@ -21,9 +21,9 @@ from twisted.internet.threads import blockingCallFromThread, deferToThread
 import dida
 from dida.client import connect_system
 from dida.client.outcomes import RunFailed
+from dida.client.sync import Client
 from dida.errors import DidaError
 from dida.interfaces import Change
-from dida.plain.blocking import Client
 from dida.versions import Version
 from tests.support.fakes import the_reactor
 from tests.support.whole import Whole

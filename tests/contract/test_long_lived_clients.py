@@ -12,7 +12,7 @@ import dida
 from dida.client.conversation import Ask, Conversation
 from dida.client.outcomes import Started
 from dida.errors import DidaError
-from dida.wire.messages import Error, Ok, System
+from dida.wire.messages import Error, Ok, System, Write
 from dida.wire.runs import Run
 from tests.support.whole import Whole
 from tools.harness.nodes import environment, until
@@ -135,7 +135,7 @@ def test_a_result_that_is_no_longer_kept_is_an_error_at_once():
 
 
 def test_a_refused_token_is_an_error_at_once():
-    problem, sent = scripted(lambda talk: talk.write("k", "v", 1), lambda request: DidaError("forbidden"))
+    problem, sent = scripted(lambda talk: talk.call(Write("k", "v")), lambda request: DidaError("forbidden"))
     assert (problem.code, len(sent)) == ("forbidden", 1)
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from benchmarks.load import pipelined
 from dida.addresses import Address
-from dida.plain.blocking import Client, connect
+from dida.client.sync import Client, connect
 from dida.protocols.clock import time_of_day
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 from tools.harness.secured import SECURED

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
+from dida.client.sync import connect
 from dida.permissions import OF_PEOPLE, Permission
-from dida.plain.blocking import connect
 from dida.protocols.clock import monotonic, time_of_day
 from dida.security import tokens
 from tools.harness.nodes import environment, free_port, until

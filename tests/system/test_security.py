@@ -16,9 +16,9 @@ from threading import Thread
 import pytest
 import pytest_twisted
 
+from dida.client.sync import connect
 from dida.errors import DidaError
 from dida.permissions import Permission
-from dida.plain.blocking import connect
 from dida.protocols import tls
 from dida.protocols.clock import utc
 from dida.protocols.gate import MAX_BYTES, MAX_STRANGERS

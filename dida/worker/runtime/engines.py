@@ -24,12 +24,13 @@ from twisted.python.failure import Failure
 from dida.addresses import NodeAddress
 from dida.chains.messages import Execute, StepCall
 from dida.chains.worker.budget import Budget
+from dida.client.verbs import CALLS
 from dida.engines.engine import Engine, EngineAway, EngineRefused
 from dida.errors import BAD_REQUEST, UNAVAILABLE
 from dida.protocols import tls
 from dida.protocols.lines import LineServer, ok
 from dida.wire.messages import Error, Reply
-from dida.worker.runtime.isolation import CALLS, MAX_CALLS, MAX_LINE, answered
+from dida.worker.runtime.isolation import MAX_CALLS, MAX_LINE, answered
 from dida.worker.runtime.printing import Printed
 from dida.worker.runtime.remote import Home, Task, versions
 from dida.worker.runtime.run_storage import RunStorage

@@ -22,11 +22,11 @@ import msgspec
 
 from dida.chains.records import StepMeta
 from dida.chains.texts import MAX_REASON, NotAnOutput, bounded, output_of, raised
+from dida.client import storage
+from dida.client.verbs import decode_result, encode_call
 from dida.errors import DidaError
-from dida.records import Record
-from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.texts import plain, plain_version
+from dida.wire.messages import Request
 from dida.worker.code.loading import OperatorFolder, load
 from dida.worker.runtime.confined import enclose, limit
 
@@ -91,52 +91,18 @@ class _Piped:
         os._exit(1)
 
 
-class Storage:
+class Storage(storage.Storage):
     """`IStorage` by calls to the worker."""
 
     def __init__(self, worker: Worker, deadline: float) -> None:
         self.deadline = deadline
         self._worker = worker
 
-    def read(self, key: str, version: Version | None = None) -> Record:
-        """Return the record, the newest or that version."""
-        (key,), version = plain(key), plain_version(version)
-        value, found = self._call("read", key, None if version is None else str(version))
-        return Record(key, value, Version.parse(found))
-
-    def write(self, key: str, value: str) -> Version:
-        """Write a new version."""
-        (written,) = self._call("write", *plain(key, value))
-        return Version.parse(written)
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
-        """Compare and swap; return None if the value is not `old`."""
-        return self._swap("update_if_value_is", *plain(key, old, new))
-
-    def replace(self, key: str, version: Version, new: str) -> Version | None:
-        """Write a new version if `version` is the newest one; else return None."""
-        (key, new), wanted = plain(key, new), plain_version(version)
-        return self._swap("replace", key, str(wanted), new)
-
-    def create(self, key: str, value: str) -> Version | None:
-        """Write the first version of a record; return None if there is one."""
-        return self._swap("create", *plain(key, value))
-
-    def delete(self, key: str, version: Version | None = None) -> Version | None:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        (key,), version = plain(key), plain_version(version)
-        return self._swap("delete", key, None if version is None else str(version))
-
-    def _swap(self, name: str, *arguments: str | None) -> Version | None:
-        (written,) = self._call(name, *arguments)
-        return None if written is None else Version.parse(written)
-
-    def _call(self, name: str, *arguments: Any) -> list[Any]:
-        answer = self._worker.ask(call=name, arguments=arguments)
+    def call(self, request: Request) -> Any:
+        answer = self._worker.ask(**encode_call(request))
         if "error" in answer:
             raise DidaError(answer["error"], *answer["words"])
-        result: list[Any] = answer["answer"]
-        return result
+        return decode_result(request, answer["answer"])
 
 
 def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Worker, why: str) -> None:

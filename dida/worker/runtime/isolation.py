@@ -20,8 +20,8 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 from dida.chains.messages import Execute
-from dida.errors import BAD_REQUEST, BadRequest, DidaError
-from dida.versions import Version
+from dida.client.verbs import CALLS, decode_call, encode_result
+from dida.errors import DidaError
 from dida.wire import grammar
 from dida.worker.code.sources import Parts
 from dida.worker.code.temporary import own_folder, remove
@@ -39,7 +39,6 @@ MAX_REST = 16
 """The most reads of what a process has left behind in a pipe."""
 MAX_CALLS = 100
 """The most calls of one operator that wait: its own code makes one after the other."""
-CALLS = ("read", "write", "update_if_value_is", "replace", "create", "delete")
 SECRET = re.compile(r"(^|_)(TOKEN|AUTH|PASS)(_|$)|_PWD$|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
 ORDINARY_WORD = re.compile(
     r"(MON|DON|TUR|HOC|JOC|WHIS)KEY|SECRET(AR(Y|I)|ION)|(BY|COM)PASS(?!W(OR)?D)"
@@ -48,24 +47,12 @@ ORDINARY_WORD = re.compile(
 )
 """Words that only look like secrets. They are exceptions, so that an unknown name such as STRIPEKEY stays filtered."""
 URL_WITH_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
-WITH_VERSION = ("read", "replace", "delete")
-"""Those whose second argument is a version."""
 
 
 async def answered(storage: RunStorage, call: str, arguments: list[Any]) -> dict[str, Any]:
     """Make a storage call of an operator that runs elsewhere; return the reply as a message to it."""
     try:
-        if not isinstance(arguments, list) or len(arguments) < 1 + (call in WITH_VERSION):
-            raise BadRequest("too few arguments")
-        if call in WITH_VERSION and arguments[1] is not None:
-            arguments[1] = Version.parse(arguments[1])
-        if call == "read":
-            record = await storage.read(*arguments)
-            return {"answer": [record.value, str(record.version)]}
-        written = await getattr(storage, call)(*arguments)
-        return {"answer": [None if written is None else str(written)]}
-    except TypeError:
-        return {"error": BAD_REQUEST, "words": ["wrong arguments"]}
+        return {"answer": encode_result(await storage.call(decode_call(call, arguments)))}
     except DidaError as problem:
         return {"error": problem.code, "words": problem.words}
 
@@ -220,7 +207,7 @@ class OperatorProcess(ProcessProtocol):
             return
         if call is None:
             self._end(message)
-        elif call in CALLS:
+        elif isinstance(call, str) and call in CALLS:
             self._calls += 1
             if self._calls > MAX_CALLS:
                 self._end({"failed": f"made more than {MAX_CALLS} storage calls at a time"})

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from twisted.internet.defer import Deferred, maybeDeferred
@@ -20,9 +20,9 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from dida.client.storage import AsyncStorage
 from dida.interfaces import IStorage
-from dida.records import Record
-from dida.versions import Version
+from dida.wire.messages import Request
 from dida.worker.runtime.printing import Printed
 from dida.worker.runtime.run_storage import RunStorage
 from dida.worker.runtime.threads import TimedOut
@@ -35,7 +35,6 @@ MAX_BLOCKED = 8
 SETTLING = 8
 """Rounds of a loop in which the tasks of an operator that wait for each other do all that a result leads to."""
 
-_T = TypeVar("_T")
 _log = Logger()
 _tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("tasks", default=None)
 """The tasks of the operator that runs in this context."""
@@ -184,7 +183,7 @@ class Loops:
 
 
 @implementer(IStorage)
-class AsyncioStorage:
+class AsyncioStorage(AsyncStorage):
     """The storage of a step for an operator on a loop: each call returns a future of the loop."""
 
     def __init__(self, reactor: Any, storage: RunStorage, loop: Loop) -> None:
@@ -193,36 +192,12 @@ class AsyncioStorage:
         self._storage = storage
         self._loop = loop
 
-    def read(self, key: str, version: Version | None = None) -> asyncio.Future[Record]:
-        """Return the record, the newest or that version."""
-        return self._ask(self._storage.read, key, version)
-
-    def write(self, key: str, value: str) -> asyncio.Future[Version]:
-        """Write a new version."""
-        return self._ask(self._storage.write, key, value)
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> asyncio.Future[Version | None]:
-        """Compare and swap; return None if the value is not `old`."""
-        return self._ask(self._storage.update_if_value_is, key, old, new)
-
-    def replace(self, key: str, version: Version, new: str) -> asyncio.Future[Version | None]:
-        """Write a new version if `version` is the newest one; else return None."""
-        return self._ask(self._storage.replace, key, version, new)
-
-    def create(self, key: str, value: str) -> asyncio.Future[Version | None]:
-        """Write the first version of a record; return None if there is one."""
-        return self._ask(self._storage.create, key, value)
-
-    def delete(self, key: str, version: Version | None = None) -> asyncio.Future[Version | None]:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return self._ask(self._storage.delete, key, version)
-
-    def _ask(self, call: Callable[..., Deferred[_T]], *arguments: Any) -> asyncio.Future[_T]:
-        future: asyncio.Future[_T] = self._loop.asyncio.create_future()
+    def call(self, request: Request) -> asyncio.Future[Any]:
+        future: asyncio.Future[Any] = self._loop.asyncio.create_future()
         asked: list[Deferred[Any]] = []
 
         def ask() -> None:
-            asked.append(maybeDeferred(call, *arguments))
+            asked.append(maybeDeferred(self._storage.call, request))
             asked[0].addBoth(lambda result: self._loop.tell(answered, result))
 
         def answered(result: Any) -> None:
@@ -233,7 +208,7 @@ class AsyncioStorage:
             else:
                 future.set_result(result)
 
-        def done(future: asyncio.Future[_T]) -> None:
+        def done(future: asyncio.Future[Any]) -> None:
             if future.cancelled():
                 self._reactor.callFromThread(lambda: asked[0].cancel())
 

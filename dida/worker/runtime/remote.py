@@ -22,8 +22,8 @@ import msgspec
 from dida import __version__
 from dida.addresses import Address
 from dida.chains.messages import StepCall
+from dida.client.sockets import Connection
 from dida.errors import BAD_REQUEST, DidaError, Unavailable
-from dida.plain.sockets import Connection
 from dida.protocols.clock import sleep
 from dida.security.client import Access
 from dida.wire.messages import Error, Reply

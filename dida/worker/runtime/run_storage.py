@@ -19,20 +19,24 @@ from zope.interface import implementer
 from dida import errors
 from dida.chains.journal import HOW, MAX_NOTED, Call, History, fold
 from dida.chains.records import KnownValue, Meta
-from dida.client.operations import Swap, epoch_of
+from dida.client.operations import epoch_of
 from dida.client.sessions import KNOWN_VALUES, CausalContext, KnownValues, RunUpdate
+from dida.client.storage import AsyncStorage
 from dida.client.storage_client import StorageClient
+from dida.client.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.interfaces import IStorage
 from dida.records import Access, Record
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Create, Delete, Epoch, Replace, UpdateIf
-from dida.wire.texts import ENVELOPE, parted, plain, plain_version
+from dida.wire.messages import Create, Delete, Epoch, Read, Replace, Request, UpdateIf, Write
+from dida.wire.texts import ENVELOPE, plain
 
 AT_ONCE = 100
 """Results that are delivered in one turn of the reactor: an operator may read what the run knows without end."""
+_LETTERS: dict[type[Request], str] = {Write: "w", UpdateIf: "c", Replace: "v", Create: "a", Delete: "d"}
+"""The journal's name for each update."""
 _T = TypeVar("_T")
 
 NO_STORAGE = "the run's scheduler knows no storage node: start it with --storage R=ID@URL, or send it: storage R ID URL"
@@ -65,7 +69,7 @@ class _Slot:
 
 
 @implementer(IStorage)
-class RunStorage:
+class RunStorage(AsyncStorage):
     """The storage as one attempt of a step sees it; its accesses are noted in the run's meta record.
 
     A record that the run has read or written before is read in that same version. What an earlier execution got is
@@ -135,20 +139,26 @@ class RunStorage:
         """What the run depended on and was lost with a storage node; the step can't go on then."""
         return self._seen.lost
 
-    def read(self, key: str, version: Version | None = None) -> Deferred[Record]:
-        """Return the record: that version, or the one that the run has seen, or the newest."""
+    def call(self, request: Request) -> Deferred[Any]:
+        """Execute a request, or answer it from the journal. What a refused update finds counts as read."""
         try:
-            key, version = _text(key), plain_version(version)
-            first = version is None and key not in self._versions
-            call = self._made("r", key, *(() if version is None else (str(version),)))
+            words = arguments_of(request, texts=_texts)
+            if type(request) is Read:
+                return self._read(request, *words)
+            return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
             return self._refused(problem)
+
+    def _read(self, request: Read, key: str, version: Version | None) -> Deferred[Record]:
+        """Return the record: that version, or the one that the run has seen, or the newest."""
+        first = version is None and key not in self._versions
+        call = self._made("r", key, *(() if version is None else (str(version),)))
         if call.answered:
             return self._again(call, self._read_again, self._has_read_again)
         known = self._seen.known(key, version)
         if known is not None:
             return self._really(call, succeed(known), self._has_read)
-        asked = maybeDeferred(self._storage_client.read_as, self._in_flight(), key, version, self.deadline)
+        asked = maybeDeferred(self._storage_client.call_as, self._in_flight(), request, self.deadline)
         return self._really(call, asked, self._has_read_first if first else self._has_read)
 
     def _has_read_first(self, call: Call, record: Record) -> None:
@@ -180,55 +190,17 @@ class RunStorage:
         # a later read of it finds it, even if it is discarded by then
         self._seen.keep(call.key, record.value, record.version)
 
-    def write(self, key: str, value: str) -> Deferred[Version]:
-        """Write a new version."""
-        try:
-            key, value = _text(key), _text(value)
-            call = self._made("w", key, value)
-        except DidaError as problem:
-            return self._refused(problem)
-        if call.answered:
-            return self._again(call, self._update_again, self._has_updated_again)
-        seen = self._in_flight()
-
-        def work() -> Deferred[Version]:
-            return self._storage_client.write_as(seen, key, value, self.deadline, self._update(call))
-
-        fits = self._fits(key, value)
-        asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, key, value))
-        return self._really(call, asked, partial(self._updated, seen))
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Deferred[Version | None]:
-        """Compare and swap; return None if the value is not `old`. The value found counts as read."""
-        return self._swap("c", UpdateIf, key, old, new)
-
-    def replace(self, key: str, version: Version, new: str) -> Deferred[Version | None]:
-        """Write a new version if `version` is the newest one; else return None, and the one found counts as read."""
-        return self._swap("v", Replace, key, version, new)
-
-    def create(self, key: str, value: str) -> Deferred[Version | None]:
-        """Write the first version of a record; return None if there is one, which counts as read."""
-        return self._swap("a", Create, key, value)
-
-    def delete(self, key: str, version: Version | None = None) -> Deferred[Version | None]:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return self._swap("d", Delete, key, version)
-
-    def _swap(self, verb: str, kind: type[Swap], key: str, *words: str | Version | None) -> Deferred[Version | None]:
-        try:
-            key = _text(key)
-            version, found = parted(kind, words)
-            texts = list(map(_text, found))
-            rest = (*version, *texts)
-            call = self._made(verb, key, *map(str, version), *texts)
-        except DidaError as problem:
-            return self._refused(problem)
+    def _change(self, request: Request, key: str, *words: str | Version | None) -> Deferred[Version | None]:
+        texts = tuple(map(str, words))
+        call = self._made(_LETTERS[type(request)], key, *texts)
+        if words and not isinstance(words[0], str):
+            texts = texts[1:]  # a version is part of the line's envelope
         if call.answered:
             return self._again(call, self._update_again, self._has_updated_again)
         seen = self._in_flight()
 
         def work() -> Deferred[Version | None]:
-            return self._storage_client.swap_as(seen, self.deadline, kind, key, *rest, ids=self._update(call))
+            return self._storage_client.call_as(seen, request, self.deadline, self._update(call))
 
         fits = self._fits(key, *texts)
         asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, key, *texts))
@@ -483,6 +455,9 @@ class RunStorage:
         self._deliver()
 
 
-def _text(text: object) -> str:
-    """Return a text by its characters; bad-request if it is none. Whether it fits on a line the client checks."""
-    return text if type(text) is str else plain(text)[0]
+def _texts(*texts: Any, max_line: int) -> tuple[str, ...]:
+    """Return keys and values as exact strings, or raise bad-request. The client checks that they fit on a line."""
+    for text in texts:
+        if type(text) is not str:
+            return tuple(each if type(each) is str else plain(each, max_line=max_line)[0] for each in texts)
+    return texts

@@ -23,15 +23,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from dida.addresses import Address
 from dida.client import driver
 from dida.client.conversation import Ask, Call, Conversation
-from dida.client.operations import Page
 from dida.client.outcomes import Outcome, Started, windowed
-from dida.plain.sockets import Connection, Connections
+from dida.client.sockets import Connection, Connections
+from dida.client.storage import ListableStorage
 from dida.protocols.clock import monotonic, sleep
-from dida.records import Change, Record
+from dida.records import Change
 from dida.security.client import Access
 from dida.timestamps import Timestamp
-from dida.versions import Version
-from dida.wire.messages import DEFAULT_DEADLINE, Concern, Create, Delete, Ok, Replace, Reply, Request, UpdateIf
+from dida.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request
 from dida.wire.runs import ListRuns
 
 if TYPE_CHECKING:
@@ -67,44 +66,16 @@ class Driver(driver.Driver):
         sleep(seconds)
 
 
-class Storage:
+class Storage(ListableStorage):
     """The records of a system."""
 
     def __init__(self, talk: Conversation, drive: Driver) -> None:
         self._talk = talk
         self._drive = drive
+        self.deadline = talk.deadline
 
-    def read(self, key: str, version: Version | None = None) -> Record:
-        """Return the record, the newest version or that one. Errors: no-such-record, no-such-version."""
-        return self._drive(self._talk.read(key, version))
-
-    def write(self, key: str, value: str, concern: Concern = 1) -> Version:
-        """Write a new version. `concern`: the replicas that must have it before the call returns, or "all"."""
-        return self._drive(self._talk.write(key, value, concern))
-
-    def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
-        """Write a new version if the value is `old`; else return None."""
-        return self._drive(self._talk.swap(UpdateIf, key, old, new))
-
-    def replace(self, key: str, version: Version, new: str) -> Version | None:
-        """Write a new version if `version` is the newest one; else return None."""
-        return self._drive(self._talk.swap(Replace, key, version, new))
-
-    def create(self, key: str, value: str) -> Version | None:
-        """Write the first version of a record; return None if there is one."""
-        return self._drive(self._talk.swap(Create, key, value))
-
-    def delete(self, key: str, version: Version | None = None) -> Version | None:
-        """Delete a record; return None if there is none, or if `version` is given and not the newest one."""
-        return self._drive(self._talk.swap(Delete, key, version))
-
-    def versions(self, key: str) -> list[tuple[Version, str]]:
-        """Return the kept versions of a record with their values, newest first."""
-        return self._drive(self._talk.versions(key))
-
-    def records(self, start: str = "", limit: int = 1000, prefix: str = "") -> Page:
-        """Return records from the key `start` on, whose keys begin with `prefix`; `next` is where more begin."""
-        return self._drive(self._talk.records(start, limit, prefix))
+    def call(self, request: Request) -> Any:
+        return self._drive(self._talk.call(request))
 
     def watch(self, key: str) -> Iterator[Change]:
         """Return an iterator over the changes of a record, or with `P*` of all whose keys begin with P, from now on.

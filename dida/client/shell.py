@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 
 from dida.addresses import Address
+from dida.client.sockets import Connection
 from dida.errors import Unavailable
-from dida.plain.sockets import Connection
 from dida.security.client import Access
 from dida.wire.messages import DEFAULT_DEADLINE
 

@@ -1,0 +1,107 @@
+"""The storage methods, once blocking and once awaitable. Every client and operator runtime implements only `call`."""
+
+# mypy: warn-return-any=False
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable
+from typing import Any
+
+from dida.records import Page, Record
+from dida.versions import Version
+from dida.wire.messages import Concern, Create, Delete, ListRecords, Read, Replace, Request, UpdateIf, Versions, Write
+
+
+class Storage(ABC):
+    """Records, with blocking calls: what a plain `def` operator gets. Any call may raise `DidaError`."""
+
+    deadline: float
+    """Timeout for one call, in seconds."""
+
+    @abstractmethod
+    def call(self, request: Request) -> Any:
+        """Execute a request that one of the other methods has built, and return that method's result."""
+
+    def read(self, key: str, version: Version | None = None) -> Record:
+        """Return the newest version of a record, or the given one. Errors: no-such-record, no-such-version."""
+        return self.call(Read(key, version))
+
+    def write(self, key: str, value: str, concern: Concern = 1) -> Version:
+        """Write a new version. `concern`: how many replicas must have it before the call returns, or "all"."""
+        return self.call(Write(key, value, concern))
+
+    def update_if_value_is(self, key: str, old: str, new: str) -> Version | None:
+        """Write a new version if the value is `old`; otherwise return None."""
+        return self.call(UpdateIf(key, old, new))
+
+    def replace(self, key: str, version: Version, new: str) -> Version | None:
+        """Write a new version if `version` is the newest one; otherwise return None."""
+        return self.call(Replace(key, version, new))
+
+    def create(self, key: str, value: str) -> Version | None:
+        """Create a record; return None if it exists."""
+        return self.call(Create(key, value))
+
+    def delete(self, key: str, version: Version | None = None) -> Version | None:
+        """Delete a record; return None if there is none, or if `version` is given and is not the newest one."""
+        return self.call(Delete(key, version))
+
+
+class ListableStorage(Storage):
+    """Adds the listings, which operators lack because a retried step could not repeat them."""
+
+    def versions(self, key: str) -> list[tuple[Version, str]]:
+        """Return the retained versions of a record with their values, newest first."""
+        return self.call(Versions(key))
+
+    def records(self, start: str = "", limit: int = 1000, prefix: str = "") -> Page:
+        """Return a page of the records whose keys begin with `prefix`, from the key `start` on."""
+        return self.call(ListRecords(limit, start, prefix))
+
+
+class AsyncStorage(ABC):
+    """Records, with awaitable calls: what an `async def` operator gets. Any call may raise `DidaError`."""
+
+    deadline: float
+    """Timeout for one call, in seconds."""
+
+    @abstractmethod
+    def call(self, request: Request) -> Awaitable[Any]:
+        """Execute a request that one of the other methods has built, and return that method's result."""
+
+    def read(self, key: str, version: Version | None = None) -> Awaitable[Record]:
+        """Return the newest version of a record, or the given one. Errors: no-such-record, no-such-version."""
+        return self.call(Read(key, version))
+
+    def write(self, key: str, value: str, concern: Concern = 1) -> Awaitable[Version]:
+        """Write a new version. `concern`: how many replicas must have it before the call returns, or "all"."""
+        return self.call(Write(key, value, concern))
+
+    def update_if_value_is(self, key: str, old: str, new: str) -> Awaitable[Version | None]:
+        """Write a new version if the value is `old`; otherwise return None."""
+        return self.call(UpdateIf(key, old, new))
+
+    def replace(self, key: str, version: Version, new: str) -> Awaitable[Version | None]:
+        """Write a new version if `version` is the newest one; otherwise return None."""
+        return self.call(Replace(key, version, new))
+
+    def create(self, key: str, value: str) -> Awaitable[Version | None]:
+        """Create a record; return None if it exists."""
+        return self.call(Create(key, value))
+
+    def delete(self, key: str, version: Version | None = None) -> Awaitable[Version | None]:
+        """Delete a record; return None if there is none, or if `version` is given and is not the newest one."""
+        return self.call(Delete(key, version))
+
+
+class AsyncListableStorage(AsyncStorage):
+    """Adds the listings, which operators lack because a retried step could not repeat them."""
+
+    def versions(self, key: str) -> Awaitable[list[tuple[Version, str]]]:
+        """Return the retained versions of a record with their values, newest first."""
+        return self.call(Versions(key))
+
+    def records(self, start: str = "", limit: int = 1000, prefix: str = "") -> Awaitable[Page]:
+        """Return a page of the records whose keys begin with `prefix`, from the key `start` on."""
+        return self.call(ListRecords(limit, start, prefix))

@@ -1,0 +1,72 @@
+"""The storage verbs of operators: their arguments, and their form between an operator's process and worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from dida.errors import BadRequest
+from dida.records import Record
+from dida.versions import Version
+from dida.wire.grammar import MAX_LINE, structure, unstructure
+from dida.wire.messages import Create, Delete, Read, Replace, Request, UpdateIf, Write
+from dida.wire.texts import plain, plain_version
+
+VERBS: dict[type[Request], tuple[str, Any]] = {
+    Read: ("read", Record),
+    Write: ("write", Version),
+    UpdateIf: ("update_if_value_is", Version | None),
+    Replace: ("replace", Version | None),
+    Create: ("create", Version | None),
+    Delete: ("delete", Version | None),
+}
+"""Each request's method name and result type."""
+CALLS = {name: kind for kind, (name, _) in VERBS.items()}
+
+
+def arguments_of(
+    request: Request, max_line: int = MAX_LINE, texts: Callable[..., tuple[str, ...]] = plain
+) -> tuple[Any, ...]:
+    """Return a request's validated arguments in field order. Raises bad-request or line-too-long."""
+    if type(request) is Read or type(request) is Delete:
+        return *texts(request.key, max_line=max_line), plain_version(request.version)
+    if type(request) is Write:
+        words = texts(request.key, request.value, max_line=max_line)
+        return words if request.concern == 1 else (*words, request.concern)
+    if type(request) is UpdateIf:
+        return texts(request.key, request.old, request.new, max_line=max_line)
+    if type(request) is Create:
+        return texts(request.key, request.value, max_line=max_line)
+    if type(request) is Replace:
+        if plain_version(request.version) is None:
+            raise BadRequest("a version must be a Version, not NoneType: use Version.parse")
+        key, new = texts(request.key, request.new, max_line=max_line)
+        return key, request.version, new
+    raise BadRequest(f"this storage does not support {type(request).__name__} requests")
+
+
+def encode_call(request: Request) -> dict[str, Any]:
+    """Return a request as JSON data: `call` and `arguments`."""
+    arguments = unstructure(arguments_of(request))
+    return {"call": VERBS[type(request)][0], "arguments": arguments}
+
+
+def decode_call(call: str, arguments: object) -> Request:
+    """Reverse `encode_call`. Raises bad-request."""
+    kind = CALLS[call]
+    names: tuple[str, ...] = getattr(kind, "__match_args__", ())
+    if not isinstance(arguments, list) or len(arguments) > len(names):
+        raise BadRequest("wrong arguments")
+    return structure(dict(zip(names, arguments, strict=False)), kind, "wrong arguments")
+
+
+def encode_result(result: object) -> list[Any]:
+    """Return the result of a call as JSON data."""
+    return [result.value, str(result.version)] if isinstance(result, Record) else [unstructure(result)]
+
+
+def decode_result(request: Request, answer: Sequence[Any]) -> Any:
+    """Reverse `encode_result`."""
+    if isinstance(request, Read):
+        return Record(plain(request.key)[0], answer[0], Version.parse(answer[1]))
+    return structure(answer[0], VERBS[type(request)][1])
