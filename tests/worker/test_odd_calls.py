@@ -174,7 +174,7 @@ async def test_what_a_run_has_written_is_copied_at_once(stage: Stage, monkeypatc
 @pytest_twisted.ensureDeferred
 async def test_a_worker_hands_on_to_itself(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next step of the same worker needs no line."""
-    pool = stage.workers["w1"]._handoff._pool
+    pool = stage.workers["w1"]._pool
     sent: list[Request] = []
 
     def send(host: str, port: int, request: Request, timeout: float, take: Taker) -> None:
