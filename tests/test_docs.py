@@ -359,6 +359,7 @@ def by_hand(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
 # --- the pages, run ------------------------------------------------------------
 
 
+@pytest.mark.system
 def test_the_demo(place: Place) -> None:
     """`make demo` prints what README.md shows."""
     shown = next(block for block in blocks(README, "# DIDA") if "make demo" in block.text)
@@ -376,6 +377,7 @@ def test_the_demo(place: Place) -> None:
     assert hinted.stdout.strip() == output[end:].strip()
 
 
+@pytest.mark.system
 def test_the_first_run(place: Place) -> None:
     """The baseline prints what the tutorial shows."""
     demo, baseline = blocks(FIRST_RUN, "# The first run")
@@ -387,6 +389,7 @@ def test_the_first_run(place: Place) -> None:
     place.compare(output, played)
 
 
+@pytest.mark.system
 def test_the_first_operator(place: Place) -> None:
     """The operators, application and script of the tutorial are all that it takes, and print what it shows."""
     for block in blocks(FIRST_OPERATOR, "# The first operator"):
@@ -404,6 +407,7 @@ def test_the_first_operator(place: Place) -> None:
     ],
     ids=["by hand", "readme", "system", "storage", "chain"],
 )
+@pytest.mark.system
 def test_the_system_by_hand(by_hand: Place, page: Path, heading: str) -> None:
     """The system that the guide starts by hand answers as shown, to nc and to Python."""
     found = blocks(page, heading)
@@ -415,6 +419,7 @@ def test_the_system_by_hand(by_hand: Place, page: Path, heading: str) -> None:
 
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="it takes Debian's prometheus")
+@pytest.mark.system
 def test_watching_a_system(place: Place) -> None:
     """The three command lines of the guide: a node has metrics, Prometheus finds all nodes, and a run is a trace."""
     text = (DOCS / "howto" / "watch-a-system.md").read_text()
@@ -473,6 +478,7 @@ def test_records_on_disk(place: Place) -> None:
 
 
 @pytest.mark.timeout(120)
+@pytest.mark.system
 def test_the_command_line_and_http(place: Place) -> None:
     """All steps of the two guides, in one system, are as shown."""
     gateway = place.ports["8080"] = free_port()
@@ -492,6 +498,7 @@ def test_the_command_line_and_http(place: Place) -> None:
             inside.shell("dida down")
 
 
+@pytest.mark.system
 def test_the_script_that_is_a_test(place: Place) -> None:
     """The script of the guide is taken by --check, and all that it expects comes."""
     script, played = blocks(DOCS / "howto" / "write-a-script.md", "## A script that is a test")
@@ -503,6 +510,7 @@ def test_the_script_that_is_a_test(place: Place) -> None:
     assert "played   12 commands, 2 runs: 1 done, none failed" in output
 
 
+@pytest.mark.system
 def test_the_seeds(place: Place) -> None:
     """The commands of the guide to seeds are taken, and find nothing."""
     for block in blocks(DOCS / "howto" / "reproduce-a-seed.md", "# Reproduce a seed"):
@@ -529,11 +537,13 @@ def conversed(by_hand: Place) -> Place:
     return by_hand
 
 
+@pytest.mark.system
 def test_exchanges_in_protocol_md(conversed: Place) -> None:
     """The exchanges of docs/reference/protocol.md are answered as they stand there."""
     assert "10000" in conversed.ports
 
 
+@pytest.mark.system
 def test_the_tour_of_telnet_md(place: Place) -> None:
     """Each exchange of docs/tutorial/telnet.md is answered as it stands there, one after the other."""
     headings = re.findall(r"^## .+$", without_blocks(TELNET.read_text()), re.MULTILINE)
@@ -546,6 +556,7 @@ def test_the_tour_of_telnet_md(place: Place) -> None:
 
 
 @pytest.mark.parametrize("piece", [1, 3])
+@pytest.mark.system
 def test_partial_lines(by_hand: Place, piece: int) -> None:
     """Lines in pieces, with CR LF or LF, with characters taken back and what telnet sends beside the text."""
     typed = b"writ\x7fte kex\x08y 1\r\nread key\n\xff\xf4\xff\xfd\x06read k\xc3\xa9\x7fey\r\nquit\r\n"
@@ -557,6 +568,7 @@ def test_partial_lines(by_hand: Place, piece: int) -> None:
     assert [line.split()[:2] for line in following] == [["ok", "1"], ["ok", "1"], ["ok"]]
 
 
+@pytest.mark.system
 def test_help_on_every_port(by_hand: Place) -> None:
     """`help` lists every verb, one a line with what it does, then ok. (The telnet tour shows that of the PCS.)"""
     for role, port in [("storage", "5001"), ("scheduler", "2000"), ("worker", "4001")]:
@@ -570,6 +582,7 @@ def test_help_on_every_port(by_hand: Place) -> None:
 
 
 @pytest.mark.parametrize("first", ["5003", "4002", "2000"])
+@pytest.mark.system
 def test_any_node_leads_to_all_others(by_hand: Place, first: str) -> None:
     """Who has the address of one node asks it for the system, then those that it names, and so finds all of them."""
 
@@ -590,6 +603,7 @@ def test_any_node_leads_to_all_others(by_hand: Place, first: str) -> None:
 
 
 @pytest.mark.parametrize("port", ["5001", "4001", "2000"])
+@pytest.mark.system
 def test_no_web_page_reaches_a_node(by_hand: Place, port: str) -> None:
     """A form that a page posts, its preflight, and a TLS hello end their connections; the node lives, and has done
     nothing."""
@@ -610,6 +624,7 @@ def test_no_web_page_reaches_a_node(by_hand: Place, port: str) -> None:
         assert netcat.ask("read page") == "error no-such-record page"
 
 
+@pytest.mark.system
 def test_pasted_lines_are_done_in_order(by_hand: Place) -> None:
     """A read that is pasted behind an updateif sees what that has written."""
     with Netcat(by_hand.ports["5001"]) as netcat:
@@ -628,6 +643,7 @@ def test_the_ring_in_protocol_md() -> None:
             assert found["owner"](key, names) == ring.owner(key)
 
 
+@pytest.mark.system
 def test_status_is_explained(conversed: Place) -> None:
     """Every member of `status`, of every kind of node, is in the document."""
     text = STATUS.read_text()

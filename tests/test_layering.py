@@ -81,6 +81,7 @@ def violations(rule, paths):
     return found
 
 
+@pytest.mark.system
 def test_a_planted_import_is_found(tmp_path: Path) -> None:
     """The contracts of pyproject.toml hold, and a module that imports from above is named."""
     shutil.copytree(ROOT / "dida", tmp_path / "dida", ignore=shutil.ignore_patterns("__pycache__"))
@@ -180,6 +181,7 @@ HEAVY = {"wcwidth", "sqlite3", "twisted.conch", "twisted.web", "twisted.mail", "
 
 
 @pytest.mark.parametrize("node", NODES)
+@pytest.mark.system
 def test_what_a_node_loads(node: str) -> None:
     """Every process of a system pays for what it imports: a node loads its own packages and nothing heavy."""
     code = f"import sys, dida.services.{node}; print(*sys.modules)"

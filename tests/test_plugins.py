@@ -14,6 +14,8 @@ import pytest
 
 from tools.harness.nodes import ROOT, TWISTD, free_port, on_free_ports
 
+pytestmark = pytest.mark.system
+
 COMMANDS = ["dida-pcs", "dida-scheduler", "dida-storage", "dida-worker", "puppetmaster"]
 SHIPPED = ["dida", "operators", "pmscripts", "twisted", "setup.py", "pyproject.toml", "MANIFEST.in"]
 TEXTS = ["LICENSE", "README.md", "CONTRIBUTING.md"]

@@ -17,6 +17,8 @@ from dida.cli.main import main
 from tests.support.whole import Whole
 from tools.harness.nodes import environment, until
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:

@@ -60,6 +60,7 @@ def test_wrapped() -> None:
     assert wrapped("", 10) == []
 
 
+@pytest.mark.system
 def test_rich_is_not_imported_early() -> None:
     """The start of a console, and of every node, does not wait for wcwidth."""
     services = ["puppetmaster", "storage", "worker", "scheduler", "pcs"]

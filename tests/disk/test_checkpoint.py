@@ -109,6 +109,7 @@ def _take_in(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("first", [True, False])
+@pytest.mark.system
 def test_a_stop_while_the_checkpoint_is_saved(first: bool, tmp_path: Path) -> None:
     """SQLite must undo what was written, also for somebody who only reads."""
     entries, config = next(lives(2))

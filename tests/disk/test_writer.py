@@ -40,6 +40,7 @@ def test_a_failed_sync_is_not_tried_again(tmp_path: Path, monkeypatch: pytest.Mo
     assert len(syncs) == 2
 
 
+@pytest.mark.system
 def test_an_idle_log_gets_the_newest_mark(tmp_path: Path) -> None:
     """So does one that ends. Rot in the last batch would look like a torn end otherwise, and be cut off in silence."""
     command = [sys.executable, "-m", "dida.disk.writer", str(tmp_path), "0", "0"]

@@ -109,6 +109,7 @@ def test_data_folders() -> None:
     assert "--data" not in " ".join(node_arguments(Start("worker", "w1", "localhost:4001"), None, data="/data"))
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_fresh_start_puts_the_data_aside(processes: Processes, tmp_path: Path) -> None:
     processes.data = str(tmp_path / "data")
@@ -160,6 +161,7 @@ def test_the_number_of_a_storage_node(members: list[str], number: int) -> None:
     assert f"--replica={number}" in node_arguments(Start("storage", "me", "h:2", storage=members), None)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_life_of_a_node(processes: Processes, tmp_path: Path) -> None:
     """A node is starting until it says that it is ready; its output is in its file; crash is SIGKILL; no zombie."""
@@ -182,6 +184,7 @@ async def test_life_of_a_node(processes: Processes, tmp_path: Path) -> None:
     await row(processes, "w1", lambda entry: entry.state == "ready" and entry.pid != pid)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_node_that_fails(processes: Processes) -> None:
     """How a node ended is told with the last line that it put out."""
@@ -190,6 +193,7 @@ async def test_a_node_that_fails(processes: Processes) -> None:
     assert (entry.ended, entry.line, entry.asked) == ("exit status 1", "stub: the port is taken", False)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_node_dies_by_itself(processes: Processes) -> None:
     """A node that was not asked to end is told apart from one that was."""
@@ -200,6 +204,7 @@ async def test_a_node_dies_by_itself(processes: Processes) -> None:
     assert (entry.ended, entry.asked) == ("signal SIGSEGV", False)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_crash_while_starting(processes: Processes) -> None:
     """A node that is still starting can be killed, too."""
@@ -208,6 +213,7 @@ async def test_crash_while_starting(processes: Processes) -> None:
     assert processes.entries()[0].ended == "signal SIGKILL"
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_stranger_on_the_port(processes: Processes) -> None:
     """Another process that listens where a node was to, under the same id, is not taken for the node."""
@@ -229,6 +235,7 @@ async def test_a_probe_that_is_given_up() -> None:
         await probe
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_refusals(processes: Processes) -> None:
     """The same id or address twice, an unknown node, and too many nodes are refused in one line each."""
@@ -254,6 +261,7 @@ async def test_refusals(processes: Processes) -> None:
 
 
 @pytest.mark.parametrize("trouble", ["no space", "a folder", "no folder"])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_table_that_can_t_be_written(
     processes: Processes, tmp_path: Path, trouble: str, logged_errors: list[Any]
@@ -284,6 +292,7 @@ async def test_a_table_that_can_t_be_written(
     assert logged_errors == []
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_output(processes: Processes, tmp_path: Path) -> None:
     """All output is read, in order; the newest lines are kept; the console gets it with the id in front, and how the
@@ -304,6 +313,7 @@ async def test_output(processes: Processes, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("timing", [Timing(grace=0.5)])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_stop(processes: Processes) -> None:
     """A node that does not end when told to is killed, but only when its --drain has passed."""
@@ -318,6 +328,7 @@ async def test_stop(processes: Processes) -> None:
     }
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_node_that_finishes_something(processes: Processes) -> None:
     """A node is told to end once, however often it is stopped; a second time only when nobody waits for it any more."""
@@ -332,6 +343,7 @@ async def test_a_node_that_finishes_something(processes: Processes) -> None:
 
 
 @pytest.mark.parametrize("timing", [Timing(orphaned=0.1, hurried=0.05)])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_node_whose_owner_is_gone_is_hurried(processes: Processes) -> None:
     """What a worker has in hand for a puppetmaster that is gone holds its end up for no longer than a moment."""
@@ -342,6 +354,7 @@ async def test_a_node_whose_owner_is_gone_is_hurried(processes: Processes) -> No
 
 
 @pytest.mark.parametrize("timing", [Timing(restart_delay=0.1)])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_nodes_that_fail_are_started_again(processes: Processes) -> None:
     """With --restart on-failure a node that dies is started again, later each time; `nodes` counts it."""
@@ -360,6 +373,7 @@ async def test_nodes_that_fail_are_started_again(processes: Processes) -> None:
 
 
 @pytest.mark.parametrize("how", ["crash", "stop", "SIGTERM", "owned", "never"])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_nodes_that_are_not_started_again(processes: Processes, how: str) -> None:
     """A node that was crashed or stopped, or told to end by anybody, or is a puppetmaster's, stays ended."""
@@ -377,6 +391,7 @@ async def test_nodes_that_are_not_started_again(processes: Processes, how: str) 
 
 
 @pytest.mark.parametrize("verb", ["crash", "stop", "stop all", "start"])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_restart_is_given_up(processes: Processes, verb: str) -> None:
     """A node that waits for its restart is told to end, or another one is started in its place: there is none."""
@@ -392,6 +407,7 @@ async def test_a_restart_is_given_up(processes: Processes, verb: str) -> None:
     assert failed.again is None
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_restart_survives_its_pcs(processes: Processes, tmp_path: Path) -> None:
     """A node that was to be started again when its PCS ended is started by the next one, as it was started."""
@@ -430,6 +446,7 @@ def test_a_watch_whose_client_is_gone(tmp_path: Path) -> None:
     assert clock.getDelayedCalls() == []
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_pause(processes: Processes) -> None:
     """A paused node stands still until it is resumed; it can be ended all the same."""
@@ -450,6 +467,7 @@ def process_state(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_new_file(processes: Processes, tmp_path: Path) -> None:
     """A node whose file has become long goes on in a new one, and no line is lost on the way."""
@@ -465,6 +483,7 @@ async def test_new_file(processes: Processes, tmp_path: Path) -> None:
     assert sorted(names) == ["chatty20000.log", *(f"chatty20000.log.{number}" for number in (1, 2, 3))]
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_taken_up(processes: Processes, tmp_path: Path) -> None:
     """A PCS that is started again finds the nodes that still run, and those alone: it follows, asks and ends them."""
@@ -527,6 +546,7 @@ async def test_a_table_that_can_t_be_read(tmp_path: Path, text: str, logged_erro
 
 
 @pytest.mark.parametrize("timing", [Timing(orphaned=0.3)])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_owner(processes: Processes) -> None:
     """Nodes live as long as their owner speaks; those of another one, and of nobody, live on."""
@@ -558,6 +578,7 @@ def test_an_owner_hangs_up(processes: Processes) -> None:
     connection.connectionLost()
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_slow_console(processes: Processes, tmp_path: Path) -> None:
     """A console that nobody reads holds up nobody; lines that find no room are left out, and their number is shown."""
@@ -649,6 +670,7 @@ def test_log_folders(tmp_path: Path) -> None:
         folder.release()
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_nothing_is_left_of_an_empty_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A PCS that ends and leaves no node leaves no table; one that keeps its nodes leaves it to the next one."""

@@ -144,6 +144,7 @@ assert 0 <= reactor.seconds() - before < 10, reactor.seconds()
     ],
     ids=lambda words: words[0],
 )
+@pytest.mark.system
 def test_every_node_counts_by_it(words: tuple[str, ...], tmp_path: Any) -> None:
     """The reactor of each of the five commands never asks for the time of day."""
     at = () if words[0] == "puppetmaster" else ("--url", f"http://127.0.0.1:{free_port()}")
@@ -152,6 +153,7 @@ def test_every_node_counts_by_it(words: tuple[str, ...], tmp_path: Any) -> None:
     assert ended.returncode == 0, ended.stderr
 
 
+@pytest.mark.system
 def test_a_script_with_a_reactor_of_our_own() -> None:
     """`dida.client` starts the reactor, and puts it on that clock."""
     script = (

@@ -17,6 +17,8 @@ from dida.wire.runs import Result, Run
 from tests.support.fakes import FakeCluster, Port, the_reactor
 from tools.harness.nodes import ROOT, environment
 
+pytestmark = pytest.mark.system
+
 
 class Scheduler(NodeCommands):
     """Answers each run, and its result, as it is told."""

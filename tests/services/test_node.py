@@ -237,6 +237,7 @@ async def test_the_listening_service(port: int) -> None:
 # --- the process --------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 def test_a_nodes_process_is_not_searched_for_garbage_again_and_again() -> None:
     """What was imported is never looked at for cycles, and what is new only when it is much."""
     program = "import gc; gc.disable(); from dida.services import own_process; own_process.shared_reactor()"
@@ -250,6 +251,7 @@ def test_a_nodes_process_is_not_searched_for_garbage_again_and_again() -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.system
 def test_every_command_refuses_an_unknown_option_in_one_line(command: str, tmp_path: Path) -> None:
     """`twistd COMMAND --nonsense` ends with one line and exit status 1, without a traceback."""
     process = NodeProcess(command, "--nonsense", folder=tmp_path)
@@ -258,6 +260,7 @@ def test_every_command_refuses_an_unknown_option_in_one_line(command: str, tmp_p
 
 
 @pytest.mark.parametrize("command", COMMANDS[:4])
+@pytest.mark.system
 def test_every_node_refuses_a_taken_port_in_one_line(command: str, tmp_path: Path, taken: int) -> None:
     """A node whose port is taken ends with one line and exit status 1, and leaves no pid file behind."""
     replica = ("--replica", "1") if command == "dida-storage" else ()
@@ -271,6 +274,7 @@ def test_every_node_refuses_a_taken_port_in_one_line(command: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.system
 def test_every_command_explains_its_options(command: str, tmp_path: Path) -> None:
     """`--help` has every option with a text."""
     process = NodeProcess(command, "--help", folder=tmp_path)

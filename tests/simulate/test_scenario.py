@@ -36,6 +36,7 @@ def test_two_hundred_seeds() -> None:
     assert "200 in" in done.stdout
 
 
+@pytest.mark.system
 def test_one_seed_one_trace() -> None:
     """The same seed gives the same trace, whatever the hash seed of the interpreter."""
 

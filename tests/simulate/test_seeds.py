@@ -3,7 +3,11 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from tools.seeds import main
+
+pytestmark = pytest.mark.system
 
 
 def test_it_goes_on_where_it_was_stopped(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import pytest_twisted
 from twisted.internet.defer import Deferred
 
@@ -14,6 +15,8 @@ from dida.replication.entries import Forgotten
 from dida.replication.messages import Member
 from dida.replication.outputs import Persist
 from dida.storage.disk_log import DiskLog
+
+pytestmark = pytest.mark.system
 
 
 @pytest_twisted.ensureDeferred

@@ -13,6 +13,8 @@ import pytest
 from dida.worker.runtime.confined import entrance, landlock_version
 from tools.harness.nodes import environment
 
+pytestmark = pytest.mark.system
+
 ATTACK = """
 import os, resource, signal, socket, subprocess, sys
 from dida.worker.runtime.confined import enclose, limit

@@ -55,6 +55,7 @@ COUNT = """while not self.storage.update_if_value_is("n", old := self.storage.re
         return old"""
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_what_runs_there(stage: Stage) -> None:
     """The operator, with its neighbours, in another process; what it prints is kept with the step."""
@@ -69,6 +70,7 @@ async def test_what_runs_there(stage: Stage) -> None:
     assert ended.printed == "one\ntwo ✓\n"
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_which_files_go_there(stage: Stage) -> None:
     """Those that the operator may import, by a star, too; a neighbour that is broken and not needed harms nobody."""
@@ -84,6 +86,7 @@ async def test_which_files_go_there(stage: Stage) -> None:
     assert ended.chain[0].output == "hello"
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_an_engine_that_starts_a_step_twice(stage: Stage) -> None:
     """One of the two executes it, though the other one is there before it has ended."""
@@ -97,6 +100,7 @@ async def test_an_engine_that_starts_a_step_twice(stage: Stage) -> None:
     assert len([key for key in stage.storage.group.records if key.startswith("by ")]) == 1
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_files_are_read_beside_the_reactor(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """To parse a long one takes a while, in which the worker has other things to do."""
@@ -113,6 +117,7 @@ async def test_files_are_read_beside_the_reactor(stage: Stage, monkeypatch: pyte
     assert threading.main_thread() not in threads
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_process_that_dies(stage: Stage, engine: LocalEngine) -> None:
     """It is a try that has failed, at once: it says so, or the next one goes on from what the run knows."""
@@ -132,6 +137,7 @@ async def test_a_process_that_dies(stage: Stage, engine: LocalEngine) -> None:
     assert [value for _, value in stage.storage.group.records["n"]] == ["1", "0"], "counted once"
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_process_that_has_forked(stage: Stage) -> None:
     """Its children do not keep the connection to the worker open."""
@@ -140,6 +146,7 @@ async def test_a_process_that_has_forked(stage: Stage) -> None:
     assert await stage.reason(left=40.0) == "Op at position 0 on w1 lost its dask worker, which had begun it"
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_what_the_engine_says_of_a_step_that_has_begun(stage: Stage, engine: LocalEngine) -> None:
     """It does not count: the connection tells how the step ends."""
@@ -151,6 +158,7 @@ async def test_what_the_engine_says_of_a_step_that_has_begun(stage: Stage, engin
     assert isinstance(stage.told.outcomes[0], Ended)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_step_past_its_time(stage: Stage, engine: LocalEngine) -> None:
     """It is given up at once, and what it does there later has no effect."""
@@ -165,6 +173,7 @@ async def test_a_step_past_its_time(stage: Stage, engine: LocalEngine) -> None:
     assert "late" not in stage.storage.group.records
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_an_engine_that_is_away(stage: Stage, engine: LocalEngine) -> None:
     """Its steps wait until their time is over; others go on; the engine is found again when it is back."""

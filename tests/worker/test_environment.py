@@ -23,6 +23,7 @@ def test_ordinary_words_are_not_secrets(monkeypatch):
     ("listed", "expected"),
     [(["APIKEY", "UNSET"], "got APIKEY."), (["*"], "got APIKEY PGPASSWORD."), ("APIKEY", "give it a list")],
 )
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_pass_env(forks, monkeypatch, listed, expected):  # noqa: F811
     """An operator gets the secrets that it lists, but never DIDA's own variables."""

@@ -87,6 +87,7 @@ KINDS = [
 
 
 @pytest.mark.parametrize(("kind", "attributes"), KINDS)
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_the_last_item(stage: Stage, kind: str, attributes: str) -> None:
     """Executed again, the step that has sold the last item sells it: it reads what it had read, and swaps nothing.

@@ -16,6 +16,8 @@ from dida.worker.runtime import isolation
 from tests.support.fakes import until
 from tests.worker.test_node import PLAIN, Stage, no_pipes
 
+pytestmark = pytest.mark.system
+
 ISOLATED = PLAIN.replace("class {name}:\n", 'class {name}:\n    isolation = "process"\n')
 
 

@@ -557,6 +557,7 @@ async def test_nothing_is_executed_past_the_deadline(stage: Stage) -> None:
     await until(lambda: stage.told.ended)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_no_process_is_awaited_past_the_deadline(stage: Stage) -> None:
     op = PLAIN.format(name="Op", body="time.sleep(1); return ''")
@@ -1148,6 +1149,7 @@ async def test_outcomes_are_kept_for_the_scheduler_after_this_one(stage: Stage) 
     assert [each.request.meta.run for each in stage.told.adopted] == [each.run for each in told[1:3]]
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_operators_in_a_process(stage: Stage) -> None:
     """An operator in a process of its own uses the storage as others do; what it does to the process harms no one."""
@@ -1199,6 +1201,7 @@ async def test_operators_in_a_process(stage: Stage) -> None:
     await until(no_pipes)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_secrets_stay_with_the_worker(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """A plain operator keeps them when it gets a process after the death of a worker: it must do the same again."""
@@ -1257,6 +1260,7 @@ class Op:
 
 
 @pytest.mark.parametrize("isolation", ["thread", "process"])
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_multiprocessing(stage: Stage, isolation: str) -> None:
     """Child processes that an operator has started find its module, and its neighbours', by name."""
@@ -1272,6 +1276,7 @@ async def test_multiprocessing(stage: Stage, isolation: str) -> None:
 
 
 @pytest.mark.parametrize("body", ["time.sleep(60)", "time.sleep(0.2); self.storage.write('k', 'v')"])
+@pytest.mark.system
 def test_a_process_ends_with_its_worker(tmp_path: Path, body: str) -> None:
     """An operator in a process of its own does not outlive its worker, whatever it does, and leaves no traceback."""
     (tmp_path / "ops.py").write_text(HEAD + PLAIN.format(name="Op", body=f"self.storage.write('begun', ''); {body}"))

@@ -56,6 +56,7 @@ def log() -> Iterator[list[str]]:
 
 
 @WAYS
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_what_is_printed_is_kept_with_the_step(printing: Stage, form: str, log: list[str]) -> None:
     """Both streams, text and bytes, in their order; of each step its own; also of one that fails."""
@@ -81,6 +82,7 @@ async def test_what_is_printed_is_kept_with_the_step(printing: Stage, form: str,
 
 
 @WAYS
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_more_than_is_kept(printing: Stage, form: str, log: list[str]) -> None:
     """A step that prints without end is executed as ever; so much of it is kept, the rest is counted."""
@@ -92,6 +94,7 @@ async def test_more_than_is_kept(printing: Stage, form: str, log: list[str]) -> 
     await until(no_pipes)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_all_that_a_process_prints(printing: Stage) -> None:
     """What an isolated operator logs, its children print, and its end leaves unsaid, is kept, too."""
@@ -120,6 +123,7 @@ async def test_all_that_a_process_prints(printing: Stage) -> None:
     await until(no_pipes)
 
 
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_process_that_is_given_up_takes_its_children_along(printing: Stage, tmp_path: Path) -> None:
     """At its time-out an isolated operator is killed with the processes that it has started."""

@@ -57,6 +57,7 @@ class Unreadable(OperatorFolder):
         ("folder", OSError(errno.EMFILE, "too many open files")),
     ],
 )
+@pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_step_is_passed_on(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, warnings: list[str], what: str, problem: BaseException
