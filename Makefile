@@ -23,7 +23,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 
 .DEFAULT_GOAL := help
 SCENARIOS := smoke torture partition hosts chains orders disks blackouts stops rolling clocks endurance soak runs
-.PHONY: help demo test unit long check docs format lock clean simulate bugs chaos $(SCENARIOS)
+.PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
 
@@ -129,6 +129,9 @@ endurance: $(READY)
 	@DIDA_LONG=1 $(BIN)/pytest tests/system/test_failures.py -k "busy or silent" --timeout 900
 
 check: $(READY)
+	@$(MAKE) -j2 lint docs
+
+lint: $(READY)
 	@$(BIN)/ruff format --quiet --diff $(SOURCES)
 	$(say) "format" "ok"
 	@$(BIN)/ruff check --quiet $(SOURCES)
@@ -137,7 +140,6 @@ check: $(READY)
 	$(say) "types" "ok"
 	@found=$$($(BIN)/lint-imports 2>&1) || { echo "$$found"; exit 1; }
 	$(say) "imports" "ok"
-	@$(MAKE) docs
 
 docs: $(READY)
 	@$(BIN)/sphinx-build -q -W -E -d build/doctrees docs build/site

@@ -16,6 +16,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -111,6 +112,7 @@ def test_every_error_code_is_explained() -> None:
     assert listed == codes | {OTHER_VIEW, CHANGING}
 
 
+@cache
 def members_of_classes() -> dict[str, set[str]]:
     """What the classes of dida define themselves, by the name of the class."""
     own: dict[str, set[str]] = {}

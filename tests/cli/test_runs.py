@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -39,12 +38,19 @@ def test_a_wrong_run_among_others(url: str) -> None:
 
 def test_a_program_may_leave_its_runs_alone(url: str) -> None:
     """It ends although some of those that `map` has started go on."""
-    program = f'import dida\nfor _ in dida.connect("{url}").map(["0", "2", "2"], ["Sleeps"], at_once=2): break\n'
-    begun = time.monotonic()
+    program = f"""
+import dida
+d = dida.connect("{url}")
+for _ in d.map(["0", "8"], ["Sleeps"], at_once=2):
+    while all(run["state"] != "going on" for run in d.runs()["runs"]):  # the two start in either order
+        pass
+    break
+"""
     subprocess.run([sys.executable, "-c", program], env=environment(), check=True, timeout=30)
     with dida.connect(url) as d:
-        newest = d.runs()["runs"][0]
-    assert newest["state"] == "going on", f"the program has waited for {time.monotonic() - begun:.1f} s"
+        running = [run["run"] for run in d.runs()["runs"] if run["state"] == "going on"]
+    assert running, "the program waited for its runs"
+    assert CliRunner().invoke(main, ["cancel", *running, "--url", url]).exit_code == 0
 
 
 def test_map_is_interrupted(url: str, tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from pathlib import Path
 
@@ -30,43 +31,38 @@ AFTER_LOCKS = [
 """Of what may be a retry: first comes a round of locks alone."""
 
 
-@pytest.fixture
-def home(tmp_path: Path) -> tuple[StorageCluster, int]:
-    """Three nodes, and the one that coordinates the updateIfs of the key `k`."""
-    cluster = StorageCluster(tmp_path, 3)
-    return cluster, int(cluster.nodes[1].ask("home k").split()[1])
+KEYS = (f"k{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Three nodes; each case restarts the coordinator with its own failpoint."""
+    started = StorageCluster(tmp_path_factory.mktemp("cluster"), 3)
+    yield started
+    started.end()
 
 
 @pytest.mark.parametrize(
     ("failpoint", "retry"), [*((step, "false") for step in ONE_ROUND), *((step, "true") for step in AFTER_LOCKS)]
 )
-def test_the_coordinator_dies_at_a_step_of_the_commit(
-    home: tuple[StorageCluster, int], failpoint: str, retry: str
-) -> None:
+def test_the_coordinator_dies_at_a_step_of_the_commit(cluster: StorageCluster, failpoint: str, retry: str) -> None:
     """Whichever step of an updateIf the coordinator dies at, the client of another replica hears the one
     true answer, and a retry hears the same."""
-    cluster, coordinator = home
-    try:
-        node = cluster.nodes[coordinator]
-        node.kill()
-        cluster.wait_members(*(n for n in cluster.nodes if n != coordinator))
-        cluster.start(coordinator, ready=False, options=("--failpoint", failpoint))
-        cluster.wait_members(*cluster.nodes)
-        other = next(n for n in cluster.nodes if n != coordinator)
-        cluster.nodes[other].ask("write k old")
-        cluster.wait_equal(*cluster.nodes)
-        asked = f'updateif k old new {{"id": "c:1", "retry": {retry}}}'
-        reply = cluster.nodes[other].ask(asked).partition(" {")[0].split()
-        assert reply[0] == "ok"
-        assert cluster.nodes[coordinator].wait_end() == -9
-        survivors = [n for n in cluster.nodes if n != coordinator]
-        for number in survivors:
-            assert cluster.nodes[number].ask('updateif k old new {"id": "c:1"}').partition(" {")[0].split() == reply
-            latest = cluster.nodes[number].ask('read k {"latest": true}')
-            assert latest.startswith(f"ok new {reply[1]} ")
-        assert len(json.loads(cluster.nodes[other].ask("versions k").partition(" ")[2])["versions"]) == 2
-    finally:
-        cluster.end()
+    cluster.nodes[1].kill()
+    cluster.wait_members(2, 3)
+    cluster.start(1, ready=False, options=("--failpoint", failpoint))
+    cluster.wait_members(1, 2, 3)
+    other = cluster.nodes[2]
+    key = next(key for key in itertools.islice(KEYS, 100) if other.ask(f"home {key}").split()[1] == "1")
+    other.ask(f"write {key} old")
+    cluster.wait_equal(1, 2, 3)
+    reply = other.ask(f'updateif {key} old new {{"id": "{key}:1", "retry": {retry}}}').partition(" {")[0].split()
+    assert reply[0] == "ok"
+    assert cluster.nodes[1].wait_end() == -9
+    for survivor in (other, cluster.nodes[3]):
+        assert survivor.ask(f'updateif {key} old new {{"id": "{key}:1"}}').partition(" {")[0].split() == reply
+        assert survivor.ask(f'read {key} {{"latest": true}}').startswith(f"ok new {reply[1]} ")
+    assert len(json.loads(other.ask(f"versions {key}").partition(" ")[2])["versions"]) == 2
 
 
 def test_a_failpoint_that_does_not_exist_is_one_clear_line(tmp_path: Path) -> None:

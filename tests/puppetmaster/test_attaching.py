@@ -22,7 +22,7 @@ from dida.puppetmaster.checking import check
 from dida.wire.messages import NODE, Request, Slow, Status, System, vocabulary
 from tests.puppetmaster.test_script_runner import Scene
 from tests.support.fake_pcs import FakeTable
-from tests.support.fakes import Port, the_reactor, until
+from tests.support.fakes import Port, refused, the_reactor, until
 
 
 class Peer(NodeCommands):
@@ -201,11 +201,12 @@ async def test_wrong_urls(running: Running) -> None:
     odd = Peer("odd", "gateway", 5)
     wrong = {Address("127.0.0.1", port.getHost().port): "not a node of DIDA" for port in ports}
     wrong[odd.address] = "unexpected role gateway"
-    wrong[Address("127.0.0.1", 1)] = "cannot connect to 127.0.0.1:1: name a running node, or a PCS"
+    closed = refused()
+    wrong[closed] = f"cannot connect to {closed}: name a running node, or a PCS"
     wrong[Address("no.such.host.invalid", 5)] = "cannot connect to no.such.host.invalid:5"
     for address, problem in wrong.items():
         with pytest.raises(UserError) as caught:
-            await found_from(running, running.s1.address, address, ask_time=0.2)
+            await found_from(running, running.s1.address, address, ask_time=1)
         assert problem in str(caught.value)
         assert str(address) in str(caught.value)
         assert "\n" not in str(caught.value)

@@ -53,14 +53,19 @@ def _requests(kind: Any) -> st.SearchStrategy[Request]:
     if issubclass(kind, ListRuns):
         return _instances(kind, state=st.sampled_from([None, *STATES]), operator=st.sampled_from([None, "AddOperator"]))
     if issubclass(kind, Execute):
-        sizes = st.shared(st.integers(1, 4))
-        chains = sizes.flatmap(lambda n: st.lists(_instances(Assignment), min_size=n, max_size=n).map(_chain))
-        return _instances(kind, size=sizes, next=sizes.flatmap(lambda n: st.integers(0, n - 1)), chain=chains)
+        return _executions(kind)
     return _instances(kind)
 
 
-def _chain(steps: list[Assignment]) -> tuple[Assignment, ...]:
-    return tuple(msgspec.structs.replace(step, position=number) for number, step in enumerate(steps))
+@st.composite
+def _executions(draw, kind):
+    """Requests with a whole chain, or with only the steps from `base` to `next`."""
+    size = draw(st.integers(1, 4))
+    next = draw(st.integers(0, size - 1))
+    base = draw(st.integers(0, next))
+    steps = _instances(Assignment)
+    chain = tuple(msgspec.structs.replace(draw(steps), position=n) for n in range(base, next + 1 if base else size))
+    return draw(_instances(kind, size=st.just(size), next=st.just(next), base=st.just(base), chain=st.just(chain)))
 
 
 def _instances(kind: type[Any], **given: Strategy) -> Strategy:
