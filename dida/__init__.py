@@ -17,18 +17,53 @@ from typing import TYPE_CHECKING, Any
 from dida.compat import MovedModules
 
 if TYPE_CHECKING:
-    from dida import aio
-    from dida.client.sync import connect
+    from dida import aio, errors
+    from dida.chains.records import StepMeta
+    from dida.client.outcomes import Outcome, RunFailed
+    from dida.client.storage import AsyncStorage, Storage
+    from dida.client.sync import Client, Run, connect
+    from dida.errors import DidaError, Error
+    from dida.records import Change, Page, Record
+    from dida.versions import Version
 
-__all__ = ["aio", "connect"]
+__all__ = [
+    "AsyncStorage",
+    "Change",
+    "Client",
+    "DidaError",
+    "Error",
+    "Outcome",
+    "Page",
+    "Record",
+    "Run",
+    "RunFailed",
+    "StepMeta",
+    "Storage",
+    "Version",
+    "aio",
+    "connect",
+    "errors",
+]
 __version__ = "0.1.0"
+
+_EXPORTS = {
+    "client.outcomes": ("Outcome", "RunFailed"),
+    "client.storage": ("AsyncStorage", "Storage"),
+    "client.sync": ("Client", "Run", "connect"),
+    "chains.records": ("StepMeta",),
+    "errors": ("DidaError", "Error"),
+    "records": ("Change", "Page", "Record"),
+    "versions": ("Version",),
+}
+"""Imported on first use, so that `import dida` stays fast."""
 
 sys.meta_path.insert(0, MovedModules())  # first: a leftover __pycache__ directory would pass for an empty package
 
 
 def __getattr__(name: str) -> Any:
-    if name == "connect":
-        return import_module("dida.client.sync").connect
-    if name == "aio":
-        return import_module("dida.aio")
+    if name in ("aio", "errors"):
+        return import_module(f"dida.{name}")
+    for module, names in _EXPORTS.items():
+        if name in names:
+            return getattr(import_module(f"dida.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -66,11 +66,33 @@ def exit_status(code: str) -> int:
     return STATUS.get(code, (500, 1))[1]
 
 
-class DidaError(Exception):
-    """An expected failure; `words` are the rest of its `error` line, `object` its members."""
+class Error(Exception):
+    """The base of `DidaError` and `RunFailed`. All of them can be pickled."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpickle, (type(self), self.args), vars(self)
+
+
+def _unpickle(kind: type[Error], args: tuple[Any, ...]) -> Error:
+    return kind.__new__(kind, *args)  # skips __init__, whose arguments differ between subclasses
+
+
+_CLASSES: dict[str, type[DidaError]] = {}
+
+
+class DidaError(Error):
+    """An expected failure; `words` are the rest of its `error` line, `object` its members.
+
+    Like `OSError`, `DidaError(code, ...)` creates an instance of the subclass for that code.
+    """
+
+    from_code = False
+    """True if it was created from a code, as a node's error reply is, and not by a broken connection."""
 
     def __init__(self, code: str, *words: str, object: Mapping[str, Any] | None = None) -> None:
         super().__init__(code, *words)
+        if type(self) is DidaError:
+            self.__class__, self.from_code = _CLASSES.get(code, DidaError), True
         self.code = code
         self.words = words
         self.object: Mapping[str, Any] = object or {}
@@ -89,29 +111,114 @@ def plain(problem: DidaError) -> str:
     )
 
 
-class BadRequest(DidaError):
-    """The peer's fault: what it sent can't be understood. The connection stays open."""
+class _Coded(DidaError):
+    """An error whose class determines its code."""
 
-    def __init__(self, *words: str) -> None:
-        super().__init__(BAD_REQUEST, *words)
+    def __init_subclass__(cls, code: str = "") -> None:
+        if code:
+            cls.code, _CLASSES[code] = code, cls
+
+    def __init__(self, *words: str, object: Mapping[str, Any] | None = None) -> None:
+        super().__init__(self.code, *words, object=object)
 
 
-class UnknownVerb(DidaError):
-    """The peer's fault: this node does not have the verb."""
+class BadRequest(_Coded, code=BAD_REQUEST):
+    """The request is invalid; nothing was done."""
+
+
+class UnknownVerb(_Coded, code=UNKNOWN_VERB):
+    """This node does not have the verb."""
 
     def __init__(self, verb: str) -> None:
-        super().__init__(UNKNOWN_VERB, verb)
+        super().__init__(verb)
 
 
-class Unavailable(DidaError):
+class LineTooLong(_Coded, code=LINE_TOO_LONG):
+    """A key, value or input exceeds the nodes' `--max-line`."""
+
+
+class NoSuchRecord(_Coded, code=NO_SUCH_RECORD):
+    """There is no record with that key."""
+
+
+class NoSuchVersion(_Coded, code=NO_SUCH_VERSION):
+    """That version was discarded, or never existed."""
+
+
+class NoSuchRun(_Coded, code=NO_SUCH_RUN):
+    """The scheduler does not know the run."""
+
+
+class IdInUse(_Coded, code=ID_IN_USE):
+    """The run's key belongs to a run with different arguments."""
+
+
+class NoSuchOperator(_Coded, code=NO_SUCH_OPERATOR):
+    """No reachable worker has the operator."""
+
+
+class NoSuchNode(_Coded, code=NO_SUCH_NODE):
+    """There is no such node."""
+
+
+class NotHere(_Coded, code=NOT_HERE):
+    """Another shard holds the key."""
+
+
+class Unavailable(_Coded, code=UNAVAILABLE):
     """It could not be done now, and nothing was changed: retry."""
 
-    def __init__(self, *words: str) -> None:
-        super().__init__(UNAVAILABLE, *words)
+
+class UnknownOutcome(_Coded, code=UNKNOWN_OUTCOME):
+    """The update may or may not have been applied."""
+
+
+class Fenced(_Coded, code=FENCED):
+    """The storage node was removed from its group."""
+
+
+class LostUpdate(_Coded, code=LOST_UPDATE):
+    """An update that the client has seen was lost with a storage node."""
+
+
+class SessionExpired(_Coded, code=SESSION_EXPIRED):
+    """The storage has forgotten the session's update ids."""
+
+
+class TimedOut(_Coded, code=TIMED_OUT):
+    """There was no reply, or the run did not finish, in time."""
+
+
+class Superseded(_Coded, code=SUPERSEDED):
+    """A newer execution of the run has taken over."""
+
+
+class NotDeterministic(_Coded, code=NOT_DETERMINISTIC):
+    """A repeated step made different storage calls."""
+
+
+class StorageFull(_Coded, code=STORAGE_FULL):
+    """The storage has no room for the update."""
+
+
+class Forbidden(_Coded, code=FORBIDDEN):
+    """The caller lacks the permission."""
+
+
+class TlsRequired(_Coded, code=TLS_REQUIRED):
+    """The port accepts only TLS."""
+
+
+class Internal(_Coded, code=INTERNAL):
+    """The node hit a bug; its log has the details."""
 
 
 class Unreachable(Unavailable):
     """The request was not sent, mostly because there is no connection."""
+
+
+class Untrusted(Unreachable):
+    """The peer's certificate failed verification."""
 
 
 class SpeaksHttp(Unreachable):

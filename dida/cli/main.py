@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import warnings
 from importlib import import_module
 from typing import Any, NoReturn
 
@@ -51,6 +52,7 @@ class _Main(click.Group):
     def main(self, *arguments: Any, **named: Any) -> NoReturn:
         """Run the command of this process, and end with its status."""
         status = 0
+        warnings.showwarning = lambda message, *where, **more: warn(str(message))
         try:
             super().main(*arguments, **{**named, "prog_name": "dida", "standalone_mode": False})
         except click.ClickException as problem:

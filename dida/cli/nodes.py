@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,7 +20,7 @@ DRAIN = 130.0
 """Seconds for the reply to `drain`: a worker gives its steps 120 (`dida.wire.runs`)."""
 
 
-def _table(nodes: list[dict[str, Any]], page: Page) -> list[str]:
+def _table(nodes: Sequence[dict[str, Any]], page: Page) -> list[str]:
     from dida.console.tables import NodeState, status_lines
 
     states = [

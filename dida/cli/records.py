@@ -9,7 +9,7 @@ import click
 from dida.cli.connection import asks, system
 from dida.cli.inputs import TakesNumbers, TakesValues
 from dida.cli.output import displayed, emit, warn
-from dida.errors import NO_SUCH_RECORD, DidaError
+from dida.errors import NO_SUCH_RECORD, DidaError, plain
 from dida.text import escape_controls
 from dida.versions import Version
 
@@ -157,7 +157,7 @@ def watch(key: str, url: str | None, form: str) -> None:
     from dida.console.tables import printable
 
     with system(url) as d:
-        for change in d.storage.watch(key):
+        for change in d.storage.watch(key, lambda problem: warn(f"reconnecting: {plain(problem)}")):
             members = {"key": change.key, "version": change.version, "value": change.value}
             text = "deleted" if change.value is None else f"-> {change.value}"
             line = printable(f"{change.key} {change.version} {text}")

@@ -264,7 +264,7 @@ def show(run: str, wait: float, url: str | None, form: str) -> None:
                 raise
             outcome = Outcome(problem.object["run"], problem.object["state"], "", "", problem.object)  # it goes on
     emit(form, outcome.shown, lambda page: _report(outcome, page), [outcome.output])
-    if wait and outcome.state == "going on":
+    if wait and outcome.shown["state"] == "going on":
         sys.exit(STATUS[TIMED_OUT][1])
 
 

@@ -188,7 +188,7 @@ async def _open(address: Address, access: Access, protocol: asyncio.Protocol) ->
     except TimeoutError:
         raise Unreachable(f"nobody replies at {address}: no connection within {CONNECT:g} s") from None
     except OSError as problem:
-        raise Unreachable(refused(address, problem)) from None
+        raise refused(address, problem) from None
     try:
         if access.context is not None:
             access.check(address.host, transport.get_extra_info("peercert"))

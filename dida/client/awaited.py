@@ -6,15 +6,17 @@ There its calls return Deferreds.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Any, Protocol, TypeVar
 
 from dida.client.conversation import Call, Conversation
-from dida.client.outcomes import Outcome, Started, windowed
+from dida.client.outcomes import Outcome, Started
+from dida.client.results import NodeInfo, OperatorInfo, RunPage, WorkerInfo
 from dida.client.storage import AsyncListableStorage
+from dida.client.streams import Map, Watch
+from dida.errors import DidaError
 from dida.records import Change
-from dida.timestamps import Timestamp
 from dida.wire.messages import Ok, Request
 from dida.wire.runs import ListRuns
 
@@ -39,20 +41,23 @@ class Storage(AsyncListableStorage):
     def call(self, request: Request) -> Awaitable[Any]:
         return self._drive(self._talk.call(request))
 
-    async def watch(self, key: str) -> AsyncIterator[Change]:
+    async def watch(
+        self, key: str, on_disconnect: Callable[[DidaError], object] | None = None
+    ) -> AsyncIterator[Change]:
         """Return an iterator over the changes of a record, or with `P*` of all whose keys begin with P, from now on:
 
             async for change in await d.storage.watch("orders/*"):
 
         It never ends. Versions that are discarded before they are asked for are left out.
+        `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
         """
-        _, after = await self._drive(self._talk.changes(key, None))
-        return self._changes(key, after)
+        watch = Watch(self._talk, key, on_disconnect)
+        await self._drive(watch.poll())
+        return self._changes(watch)
 
-    async def _changes(self, key: str, after: Timestamp) -> AsyncIterator[Change]:
+    async def _changes(self, watch: Watch) -> AsyncIterator[Change]:
         while True:
-            changes, after = await self._drive(self._talk.changes(key, after))
-            for change in changes:
+            for change in await self._drive(watch.poll()):
                 yield change
 
 
@@ -123,10 +128,13 @@ class Client:
         Failed ones, too: they have a `reason`. `application` is a name by which `runs` finds them.
         """
         waiting: deque[Any] = deque()
-        started = (self._drive(self._talk.outcome(input, operators, application, deadline)) for input in inputs)
+        runs = Map(self._talk, operators, application, deadline)
         try:
-            for run in windowed(started, at_once, waiting):
-                yield await run
+            for run in runs.submit(inputs, self._drive, at_once, waiting):
+                for outcome in runs.take(await run):
+                    yield outcome
+            for outcome in runs.finish():
+                yield outcome
         finally:
             for each in waiting:
                 each.cancel()
@@ -135,19 +143,19 @@ class Client:
         """Return a run that was started before, perhaps by another client."""
         return Run(self._talk, self._drive, Started(run))
 
-    def runs(self, request: ListRuns | None = None) -> Awaitable[Mapping[str, Any]]:
+    def runs(self, request: ListRuns | None = None) -> Awaitable[RunPage]:
         """Return a page of runs, newest first: `runs`, and `next` if there are more. `request` selects some."""
         return self._drive(self._talk.runs(request or ListRuns()))
 
-    def status(self) -> Awaitable[list[dict[str, Any]]]:
+    def status(self) -> Awaitable[list[NodeInfo]]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
         return self._drive(self._talk.status())
 
-    def workers(self) -> Awaitable[list[dict[str, Any]]]:
+    def workers(self) -> Awaitable[list[WorkerInfo]]:
         """Return the workers as the scheduler sees them."""
         return self._drive(self._talk.workers())
 
-    def operators(self) -> Awaitable[list[dict[str, Any]]]:
+    def operators(self) -> Awaitable[list[OperatorInfo]]:
         """Return the operators that the workers have: `operator`, `file` and `workers` of each, by name."""
         return self._drive(self._talk.operators())
 

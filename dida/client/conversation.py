@@ -15,6 +15,7 @@ from contextlib import suppress
 from copy import copy
 from itertools import chain, count, repeat
 from typing import Any, TypeVar
+from warnings import warn
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -31,15 +32,24 @@ from dida.client.operations import (
 )
 from dida.client.outcomes import Outcome, RunFailed, Started, may_have_begun
 from dida.client.replicas import SUSPICION, ReplicaDirectory
+from dida.client.results import NodeInfo, OperatorInfo, RunInfo, RunPage, WorkerInfo
 from dida.client.sessions import CausalContext, RequestIds
 from dida.errors import FORBIDDEN, TLS_REQUIRED, BadRequest, DidaError, Unavailable, Unreachable, UserError
 from dida.records import Change, Page
 from dida.timestamps import Timestamp
 from dida.wire.grammar import structure
-from dida.wire.messages import DEFAULT_DEADLINE, Error, ListRecords, Member, Ok, Reply, Request, Status, System
+from dida.wire.messages import (
+    DEFAULT_DEADLINE,
+    ListRecords,
+    Ok,
+    Reply,
+    Request,
+    Status,
+    System,
+    expect_ok,
+)
 from dida.wire.runs import (
     DONE,
-    FAILED,
     MAX_DEADLINE,
     Cancel,
     Changes,
@@ -50,6 +60,7 @@ from dida.wire.runs import (
     Run,
 )
 from dida.wire.texts import plain
+from dida.wire.whole import KnownNodes
 
 T = TypeVar("T")
 
@@ -80,29 +91,6 @@ Call = Generator[Ask | Pause, Reply, T]
 """A call: it yields what to do, and returns the result."""
 
 
-class _Node(Struct, frozen=True):
-    id: str
-    url: str
-
-
-class _Nodes(Struct, frozen=True):
-    """The reply to `system`."""
-
-    storage: tuple[Member, ...] = ()
-    schedulers: tuple[_Node, ...] = ()
-    workers: tuple[_Node, ...] = ()
-    pcs: tuple[_Node, ...] = ()
-    http: tuple[_Node, ...] = ()
-
-
-def _ok(reply: Reply) -> Ok:
-    """Return the reply; raise its error."""
-    if isinstance(reply, Ok):
-        return reply
-    assert isinstance(reply, Error), f"unexpected reply {reply}"
-    raise DidaError(reply.code, *reply.words, object=reply.object)
-
-
 class Nodes(Struct, eq=False):
     """The nodes of a system, as its clients know them."""
 
@@ -118,14 +106,14 @@ class Conversation:
     """What one client knows of a system, and its calls. `deadline`: time-out for one call, in seconds."""
 
     def __init__(
-        self, urls: Iterable[str], session: str, now: Callable[[], float], deadline: float = DEFAULT_DEADLINE
+        self, urls: Iterable[str] | None, session: str, now: Callable[[], float], deadline: float = DEFAULT_DEADLINE
     ) -> None:
         """`urls`: of one or more nodes, whichever they are. `session`: a name that no other client has. `now`: a clock
         that does not go back, in seconds."""
         self.deadline = deadline
         self.seen = CausalContext()
-        self.nodes = Nodes(tuple(map(Address.parse, urls)))
-        if not self.nodes.urls:
+        self.nodes = Nodes(tuple(map(Address.parse, urls or ())))
+        if urls is not None and not self.nodes.urls:
             raise UserError("missing URL: write that of any node, as in localhost:2000")
         self._ids = RequestIds(session)
         self._numbers = count(1)
@@ -163,9 +151,7 @@ class Conversation:
             asked.add(address)
             try:
                 reply = yield Ask(address, System(), min(FIND, self.deadline))
-                if isinstance(reply, Error):
-                    raise DidaError(reply.code, *reply.words)
-                nodes = structure(reply.object, _Nodes)
+                nodes = structure(expect_ok(reply).object, KnownNodes)
             except DidaError as caught:
                 problem = caught
                 continue
@@ -184,13 +170,13 @@ class Conversation:
                 raise problem  # somebody is there
             raise Unavailable(f"no node of a system replies at {urls} ({problem}): is it running? try dida up")
 
-    def status(self) -> Call[list[dict[str, Any]]]:
+    def status(self) -> Call[list[NodeInfo]]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
         yield from self.find(everywhere=True)
         found = []
         for each in self.known():
             node = yield from self.state(*each)
-            found.append(node)
+            found.append(NodeInfo(node))
         return found
 
     def known(self) -> list[tuple[str, str, Address]]:
@@ -206,18 +192,17 @@ class Conversation:
         if role == "http":  # it speaks no lines
             return {**node, "state": "see /healthz"}
         try:
-            found = _ok((yield Ask(address, Status(deadline=seconds), seconds))).object
+            found = expect_ok((yield Ask(address, Status(deadline=seconds), seconds))).object
         except DidaError as problem:
             return {**node, "state": "silent", "problem": " ".join(problem.words)}
         return {**found, **node, "state": "ready" if found.get("ready") else "starting"}
 
-    def workers(self) -> Call[list[dict[str, Any]]]:
+    def workers(self) -> Call[list[WorkerInfo]]:
         """Return the workers as the scheduler sees them."""
         reply = yield from self._ask_scheduler(ListWorkers(), self._now() + self.deadline)
-        workers: list[dict[str, Any]] = reply.object["workers"]
-        return workers
+        return [WorkerInfo(worker) for worker in reply.object["workers"]]
 
-    def operators(self) -> Call[list[dict[str, Any]]]:
+    def operators(self) -> Call[list[OperatorInfo]]:
         """Return the operators that the workers have: `operator`, `file` and `workers` of each, by name.
 
         One that no worker can execute has a `problem` instead of a file.
@@ -234,11 +219,11 @@ class Conversation:
                 found["workers"].append(worker["id"])
             unable.update(reply.object.get("unable", {}))
         others = {name: {"operator": name, "workers": [], "problem": reason} for name, reason in unable.items()}
-        return [found for _, found in sorted((others | having).items())]
+        return [OperatorInfo(found) for _, found in sorted((others | having).items())]
 
     def ask(self, url: str, request: Request) -> Call[Ok]:
         """Return the `ok` of one node."""
-        return _ok((yield Ask(Address.parse(url), request, request.deadline + GRACE)))
+        return expect_ok((yield Ask(Address.parse(url), request, request.deadline + GRACE)))
 
     # --- runs -----------------------------------------------------------------------------------
 
@@ -277,9 +262,9 @@ class Conversation:
         """Start a run; the arguments are those of `request`."""
         return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
 
-    def start(self, request: Run) -> Call[Started]:
+    def start(self, request: Run, hopeless: Callable[[], bool] = lambda: False) -> Call[Started]:
         """Start a run, once, however often the request must be sent. It has its outcome if it ends within the request's
-        `wait`."""
+        `wait`. Retries end at the deadline, or once `hopeless` returns True."""
         ends = self._now() + self.deadline
         pauses = self._backoff(ends)
         while True:
@@ -294,10 +279,12 @@ class Conversation:
                     ends = self._now() + self.deadline
                     pauses = self._backoff(ends)
                     continue
-                if not (lost or problem.code == errors.UNAVAILABLE) or self._now() >= ends:
+                if not (lost or problem.code == errors.UNAVAILABLE) or self._now() >= ends or hopeless():
                     raise
                 yield next(pauses)
                 continue
+            if "run_deadline" in reply.object.get("ignored", ()):
+                warn("the scheduler is too old for run deadlines and ignores them: upgrade it", stacklevel=1)
             if len(reply.words) > 1:
                 outcome = self._outcome(reply)
                 return Started(outcome.id, request, outcome=outcome)
@@ -366,24 +353,26 @@ class Conversation:
         except DidaError as problem:
             if problem.code != errors.LINE_TOO_LONG:
                 raise
-            return Outcome("", FAILED, "", str(problem), {})
+            return Outcome("", "failed", "", str(problem), {})
         return (yield from self.result(run, FOREVER))
 
     def _outcome(self, reply: Ok) -> Outcome:
         self.seen.on_reply(reply.object)
         state, text = reply.words[:2]
-        done = state == DONE
-        return Outcome(reply.object.get("run", ""), state, text if done else "", "" if done else text, reply.object)
+        run = reply.object.get("run", "")
+        if state == DONE:
+            return Outcome(run, "done", text, "", reply.object)
+        return Outcome(run, "failed", "", text, reply.object)
 
     def cancel(self, run: str) -> Call[bool]:
         """Cancel a run; return False if it had ended before."""
         reply = yield from self._ask_scheduler(Cancel(run), self._now() + self.deadline)
         return not reply.words
 
-    def runs(self, request: ListRuns) -> Call[Mapping[str, Any]]:
+    def runs(self, request: ListRuns) -> Call[RunPage]:
         """Return a page of runs, newest first: `runs`, and `next` if there are more."""
         reply = yield from self._ask_scheduler(request, self._now() + self.deadline)
-        return reply.object
+        return RunPage(reply.object, runs=[RunInfo(run) for run in reply.object.get("runs", ())])
 
     def run_changes(self, number: int | None, wait: float, limit: int = 500) -> Call[Mapping[str, Any]]:
         """Return the runs that have changed after a change: `number` of the newest change, `runs`, and whether there is
@@ -404,7 +393,7 @@ class Conversation:
                 except Unreachable as caught:
                     problem = caught
                     continue
-                return _ok(reply)
+                return expect_ok(reply)
             if self._now() >= ends:
                 raise problem
             yield next(pauses)
@@ -431,17 +420,20 @@ class Conversation:
         """Return the changes of `key` (`P*`: of all keys that begin with P) after what `after` covers, as soon as there
         is one, or none after a while; and what the next call is to give as `after`.
 
-        At first, with None, it gets that alone, at once. Later calls report no changes while the storage is down.
+        At first, with None, it gets that alone, at once.
         """
         (key,) = plain(key)
-        try:
-            return (
-                yield from self._storage(lambda ends: WatchOperation(self.nodes.replicas, self.seen, key, ends, after))
-            )
-        except Unavailable:
-            if after is None:
-                raise
-            return [], after
+        changes, seen, gap = yield from self._storage(
+            lambda ends: WatchOperation(self.nodes.replicas, self.seen, key, ends, after)
+        )
+        if gap and changes and key.endswith("*"):  # the reply has only the first page of the current records
+            last = changes[-1].key
+            start: str | None = last
+            while start is not None:
+                page = yield from self._list(start, 1000, key[:-1])
+                changes += [Change(name, kept[0][1], kept[0][0]) for name, kept in page.records.items() if name != last]
+                start = page.next
+        return changes, seen
 
     def _storage(self, make: Callable[[float], ClientOperation[T]]) -> Call[T]:
         if self.nodes.replicas.unknown:

@@ -94,6 +94,7 @@ class ClientOperation(ABC, Generic[_T]):
         self.ends = ends
         self._plan: list[StorageAddress] = []
         self._rounds = 0
+        self._untrusted: DidaError | None = None
         self._resting = self._arrived = self._uncertain = False
         self._problem = "no storage node is known"
 
@@ -103,7 +104,7 @@ class ClientOperation(ABC, Generic[_T]):
         if left <= 0:
             if self._uncertain:
                 raise DidaError(errors.UNKNOWN_OUTCOME, self._problem)
-            raise Unavailable(self._problem)
+            raise self._untrusted if self._untrusted and not self._arrived else Unavailable(self._problem)
         while True:
             while self._plan:
                 member = self._plan.pop(0)
@@ -152,6 +153,8 @@ class ClientOperation(ABC, Generic[_T]):
         if problem.code in PERMANENT and not self._uncertain:
             raise problem
         self._problem = f"{member.id}: {' '.join(problem.words)}"
+        if isinstance(problem, errors.Untrusted):
+            self._untrusted = problem
         if sent:
             self._arrived = True
             self._uncertain = self._uncertain or self.changes
@@ -365,8 +368,8 @@ class SwapOperation(_Update["Version | None"]):
         return version
 
 
-class WatchOperation(ClientOperation[tuple[list[Change], Timestamp]]):
-    """`watch-key KEY`: the changes after `after`, and the timestamp with which the next one goes on."""
+class WatchOperation(ClientOperation[tuple[list[Change], Timestamp, bool]]):
+    """`watch-key KEY`: the changes after `after`, the timestamp for the next request, and whether there was a gap."""
 
     changes = False
 
@@ -382,9 +385,9 @@ class WatchOperation(ClientOperation[tuple[list[Change], Timestamp]]):
     def _request(self, deadline: float) -> Request:
         return WatchKey(self.key, after=self.after, deadline=deadline if self.after is not None else 0.0)
 
-    def _result(self, reply: Ok | No) -> tuple[list[Change], Timestamp]:
+    def _result(self, reply: Ok | No) -> tuple[list[Change], Timestamp, bool]:
         changes = [Change(key, value, Version.parse(version)) for key, version, value in reply.object["changes"]]
-        return changes, reply.object["after"]
+        return changes, reply.object["after"], reply.object.get("gap", False)
 
 
 class NoteOperation(_Update[None]):

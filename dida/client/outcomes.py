@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar
+from collections.abc import Mapping
+from typing import Any, Literal
 
 from msgspec import Struct
 
 from dida import errors
+from dida.client.results import StepInfo
 from dida.errors import DidaError, Unavailable, Unreachable
 from dida.wire.runs import Run
-
-T = TypeVar("T")
 
 
 class Outcome(Struct, frozen=True, weakref=True):
     """The end of a run."""
 
     id: str
-    state: str
-    """`done` or `failed`."""
+    state: Literal["done", "failed"]
     output: str
     """That of the last operator; empty if the run has failed."""
     reason: str
@@ -29,10 +26,9 @@ class Outcome(Struct, frozen=True, weakref=True):
     """The steps, the milliseconds, and what else the reply to `result` has (docs/reference/protocol.md)."""
 
     @property
-    def steps(self) -> list[dict[str, Any]]:
+    def steps(self) -> list[StepInfo]:
         """The steps that have ended: operator, worker, output, ms, records …"""
-        steps: list[dict[str, Any]] = self.members.get("steps", [])
-        return steps
+        return [StepInfo(step) for step in self.members.get("steps", ())]
 
     @property
     def ms(self) -> float:
@@ -47,7 +43,7 @@ class Outcome(Struct, frozen=True, weakref=True):
         return {"run": self.id, "state": self.state, **text, **rest}
 
 
-class RunFailed(Exception):
+class RunFailed(errors.Error):
     """A run has failed: `operator` at `position` on `worker`, for that `reason`."""
 
     def __init__(self, outcome: Outcome) -> None:
@@ -69,25 +65,8 @@ class Started(Struct, eq=False, weakref=True):
     outcome: Outcome | None = None
 
 
-def windowed(started: Iterator[T], size: int, waiting: deque[T]) -> Iterator[T]:
-    """Yield runs in order, keeping up to `size` started ones in `waiting`.
-
-    If starting one raises, those that were started are yielded first.
-    """
-    try:
-        for run in started:
-            waiting.append(run)
-            if len(waiting) >= size:
-                yield waiting.popleft()
-    except Exception:
-        yield from windowed(iter(()), size, waiting)
-        raise
-    while waiting:
-        yield waiting.popleft()
-
-
 def may_have_begun(problem: DidaError) -> bool:
     """Return True if a run may have been started in spite of this error."""
-    if isinstance(problem, Unavailable):
+    if isinstance(problem, Unavailable) and not problem.from_code:
         return not isinstance(problem, Unreachable)  # the connection broke before the reply came
     return problem.code in (errors.TIMED_OUT, errors.UNKNOWN_OUTCOME)

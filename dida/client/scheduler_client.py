@@ -14,22 +14,18 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from attrs import frozen
-from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.task import deferLater
 
 from dida.addresses import Address
-from dida.client.outcomes import may_have_begun
+from dida.client.conversation import Ask, Call, Conversation
 from dida.client.sessions import RequestIds
-from dida.errors import UNAVAILABLE, DidaError
+from dida.client.system_client import Connections
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
 from dida.timestamps import Timestamp
-from dida.wire.messages import DEFAULT_DEADLINE, Ok, Request
-from dida.wire.runs import DONE, Cancel, ListRuns, Result, Run
+from dida.wire.messages import DEFAULT_DEADLINE, Ok, Request, expect_ok
+from dida.wire.runs import DONE, ListRuns, Result, Run
 
-RETRY_INTERVAL = 0.2
-"""Pause between two attempts to start a run, in seconds."""
 MAX_APPLICATION = 200
 """The most characters of an application's name; of a longer one the end is sent."""
 
@@ -51,6 +47,30 @@ class RunResult:
         return self.state == DONE
 
 
+class _Direct(Conversation):
+    """A conversation that is told where its scheduler is, and so discovers nothing."""
+
+    def __init__(self, find: Callable[[], Address], now: Callable[[], float]) -> None:
+        super().__init__(None, "", now)
+        self._find = find
+
+    def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
+        return expect_ok((yield Ask(self._find(), request, request.deadline + 2 * GRACE)))
+
+
+class _OneLink(Connections):
+    """Keeps only the connection to the address that was used last."""
+
+    current: ReconnectingClient | None = None
+
+    def link(self, address: Address) -> ReconnectingClient:
+        if self.current is None or self.current.address != f"{address.host}:{address.port}":
+            if self.current is not None:
+                self.current.stop()
+            self.current = ReconnectingClient(self._reactor, address.host, address.port)
+        return self.current
+
+
 class SchedulerClient:
     """A client of one scheduler. `deadline`: time-out for starting a run, in seconds.
 
@@ -60,9 +80,9 @@ class SchedulerClient:
 
     def __init__(self, reactor: Any, find: Callable[[], Address], deadline: float = DEFAULT_DEADLINE) -> None:
         self.deadline = deadline
-        self._reactor = reactor
         self._find = find
-        self._link: ReconnectingClient | None = None
+        self._talk = _Direct(find, reactor.seconds)
+        self._driver = _OneLink(reactor)
         self._ids = RequestIds(uuid.uuid4().hex[:16])
         self._count = 0
 
@@ -100,18 +120,8 @@ class SchedulerClient:
 
     async def start(self, request: Run, hopeless: Callable[[], bool] = lambda: False) -> str:
         """Send `request` until it has started a run, at most until the deadline or until it is `hopeless`."""
-        ends = self._reactor.seconds() + self.deadline
-        while True:
-            try:
-                return await self.start_once(request)
-            except DidaError as problem:
-                lost = may_have_begun(problem)
-                if lost and not request.retry:
-                    request, ends = replace(request, retry=True), self._reactor.seconds() + self.deadline
-                    continue
-                if not (lost or problem.code == UNAVAILABLE) or self._reactor.seconds() >= ends or hopeless():
-                    raise
-            await deferLater(self._reactor, RETRY_INTERVAL)
+        self._talk.deadline = self.deadline
+        return (await self._driver.result(self._talk.start(request, hopeless))).id
 
     async def start_once(self, request: Run) -> str:
         """Send `request` once and return the run's id. After an error, `may_have_begun` tells whether to retry."""
@@ -125,23 +135,18 @@ class SchedulerClient:
 
     async def cancel(self, run: str) -> bool:
         """Cancel a run; return False if it had ended before."""
-        return not (await self.ask(Cancel(run))).words
+        return await self._driver.result(self._talk.cancel(run))
 
     async def runs(self, request: ListRuns | None = None) -> list[dict[str, Any]]:
         """Return the runs that the scheduler knows, newest first; `request` selects some of them."""
-        runs: list[dict[str, Any]] = (await self.ask(request or ListRuns())).object.get("runs", [])
-        return runs
+        return list((await self._driver.result(self._talk.runs(request or ListRuns()))).runs)
 
     # --- the connection -------------------------------------------------------------------------
 
     def ask(self, request: Request) -> Deferred[Ok]:
         """Return the scheduler's `ok`; Unreachable when there is not a scheduler."""
-        address = self._find()
-        if self._link is None or self._link.address != f"{address.host}:{address.port}":
-            self.stop()
-            self._link = ReconnectingClient(self._reactor, address.host, address.port)
-        return self._link.ask_ok(request, request.deadline + 2 * GRACE)
+        return self._driver.link(self._find()).ask_ok(request, request.deadline + 2 * GRACE)
 
     def stop(self) -> Deferred[None]:
         """Close the connection; requests in flight end with Unavailable."""
-        return succeed(None) if self._link is None else self._link.stop()
+        return succeed(None) if self._driver.current is None else self._driver.current.stop()

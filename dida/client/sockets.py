@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 
 from dida.addresses import Address
 from dida.client.forks import PerProcess
-from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
+from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable, Untrusted
 from dida.security.client import Access
 from dida.wire import grammar
 from dida.wire.messages import Auth, Error, Reply, Request
@@ -21,13 +21,13 @@ SPARE = 8
 """Connections to one node that are kept for the next requests."""
 
 
-def refused(address: Address, problem: OSError) -> str:
+def refused(address: Address, problem: OSError) -> Unreachable:
     """Return why there is no connection to a node."""
     if message := getattr(problem, "verify_message", ""):
-        return f"{address} is not a node of this cluster: {message}"
+        return Untrusted(f"{address} is not a node of this cluster: {message}")
     if reason := getattr(problem, "reason", ""):
-        return f"{address} and this client do not agree on TLS: {reason}"
-    return f"nobody replies at {address}: {problem.strerror or problem}"
+        return Unreachable(f"{address} and this client do not agree on TLS: {reason}")
+    return Unreachable(f"nobody replies at {address}: {problem.strerror or problem}")
 
 
 @contextmanager
@@ -53,14 +53,14 @@ class Connection:
         try:
             self._socket = socket.create_connection((address.host, address.port), timeout)
         except OSError as problem:
-            raise Unreachable(refused(address, problem)) from None
+            raise refused(address, problem) from None
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if access.current() is not None:
                 self._show(access, timeout, auth)
         except OSError as problem:
             self.close()
-            raise Unreachable(refused(address, problem)) from None
+            raise refused(address, problem) from None
         except BaseException:
             self.close()
             raise

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -23,13 +23,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from dida.addresses import Address
 from dida.client import driver
 from dida.client.conversation import Ask, Call, Conversation
-from dida.client.outcomes import Outcome, Started, windowed
+from dida.client.outcomes import Outcome, Started
+from dida.client.results import NodeInfo, OperatorInfo, RunPage, WorkerInfo
 from dida.client.sockets import Connection, Connections
 from dida.client.storage import ListableStorage
+from dida.client.streams import Map, Mapped, Watch
+from dida.errors import DidaError
 from dida.protocols.clock import monotonic, sleep
 from dida.records import Change
 from dida.security.client import Access
-from dida.timestamps import Timestamp
 from dida.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request
 from dida.wire.runs import ListRuns
 
@@ -77,18 +79,19 @@ class Storage(ListableStorage):
     def call(self, request: Request) -> Any:
         return self._drive(self._talk.call(request))
 
-    def watch(self, key: str) -> Iterator[Change]:
+    def watch(self, key: str, on_disconnect: Callable[[DidaError], object] | None = None) -> Iterator[Change]:
         """Return an iterator over the changes of a record, or with `P*` of all whose keys begin with P, from now on.
 
         It never ends. Versions that are discarded before they are asked for are left out.
+        `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
         """
-        _, after = self._drive(self._talk.changes(key, None))
-        return self._changes(key, after)
+        watch = Watch(self._talk, key, on_disconnect)
+        self._drive(watch.poll())
+        return self._changes(watch)
 
-    def _changes(self, key: str, after: Timestamp) -> Iterator[Change]:
+    def _changes(self, watch: Watch) -> Iterator[Change]:
         while True:
-            changes, after = self._drive(self._talk.changes(key, after))
-            yield from changes
+            yield from self._drive(watch.poll())
 
 
 class Run:
@@ -154,22 +157,22 @@ class Client:
         from concurrent.futures import Future  # a tenth of the time that a short command takes
         from queue import Empty, SimpleQueue
 
-        waiting: deque[Future[Outcome]] = deque()
-        todo: SimpleQueue[tuple[Future[Outcome], str] | None] = SimpleQueue()
+        runs = Map(self._talk, operators, application, deadline)
+        todo: SimpleQueue[tuple[Future[Mapped], Call[Mapped]] | None] = SimpleQueue()
 
         threads = 0
 
         def work() -> None:
             while (task := todo.get()) is not None:
-                future, input = task
+                future, call = task
                 try:
-                    future.set_result(self._drive(self._talk.outcome(input, operators, application, deadline)))
+                    future.set_result(self._drive(call))
                 except BaseException as problem:  # noqa: BLE001 - it is raised where somebody waits
                     future.set_exception(problem)
 
-        def start(input: str) -> Future[Outcome]:
+        def start(call: Call[Mapped]) -> Future[Mapped]:
             nonlocal threads
-            future: Future[Outcome] = Future()
+            future: Future[Mapped] = Future()
             if threads < at_once:  # the program may end before they do
                 try:
                     threading.Thread(target=work, daemon=True).start()
@@ -177,12 +180,13 @@ class Client:
                 except RuntimeError:  # at the process's limit: fewer run at a time
                     if not threads:
                         raise
-            todo.put((future, input))
+            todo.put((future, call))
             return future
 
         try:
-            for future in windowed(map(start, inputs), 2 * at_once, waiting):
-                yield future.result()
+            for future in runs.submit(inputs, start, 2 * at_once, deque()):
+                yield from runs.take(future.result())
+            yield from runs.finish()
         finally:
             with suppress(Empty):  # when nobody wants the rest
                 while True:
@@ -194,19 +198,19 @@ class Client:
         """Return a run that was started before, perhaps by another client."""
         return Run(self._talk, self._drive, Started(run))
 
-    def runs(self, request: ListRuns | None = None) -> Mapping[str, Any]:
+    def runs(self, request: ListRuns | None = None) -> RunPage:
         """Return a page of runs, newest first: `runs`, and `next` if there are more. `request` selects some."""
         return self._drive(self._talk.runs(request or ListRuns()))
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[NodeInfo]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
         return self._drive(self._talk.status())
 
-    def workers(self) -> list[dict[str, Any]]:
+    def workers(self) -> list[WorkerInfo]:
         """Return the workers as the scheduler sees them."""
         return self._drive(self._talk.workers())
 
-    def operators(self) -> list[dict[str, Any]]:
+    def operators(self) -> list[OperatorInfo]:
         """Return the operators that the workers have: `operator`, `file` and `workers` of each, by name."""
         return self._drive(self._talk.operators())
 

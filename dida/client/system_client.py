@@ -83,7 +83,7 @@ class Connections(Driver):
 
     async def ask(self, step: Ask) -> Reply:
         if not step.token:
-            return await self._link(step.address).ask(step.request, step.timeout)
+            return await self.link(step.address).ask(step.request, step.timeout)
         # a token counts for the whole connection, so nobody else may use it
         link = ReconnectingClient(self._reactor, step.address.host, step.address.port, greeting=Auth(step.token))
         try:
@@ -91,7 +91,8 @@ class Connections(Driver):
         finally:
             link.stop()
 
-    def _link(self, address: Address) -> ReconnectingClient:
+    def link(self, address: Address) -> ReconnectingClient:
+        """Return the connection to a node."""
         link = self._links.get(address)
         if link is None:
             link = self._links[address] = ReconnectingClient(self._reactor, address.host, address.port)

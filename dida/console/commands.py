@@ -250,6 +250,66 @@ class UpdateIfCommand(Command):
 
 
 @frozen
+class ReplaceCommand(Command):
+    usage: ClassVar[str] = "replace KEY VERSION NEW"
+    about: ClassVar[str] = "write NEW if VERSION is the record's newest version"
+    parsers = (str, fields.version, str)
+    key: str
+    version: Version
+    new: str
+
+
+@frozen
+class CreateCommand(Command):
+    usage: ClassVar[str] = "create KEY VALUE"
+    about: ClassVar[str] = "write a record unless it exists"
+    parsers = (str, str)
+    key: str
+    value: str
+
+
+@frozen
+class DeleteCommand(Command):
+    usage: ClassVar[str] = "delete KEY [VERSION]"
+    about: ClassVar[str] = "delete a record; with VERSION, only if that is the newest"
+    parsers = (str, fields.version)
+    key: str
+    version: Version | None = None
+
+
+@frozen
+class VersionsCommand(Command):
+    usage: ClassVar[str] = "versions KEY"
+    about: ClassVar[str] = "list the retained versions of a record, newest first"
+    parsers = (str,)
+    key: str
+
+
+@frozen
+class ListCommand(Command):
+    usage: ClassVar[str] = "list [PREFIX]"
+    about: ClassVar[str] = "list the records whose keys begin with PREFIX"
+    parsers = (str,)
+    prefix: str = ""
+
+
+@frozen
+class WatchCommand(Command):
+    usage: ClassVar[str] = "watch KEY"
+    about: ClassVar[str] = "print a record's changes from now on; PREFIX* watches many"
+    parsers = (str,)
+    key: str
+
+
+@frozen
+class UnwatchCommand(Command):
+    usage: ClassVar[str] = "unwatch KEY"
+    about: ClassVar[str] = "stop watching KEY"
+    parsers = (str,)
+    key: str
+
+
+@frozen
 class ExpectCommand(Command):
     usage: ClassVar[str] = "expect KEY VALUE…"
     about: ClassVar[str] = "wait until a record has a value; fails after 10 s"
@@ -312,6 +372,13 @@ COMMANDS: tuple[type[Command], ...] = (
     ReadCommand,
     WriteCommand,
     UpdateIfCommand,
+    ReplaceCommand,
+    CreateCommand,
+    DeleteCommand,
+    VersionsCommand,
+    ListCommand,
+    WatchCommand,
+    UnwatchCommand,
     DebugCommand,
     CrashCommand,
     StopCommand,
@@ -334,6 +401,7 @@ _ELSEWHERE = {
     "get": "read",
     "put": "write",
     "set": "write",
+    "history": "versions",
 }
 """What other consoles call a command."""
 _ALSO = {"wait_interval": "wait"}

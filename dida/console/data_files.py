@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from io import StringIO
 from typing import NamedTuple
 
@@ -39,11 +39,13 @@ class Row(NamedTuple):
     value: str
 
 
-def parse_data(data: bytes, name: str, form: str = "") -> tuple[Row, ...]:
+def parse_data(
+    data: bytes, name: str, form: str = "", warn: Callable[[str], None] = lambda text: None
+) -> tuple[Row, ...]:
     """Return the rows of a data file, skipping empty ones. UserError names file and line.
 
-    `form` is a key of `CSV_SEPARATORS` for CSV. Otherwise each line is split at its first comma, and a file that looks
-    like CSV is refused unless `form` is `RAW`.
+    `form` is a key of `CSV_SEPARATORS` for CSV. Otherwise each line is split at its first comma, and unless `form` is
+    `RAW`, CSV quotes are refused and `warn` is told if the file seems to have another separator.
     """
     lines = []
     for number, text, problem in decoded_lines(data):
@@ -51,8 +53,10 @@ def parse_data(data: bytes, name: str, form: str = "") -> tuple[Row, ...]:
             raise UserError(f"{name} line {number}: {problem}")
         if text.replace(",", "").strip():
             lines.append((number, text.strip()))
-    if lines and form in ("", "--csv"):
-        _check_separator(lines, name)
+    if lines and form in ("", "--csv") and (doubt := _other_separator(lines, name)):
+        if form or not all("," in text for _, text in lines):
+            raise UserError(doubt)
+        warn(doubt)
     if form in CSV_SEPARATORS:
         return tuple(_csv_rows(decode_text(data, name), name, CSV_SEPARATORS[form]))
     rows: list[Row] = []
@@ -67,13 +71,14 @@ def parse_data(data: bytes, name: str, form: str = "") -> tuple[Row, ...]:
     return tuple(rows)
 
 
-def _check_separator(lines: list[tuple[int, str]], name: str) -> None:
-    """Refuse a file in which every line has another separator before its first comma."""
+def _other_separator(lines: list[tuple[int, str]], name: str) -> str:
+    """Return a message if every line has another separator before its first comma."""
     for form, separators in (("--csv=;", "semicolons"), ("--csv=tab", "tabs")):
         keys = (re.sub(r'^"[^"]*"', "", text).partition(",")[0].rstrip() for _, text in lines)
         if all(CSV_SEPARATORS[form] in key for key in keys):
             advice = f"add {form} to read it that way, or {RAW} to split at the first comma"
-            raise UserError(f"{name} line {lines[0][0]}: the file seems to be separated by {separators}: {advice}")
+            return f"{name} line {lines[0][0]}: the file seems to be separated by {separators}: {advice}"
+    return ""
 
 
 def _csv_rows(text: str, name: str, separator: str) -> Iterator[Row]:

@@ -30,6 +30,7 @@ from dida.text import escape_controls
 
 SCRIPT = "script"
 """Name of a script whose file is unknown."""
+_UPDATES = ("write", "updateif", "replace", "create", "delete")
 _TEXT_BEGINS = {"expect": 2, "expect-run": 3}
 """The index of the word at which a command's free text begins."""
 
@@ -54,7 +55,7 @@ def _words(text: str) -> list[Word]:
                     return words[:at] + literal_words(text[:end], start, comments=False)
         if words[-1].problem:
             return words[:at] + literal_words(text, start)
-    elif words[-1].problem and words[0].text.lower() not in ("write", "updateif"):  # never store a quoting mistake
+    elif words[-1].problem and words[0].text.lower() not in _UPDATES:  # never store a quoting mistake
         literal = literal_words(text, words[-1].start)
         if all(word.text.count('"') % 2 == 0 for word in literal) and not words[-1].written.count("\\"):
             return words[:-1] + literal

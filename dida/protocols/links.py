@@ -28,14 +28,14 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida import errors
-from dida.errors import BadRequest, DidaError, SpeaksHttp, Unavailable, Unreachable
+from dida.errors import DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.permissions import Permission
 from dida.protocols.clock import steady
 from dida.protocols.tls import close, endpoint
 from dida.protocols.tuning import tune
 from dida.protocols.writing import Writer
 from dida.wire import grammar
-from dida.wire.messages import MAX_SEVERAL, Error, No, Ok, Reply, Request, Several, form_of
+from dida.wire.messages import MAX_SEVERAL, Error, Ok, Reply, Request, Several, expect_ok, form_of
 
 MAX_WAITING = 100_000
 """The most requests of one connection that wait for replies; further ones are refused."""
@@ -310,15 +310,6 @@ def _give(take: Taker, came: Reply | DidaError) -> None:
         _log.failure("a bug: the reply to a request was not processed")
 
 
-def _ok(reply: Reply) -> Ok:
-    """Return the reply if it is an `ok`; raise a DidaError if it is not."""
-    if isinstance(reply, Error):
-        raise DidaError(reply.code, *reply.words, object=reply.object)
-    if isinstance(reply, No):
-        raise BadRequest("unexpected reply 'no': expected ok")
-    return reply
-
-
 def _fire(answer: Deferred[Reply], came: Reply | DidaError) -> None:
     if isinstance(came, DidaError):
         answer.errback(came)
@@ -450,7 +441,7 @@ class ReconnectingClient(LineClientListener):
 
     def ask_ok(self, request: Request, timeout: float) -> Deferred[Ok]:
         """Do the same for a request whose only answer is `ok`; raise an `error` reply as a DidaError."""
-        return self.ask(request, timeout).addCallback(_ok)
+        return self.ask(request, timeout).addCallback(expect_ok)
 
     def send(self, request: Request, timeout: float, take: Taker) -> None:
         """Do the same without a Deferred, as `LineClient.send`."""

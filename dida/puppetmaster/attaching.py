@@ -14,12 +14,13 @@ from attrs import define, field, frozen
 from twisted.internet.defer import Deferred, DeferredList
 
 from dida.addresses import Address, node_id
-from dida.errors import TIMED_OUT, DidaError, Unreachable, UserError
+from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unreachable, UserError
 from dida.pcs.gateway_link import GatewayLink, link_to
 from dida.pcs.messages import ROLES, Elsewhere, NodeEntry, Nodes
 from dida.protocols.links import ReconnectingClient
 from dida.wire import grammar
 from dida.wire.messages import Member, Ok, Request, Status, System
+from dida.wire.whole import KnownNode, KnownNodes
 
 _T = TypeVar("_T")
 
@@ -56,22 +57,6 @@ class _Tables:
 
     nodes: list[NodeEntry] = field(factory=list)
     elsewhere: list[Elsewhere] = field(factory=list)
-
-
-@frozen
-class _Other:
-    id: str
-    url: str
-
-
-@frozen
-class _Known:
-    """The reply to `system`."""
-
-    storage: list[Member] = field(factory=list)
-    schedulers: list[_Other] = field(factory=list)
-    workers: list[_Other] = field(factory=list)
-    pcs: list[_Other] = field(factory=list)
 
 
 @frozen
@@ -163,7 +148,7 @@ class RunningSystem:
             if status and address in self._named:
                 raise UserError(f"unexpected role {role} at {address}: neither a node nor a PCS, check the URL")
             return []
-        known = _shaped(replies.known, _Known)
+        known = _shaped(replies.known, KnownNodes)
         self._candidates.update(_addresses(known.pcs))
         return [*self._storage(known.storage), *_addresses([*known.schedulers, *known.workers])]
 
@@ -194,7 +179,7 @@ class RunningSystem:
         return [
             *known,
             *_addresses(tables.elsewhere),
-            *_addresses([_Other(each.id, each.pcs) for each in tables.elsewhere]),
+            *_addresses([KnownNode(each.id, each.pcs) for each in tables.elsewhere]),
         ]
 
     def _started(self, entry: NodeEntry) -> list[Address]:
@@ -220,20 +205,11 @@ class RunningSystem:
 
     async def _ask_candidate(self, address: Address) -> None:
         """Ask a PCS that was not named; its nodes do not yet belong to the system."""
-        link = ReconnectingClient(self.reactor, address.host, address.port)
-        try:
-            status = (await _ask(link, Status(deadline=self.ask_time))).object
-            if status.get("role") == "pcs":
-                self._tables[address] = grammar.structure(
-                    (await _ask(link, Nodes(deadline=self.ask_time))).object, _Tables
-                )
-                self.pcs[address] = status
-            else:
-                self._tables[address] = _Tables()
-        except DidaError:
-            self._tables[address] = _Tables()
-        finally:
-            await link.stop()
+        replies = await self._meet(address)
+        self._tables[address] = _Tables()
+        if replies.status.get("role") == "pcs":
+            self._tables[address] = _shaped(replies.known, _Tables)
+            self.pcs[address] = replies.status
 
     def _beside(self) -> list[Address]:
         """Return the addresses of further nodes that belong to the system, from the tables of its PCSs.
@@ -308,7 +284,7 @@ def _addresses(others: Iterable[Any]) -> list[Address]:
 
 
 def _nobody(address: Address, problem: DidaError) -> UserError:
-    if isinstance(problem, Unreachable):
+    if isinstance(problem, Unreachable) and not isinstance(problem, SpeaksHttp):
         return UserError(f"cannot connect to {address}: name a running node, or a PCS")
     if problem.code == TIMED_OUT:
         return UserError(f"no reply from {address}: whatever listens there is paused, or not a node of DIDA")

@@ -9,17 +9,25 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.logger import Logger
 
 from dida.addresses import StorageAddress
+from dida.client.conversation import Conversation
+from dida.client.replicas import ReplicaDirectory
 from dida.client.scheduler_client import RunResult
 from dida.client.storage_client import StorageClient
+from dida.client.streams import Watch
+from dida.client.system_client import Connections
 from dida.console.style import ODD
-from dida.errors import LOST_UPDATE, DidaError, plain
+from dida.console.tables import printable
+from dida.errors import LOST_UPDATE, DidaError, UserError, plain, shown
 from dida.puppetmaster.cluster import Cluster
 from dida.puppetmaster.line_work import Output
 from dida.puppetmaster.nodes import Node
+from dida.records import Page
 from dida.timestamps import Timestamp
+from dida.wire.messages import ListRecords
 
 LOST_TIME = 2.0
 """Time-out for the storage to say what is lost, in seconds."""
@@ -45,6 +53,8 @@ class ConsoleStorage:
         self._output = output
         self._lost_time = lost_time
         self._client: StorageClient | None = None
+        self._connections = Connections(cluster.reactor)
+        self._watches: dict[str, Deferred[None]] = {}
         self._asked_of: Any = None
         """The storage nodes and views when the storage was asked last for what is lost."""
 
@@ -57,6 +67,46 @@ class ConsoleStorage:
             self._client = StorageClient(reactor, members, deadline, on_gone=self._say_lost)
             self._client.start()
         return self._client
+
+    def _conversation(self) -> Conversation:
+        """Return a read-only conversation that sees what the commands have written."""
+        client = self.client()
+        talk = Conversation(None, "", client.reactor.seconds, client.deadline)
+        talk.nodes.replicas, talk.seen = ReplicaDirectory(client.replicas.living), client.seen
+        talk.nodes.replicas.groups = client.replicas.groups
+        return talk
+
+    async def page(self, start: str, prefix: str) -> Page:
+        """Return the records under a prefix, from the key `start` on."""
+        request = ListRecords(from_=start, prefix=prefix)
+        page: Page = await going_on(lambda: self._connections.drive(self._conversation().call(request)))
+        return page
+
+    async def watch(self, key: str) -> None:
+        """Print the changes of a key or a prefix until `unwatch` or `close`."""
+        watch = Watch(self._conversation(), key, lambda problem: self._say(f"watch    {key}: reconnecting"))
+        await self._connections.result(watch.poll())
+        if key not in self._watches:
+            self._watches[key] = Deferred.fromCoroutine(self._follow(key, watch))
+
+    async def _follow(self, key: str, watch: Watch) -> None:
+        try:
+            while True:
+                for change in await self._connections.result(watch.poll()):
+                    text = "deleted" if change.value is None else f"-> {change.value}"
+                    self._say(f"changed  {change.key} {change.version} {text}")
+        except DidaError as problem:
+            self._watches.pop(key, None)
+            self._say(f"watch    {key} ended: {plain(problem)}")
+
+    def unwatch(self, key: str) -> None:
+        """End a watch; UserError if there is none."""
+        if key not in self._watches:
+            raise UserError(f"{shown(key)} is not being watched: give the key as it was given to watch")
+        self._watches.pop(key).addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+
+    def _say(self, text: str) -> None:
+        self._output.say(printable(text))
 
     def add(self, node: Node) -> None:
         """Use a storage node that is ready."""
@@ -96,5 +146,8 @@ class ConsoleStorage:
 
     def close(self) -> None:
         """Close all connections."""
+        for key in list(self._watches):
+            self.unwatch(key)
+        Deferred.fromCoroutine(self._connections.close())
         if self._client is not None:
             self._client.stop()

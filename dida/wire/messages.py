@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 
 from dida.addresses import Address, NodeAddress, node_id
 from dida.compat import attrs_compatible
-from dida.errors import BadRequest, UserError
+from dida.errors import BadRequest, DidaError, UserError
 from dida.permissions import Permission
 from dida.versions import MAX_NUMBER, Version
 
@@ -111,6 +111,15 @@ class Error(Struct, frozen=True, gc=False):
 
 
 Reply = Ok | No | Error
+
+
+def expect_ok(reply: Reply) -> Ok:
+    """Return the reply if it is an `ok`; raise a DidaError if it is not."""
+    if isinstance(reply, Error):
+        raise DidaError(reply.code, *reply.words, object=reply.object)
+    if isinstance(reply, No):
+        raise BadRequest("unexpected reply 'no': expected ok")
+    return reply
 
 
 def _on_the_wire(attribute: str) -> str:

@@ -8,13 +8,32 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec import Struct
+
 from dida.addresses import NodeAddress, StorageAddress
-from dida.wire.messages import Ok
+from dida.wire.messages import Member, Ok
 
 MAX_SCHEDULERS = 10
 """The most schedulers that a node knows."""
 REMEMBERED = 30.0
 """Time after which a scheduler that does not send its address any more is forgotten, in seconds."""
+
+
+class KnownNode(Struct, frozen=True):
+    """A node other than a storage node."""
+
+    id: str
+    url: str
+
+
+class KnownNodes(Struct, frozen=True):
+    """The reply to `system`."""
+
+    storage: tuple[Member, ...] = ()
+    schedulers: tuple[KnownNode, ...] = ()
+    workers: tuple[KnownNode, ...] = ()
+    pcs: tuple[KnownNode, ...] = ()
+    http: tuple[KnownNode, ...] = ()
 
 
 def whole(

@@ -20,7 +20,7 @@ def known(command: str, place: str, last: str) -> list[str]:
     ("text", "start", "words"),
     [
         ("st", 0, ("storage", "status", "stop")),
-        ("  LIST", 2, ("listServer", "listGlobal")),
+        ("  LIST", 2, ("listServer", "listGlobal", "list")),
         ("x", 0, ()),
         ("crash ", 6, ("s1", "s2", "sc")),
         ("CRASH sc", 6, ("sc",)),

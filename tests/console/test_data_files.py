@@ -35,9 +35,9 @@ def test_records(data, form, records):
     [
         (QUOTED, (), "f line 1: .*quotes.*--csv"),
         (b'a,1\nk,"{""a"": 1}"', (), "f line 2: .*quotes"),
-        (SEMICOLONS, (), "f line 1: .*semicolons"),
+        (SEMICOLONS + b"figs;2", (), "f line 1: .*semicolons"),
         (SEMICOLONS, ("--csv",), "semicolons"),
-        (b"a\t1,5", (), "tabs"),
+        (b"a\t1", (), "tabs"),
         (b'a,"1\n2"\nk,a,b', ("--csv",), "f line 3: expected 2 columns"),
         (b'a,1\nk,"open\nb,2', ("--csv",), "f line 2: invalid CSV"),
     ],
@@ -45,3 +45,10 @@ def test_records(data, form, records):
 def test_ambiguous_files_are_refused(data, form, message):
     with pytest.raises(UserError, match=message):
         parse_data(data, "f", *form)
+
+
+@pytest.mark.parametrize(("key", "separators"), [("user;1", "semicolons"), ("user\t1", "tabs")])
+def test_another_separator_in_every_key_is_a_warning(key, separators):
+    warnings = []
+    assert parse_data(f"{key},alice".encode(), "f", warn=warnings.append) == ((1, key, "alice"),)
+    assert separators in warnings[0]

@@ -63,7 +63,7 @@ def test_forms(text: str, command: commands.Command | None) -> None:
         ("clinet 23 app", "unknown command 'clinet': did you mean client?"),
         ("listserver1 s1", "unknown command 'listserver1': did you mean listServer?"),
         ("frobnicate", "unknown command 'frobnicate': help lists the commands"),
-        ("list", "unknown command 'list': did you mean listServer or listGlobal?"),
+        ("res", "unknown command 'res': did you mean resume or restart?"),
         ("stat", "unknown command 'stat': did you mean status?"),
         ("exit", "unknown command 'exit': did you mean quit?"),
         ("KILL s1", "unknown command 'KILL': did you mean crash?"),

@@ -1,10 +1,12 @@
 """Clients live in other people's processes, which fork, run several event loops and outlive the servers."""
 
 import asyncio
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
+from pathlib import Path
 
 import pytest
 
@@ -144,3 +146,60 @@ def test_retries_back_off():
     pauses = [later - earlier for earlier, later in pairwise(sent)]
     assert problem.code == "unavailable"
     assert 0 < pauses[0] < pauses[1] < pauses[2]
+
+
+def test_a_watch_that_fell_behind_gets_every_record(whole):
+    with dida.connect(f"localhost:{whole.port}") as d:
+        changes = d.storage.watch("gap/*")
+        keys = [f"gap/{number:04}" for number in range(1100)]
+        for key in keys:
+            d.storage.write(key, "", "all")
+        first = next(changes)
+        d.storage.write("gap/end", "")
+        rest = iter(lambda: next(changes).key, "gap/end")
+        assert [first.key, *rest] == keys
+
+
+def test_results_have_attributes_and_keys(whole):
+    with dida.connect(f"localhost:{whole.port}") as d:
+        outcome = d.run("0", ["Sleeps"]).result()
+        page = d.runs()
+        assert page.runs[0].run == page["runs"][0]["run"] == outcome.id
+        for result in (outcome.steps[0], page, page.runs[0], *d.status(), *d.workers(), *d.operators()):
+            assert not hasattr(result, "misspelt")
+            for name, kind in type(result).__annotations__.items():
+                assert getattr(result, name) == (result.get(name) if "None" in kind else result[name])
+
+
+def test_the_console_has_every_record_verb(whole, tmp_path):
+    with dida.connect(f"localhost:{whole.port}") as d:
+        version = d.storage.write("c/1", "a", "all")
+    script = f"""watch c/*
+        replace c/1 {version} b
+        delete c/1 {version}
+        versions c/1
+        create c/2 x
+        create c/2 y
+        delete c/1
+        list c/
+        wait 1000
+        unwatch c/*
+        watch c/2
+    """
+    command = [Path(sys.executable).with_name("twistd"), "-n", "puppetmaster", "--attach", f"localhost:{whole.port}"]
+    done = subprocess.run(
+        command, input=script, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=40
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    said = {" ".join(re.sub(r"\d+\.\d+", "", line).split()) for line in done.stdout.splitlines()}
+    assert said >= {
+        "replaced c/1 -> b",
+        "refused c/1 is b: nothing was changed",
+        "version c/1 -> a",
+        "created c/2 -> x",
+        "refused c/2 is x: nothing was changed",
+        "deleted c/1",
+        "record c/2 -> x",
+        "listed 1 record",
+        "changed c/2 -> x",
+    }, done.stdout

@@ -1,29 +1,44 @@
-"""Commands on records: `populate`, `read`, `write`, `updateif`, as any client of the storage executes them."""
+"""Commands on records."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from typing import Any, TypeVar
 
-from dida.client.storage_client import StorageClient
-from dida.console.commands import PopulateCommand, ReadCommand, UpdateIfCommand, WriteCommand
+from attrs import astuple
+
+from dida.console import commands
+from dida.console.commands import PopulateCommand, ReadCommand
 from dida.console.data_files import Row, parse_data
 from dida.console.tables import counted, printable
-from dida.errors import NO_SUCH_RECORD, DidaError
+from dida.errors import NoSuchRecord
 from dida.puppetmaster.commands.base import Action
 from dida.puppetmaster.console_storage import going_on
 from dida.puppetmaster.context import Context
 from dida.puppetmaster.files import read_file
 from dida.puppetmaster.populate import populate
 from dida.puppetmaster.script_state import ScriptState
-from dida.wire.messages import UpdateIf as UpdateIfRequest
+from dida.wire import messages
 
 ACCESS_TIME = 10.0
 """Time-out for one access to a record, in seconds."""
 
 
-def _seconds(context: Context) -> float:
-    return min(ACCESS_TIME, context.cluster.deadline)
+_Command = TypeVar("_Command", bound=commands.Command)
+_UPDATES: dict[type[commands.Command], tuple[type[messages.Request], str]] = {
+    commands.WriteCommand: (messages.Write, "written"),
+    commands.UpdateIfCommand: (messages.UpdateIf, "updated"),
+    commands.ReplaceCommand: (messages.Replace, "replaced"),
+    commands.CreateCommand: (messages.Create, "created"),
+    commands.DeleteCommand: (messages.Delete, "deleted"),
+}
+"""Each update's request, which has the command's fields, and the word that reports it."""
+
+
+async def _call(context: Context, request: messages.Request) -> Any:
+    client = context.storage.client()
+    return await going_on(lambda: client.call_as(client.seen, request, min(ACCESS_TIME, context.cluster.deadline)))
 
 
 class Populate(Action[PopulateCommand]):
@@ -34,7 +49,8 @@ class Populate(Action[PopulateCommand]):
 
     def _read(self, folders: Sequence[str]) -> None:
         self.path, data = read_file(self.command.file, folders)
-        self.rows = parse_data(data, self.path, self.command.form)
+        self._warnings: list[str] = []
+        self.rows = parse_data(data, self.path, self.command.form, self._warnings.append)
 
     def check(self, state: ScriptState) -> None:
         self._read(state.folders)
@@ -44,6 +60,8 @@ class Populate(Action[PopulateCommand]):
         self._read(context.folders)
 
     async def run(self, context: Context) -> None:
+        for text in self._warnings:
+            context.say(printable(f"warning: {text}"))
         quoted = next((row for row in self.rows if row.value.startswith('"')), None)
         if quoted and not self.command.form:  # a JSON string, or CSV quoting
             context.say(
@@ -58,55 +76,77 @@ class Populate(Action[PopulateCommand]):
         context.say(f"populate {name}: {counted(len(self.rows), 'record')} written, {ms:.0f} ms")
 
 
-class Read(Action[ReadCommand]):
+class _OnRecords(Action[_Command]):
+    def check(self, state: ScriptState) -> None:
+        state.need("storage")
+
+
+class Read(_OnRecords[ReadCommand]):
     """`read`: show a record, the newest version or a given one."""
 
-    def check(self, state: ScriptState) -> None:
-        state.need("storage")
+    async def run(self, context: Context) -> None:
+        record = await _call(context, messages.Read(self.command.key, self.command.version))
+        context.say(printable(f"read     {record.key} {record.version} -> {record.value}"))
+
+
+class Update(_OnRecords[commands.Command]):
+    """Any update. If its condition does not hold, the record is shown; that does not count as a failure."""
 
     async def run(self, context: Context) -> None:
-        key, client = self.command.key, context.storage.client()
-        version, seconds = self.command.version, _seconds(context)
-        record = await going_on(lambda: client.read_as(client.seen, key, version, seconds))
-        context.say(printable(f"read     {key} {record.version} -> {record.value}"))
-
-
-class Write(Action[WriteCommand]):
-    """`write`: write a new version of a record."""
-
-    def check(self, state: ScriptState) -> None:
-        state.need("storage")
-
-    async def run(self, context: Context) -> None:
-        key, value, client = self.command.key, self.command.value, context.storage.client()
-        version = await going_on(lambda: client.write_as(client.seen, key, value, _seconds(context)))
-        context.say(printable(f"written  {key} {version} -> {value}"))
-
-
-class UpdateIf(Action[UpdateIfCommand]):
-    """`updateif`: write a record if it has the old value; otherwise show its value, which does not count as failure."""
-
-    def check(self, state: ScriptState) -> None:
-        state.need("storage")
-
-    async def run(self, context: Context) -> None:
-        command, client = self.command, context.storage.client()
-        seconds = _seconds(context)
-        words = command.key, command.old, command.new
-        version = await going_on(lambda: client.swap_as(client.seen, seconds, UpdateIfRequest, *words))
-        if version is None:
-            found = await self._found(client, seconds)
-            context.say(printable(f"refused  {found}: nothing was changed"))
-        else:
-            context.say(printable(f"updated  {command.key} {version} -> {command.new}"))
-
-    async def _found(self, client: StorageClient, seconds: float) -> str:
-        """Read the value that made the update fail."""
-        key = self.command.key
+        kind, done = _UPDATES[type(self.command)]
+        words = astuple(self.command)
+        key = words[0]
+        if version := await _call(context, kind(*words)):
+            context.say(
+                printable(f"{done:8} {key} {version}" + ("" if kind is messages.Delete else f" -> {words[-1]}"))
+            )
+            return
         try:
-            record = await client.read_as(client.seen, key, None, seconds)
-        except DidaError as problem:
-            if problem.code != NO_SUCH_RECORD:
-                raise
-            return f"there is no record {key}"
-        return f"{key} {record.version} is {record.value}"
+            record = await _call(context, messages.Read(key))
+            found = f"{key} {record.version} is {record.value}"
+        except NoSuchRecord:
+            found = f"there is no record {key}"
+        context.say(printable(f"refused  {found}: nothing was changed"))
+
+
+class Versions(_OnRecords[commands.VersionsCommand]):
+    """`versions`: show the history of a record."""
+
+    async def run(self, context: Context) -> None:
+        key = self.command.key
+        versions = await _call(context, messages.Versions(key))
+        if not versions:
+            raise NoSuchRecord(key)
+        for version, value in versions:
+            context.say(printable(f"version  {key} {version} -> {value}"))
+
+
+class List(_OnRecords[commands.ListCommand]):
+    """`list`: show the newest version of each record under a prefix."""
+
+    async def run(self, context: Context) -> None:
+        start, count = "", 0
+        while True:
+            page = await context.storage.page(start, self.command.prefix)
+            for key, ((version, value), *_) in page.records.items():
+                context.say(printable(f"record   {key} {version} -> {value}"))
+            count += len(page.records)
+            if page.next is None:
+                break
+            start = page.next
+        context.say(f"listed   {counted(count, 'record')}")
+
+
+class Watch(_OnRecords[commands.WatchCommand]):
+    """`watch`: print changes in the background."""
+
+    async def run(self, context: Context) -> None:
+        await context.storage.watch(self.command.key)
+        context.say(printable(f"watching {self.command.key}"))
+
+
+class Unwatch(Action[commands.UnwatchCommand]):
+    """`unwatch`: end a watch."""
+
+    async def run(self, context: Context) -> None:
+        context.storage.unwatch(self.command.key)

@@ -1,0 +1,83 @@
+"""Typed results of a client's queries. Each is also the dictionary that the node sent: `step.ms == step["ms"]`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal
+
+
+class _Members(dict[str, Any]):
+    """A dictionary whose declared members are attributes, too. One that the node left out is None."""
+
+    if not TYPE_CHECKING:  # so that a misspelt attribute is a type error
+
+        def __getattr__(self, name):
+            if name not in type(self).__annotations__:
+                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            return self.get(name)
+
+
+class StepInfo(_Members):
+    """A finished step of a run. `start` is a Unix time; each of `records` has `how`, `key` and `version`."""
+
+    operator: str
+    worker: str
+    output: str
+    ms: float
+    start: float
+    attempt: int
+    why: str
+    records: list[dict[str, str]]
+    printed: str | None
+
+
+class RunInfo(_Members):
+    """A run in a listing. `run` is its id; `input`, `operators` and `reason` may be truncated."""
+
+    run: str
+    state: Literal["going on", "done", "failed"]
+    input: str
+    operators: list[str]
+    size: int
+    start: float
+    ms: float
+    reason: str | None
+    application: str | None
+
+
+class RunPage(_Members):
+    """Runs, newest first. `next` is where the following page begins."""
+
+    runs: list[RunInfo]
+    next: str | None
+    dropped: int
+
+
+class NodeInfo(_Members):
+    """A node. The rest of its `status` reply depends on its role and is available by key."""
+
+    id: str
+    role: str
+    url: str
+    state: str
+    problem: str | None
+
+
+class WorkerInfo(_Members):
+    """A worker, as the scheduler sees it. The numbers count steps."""
+
+    id: str
+    url: str
+    active: int
+    assigned: int
+    executing: int
+    reachable: bool
+    leaving: bool
+
+
+class OperatorInfo(_Members):
+    """An operator and the workers that have it. One that none can execute has a `problem` instead of a `file`."""
+
+    operator: str
+    workers: list[str]
+    file: str | None
+    problem: str | None

@@ -1,0 +1,60 @@
+"""What applications rely on: exports, error classes and types."""
+
+import json
+import pickle  # noqa: TID251 - only what this test has pickled
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import dida
+from dida import errors
+from dida.client.outcomes import may_have_begun
+
+CODES = [code for name, code in vars(errors).items() if name.isupper() and isinstance(code, str)]
+
+
+@pytest.mark.parametrize("code", CODES)
+def test_each_code_has_a_class(code):
+    kind = getattr(errors, code.title().replace("-", ""))
+    assert type(dida.DidaError(code, "k")) is kind
+    assert kind("k").code == code
+
+
+def test_errors_survive_pickling():
+    failed = dida.RunFailed(dida.Outcome("r1", "failed", "", "why", {"position": 1}))
+    assert not isinstance(failed, dida.DidaError)
+    coded = [dida.DidaError(code, "k", object={"a": 1}) for code in [*CODES, "from-a-later-release"]]
+    for error in [failed, errors.UserError("text"), errors.Unreachable("text"), *coded]:
+        copy = pickle.loads(pickle.dumps(error))
+        assert isinstance(copy, dida.Error)
+        assert (type(copy), str(copy), copy.args, vars(copy)) == (type(error), str(error), error.args, vars(error))
+
+
+def test_a_refusal_is_not_a_lost_reply():
+    assert not may_have_begun(dida.DidaError("unavailable", "no worker"))
+    assert may_have_begun(errors.Unavailable("the connection broke"))
+
+
+@pytest.mark.system
+def test_the_exports_need_no_twisted():
+    code = "import sys, dida.aio, dida.cli.main; from dida import *; assert 'twisted' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "checker",
+    [("mypy", "--strict", "--follow-imports=silent"), ("pyright", "--pythonpath", sys.executable)],
+    ids=["mypy", "pyright"],
+)
+def test_an_application_passes_strict_type_checks(checker, tmp_path):
+    shutil.copy(Path(__file__).with_name("typed_application.py"), tmp_path / "app.py")
+    (tmp_path / "dida").symlink_to(Path(dida.__file__).parent)
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps({"typeCheckingMode": "strict"}))
+    done = subprocess.run(
+        [sys.executable, "-m", *checker, "app.py"], cwd=tmp_path, capture_output=True, text=True, timeout=120
+    )
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,51 @@
+"""An application as a user would annotate it. It is type-checked, not run."""
+
+from typing import assert_type
+
+import dida
+import dida.aio
+from dida.errors import NoSuchRecord
+
+
+class Count:
+    def configure_storage(self, storage: dida.Storage) -> None:
+        self.storage = storage
+
+    def process_record(self, meta: dida.StepMeta, input: str, previous_output: str) -> str:
+        try:
+            record = assert_type(self.storage.read(input), dida.Record)
+        except NoSuchRecord as error:
+            return error.code
+        assert_type(self.storage.replace(input, record.version, meta.run), dida.Version | None)
+        return record.value
+
+
+class Peek:
+    def configure_storage(self, storage: dida.AsyncStorage) -> None:
+        self.storage = storage
+
+    async def process_record(self, meta: dida.StepMeta, input: str, previous_output: str) -> str:
+        return assert_type(await self.storage.read(input), dida.Record).value
+
+
+def blocking() -> None:
+    with dida.connect("localhost:2000") as d:
+        assert_type(d, dida.Client)
+        run = assert_type(d.run("k", ["Count"]), dida.Run)
+        try:
+            assert_type(run.result().steps[0].ms, float)
+        except dida.RunFailed as failure:
+            assert_type(failure.outcome, dida.Outcome)
+        except dida.Error:
+            raise SystemExit(1) from None
+        assert_type(d.runs().runs[0].operators, list[str])
+        assert_type(d.workers()[0].reachable, bool)
+        assert_type(next(d.storage.watch("k")), dida.Change)
+        assert d.status()[0]["id"]
+
+
+async def awaited() -> None:
+    async with await dida.aio.connect("localhost:2000") as d:
+        assert_type(await d.storage.records(prefix="k"), dida.Page)
+        async for outcome in d.map(["k"], ["Peek"]):
+            assert_type(outcome.output, str)
