@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dida.cli.output import FORMS
+from dida.cli.output import FORMS, warn
 from dida.cli.state import CONFIG, FOLDER, read_state, running_pid
-from dida.errors import DidaError, Unavailable
+from dida.errors import DidaError, TimedOut, Unavailable
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -52,14 +52,19 @@ def urls_of(given: str | None) -> list[str]:
         from dida.cli.config import Profile, load
 
         if url := load(profile, Profile).url:
+            if root is not None:
+                warn(f"this project has no running system: using {url} from {PROFILE}")
             return [url]
     if root is not None:
-        _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT)
+        _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT, guessed=True)
     return [DEFAULT]
 
 
-def _identify(urls: list[str], project: str, timeout: float) -> bool:
-    """Return whether any of these nodes belongs to `project`. Raises Unavailable if one belongs to another project."""
+def _identify(urls: list[str], project: str, timeout: float, guessed: bool = False) -> bool:
+    """Return whether any of these nodes belongs to `project`. Raises Unavailable if one belongs to another project.
+
+    A `guessed` node is refused if it does not answer, and named on standard error if it has no project.
+    """
     from dida.addresses import Address
     from dida.client.sockets import Connections
     from dida.security.client import Access
@@ -70,8 +75,12 @@ def _identify(urls: list[str], project: str, timeout: float) -> bool:
         for url in urls:
             try:
                 owner = connections.ask(Address.parse(url), Status(), timeout).object.get("project")
-            except DidaError:
+            except DidaError as problem:
+                if guessed and isinstance(problem, TimedOut):
+                    raise Unavailable(f"cannot tell which project {url} belongs to (no reply): give --url") from None
                 continue
+            if guessed and owner is None:
+                warn(f"this project has no running system: using the one at {url}")
             if owner not in (None, project):
                 raise Unavailable(
                     f"{url} belongs to another project's system ({owner}), and this project's is not running there:"

@@ -80,13 +80,13 @@ def _wait_for_runs(seconds: float) -> list[dict[str, Any]]:
         return runs
 
 
-def _report(runs: list[dict[str, Any]], memory_only: bool) -> None:
+def _report(runs: list[dict[str, Any]], memory_only: bool | None) -> None:
     from dida.console.tables import counted
 
     if not runs:
         return
-    fate = "will be lost" if memory_only else "will resume at the next dida up"
-    click.echo(f"interrupting {counted(len(runs), 'run')}, which {fate} (--wait SECONDS lets runs finish):")
+    fate = {True: ", which will be lost", False: ", which will resume at the next dida up", None: ""}[memory_only]
+    click.echo(f"interrupting {counted(len(runs), 'run')}{fate} (--wait SECONDS lets runs finish):")
     for run in runs[::-1][:MAX_LISTED]:
         click.echo(f"  {run['run']}  {' '.join(run['operators'])}")
     if len(runs) > MAX_LISTED:

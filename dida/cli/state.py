@@ -28,7 +28,8 @@ class SystemState(Struct, frozen=True, omit_defaults=True):
     tls: str = ""
     project: str = ""
     """The directory that the system's nodes report in `status`."""
-    memory_only: bool = False
+    memory_only: bool | None = None
+    """None if an earlier release wrote the file."""
 
 
 def read_state(folder: Path) -> SystemState | None:
