@@ -20,38 +20,51 @@ if TYPE_CHECKING:
     from dida import aio, errors
     from dida.chains.records import StepMeta
     from dida.client.outcomes import Outcome, RunFailed
-    from dida.client.storage import AsyncStorage, Storage
     from dida.client.sync import Client, Run, connect
-    from dida.errors import DidaError, Error
+    from dida.errors import DidaError, Error, InvalidValue, NonRetryable
+    from dida.functions.context import AsyncContext, Context
+    from dida.functions.definition import Stop, operator
+    from dida.functions.resources import resource
+    from dida.functions.storage import AsyncStorage, Storage
     from dida.records import Change, Page, Record
     from dida.versions import Version
 
 __all__ = [
+    "AsyncContext",
     "AsyncStorage",
     "Change",
     "Client",
+    "Context",
     "DidaError",
     "Error",
+    "InvalidValue",
+    "NonRetryable",
     "Outcome",
     "Page",
     "Record",
     "Run",
     "RunFailed",
     "StepMeta",
+    "Stop",
     "Storage",
     "Version",
     "aio",
     "connect",
     "errors",
+    "operator",
+    "resource",
 ]
 __version__ = "0.1.0"
 
 _EXPORTS = {
     "client.outcomes": ("Outcome", "RunFailed"),
-    "client.storage": ("AsyncStorage", "Storage"),
+    "functions.storage": ("AsyncStorage", "Storage"),
     "client.sync": ("Client", "Run", "connect"),
     "chains.records": ("StepMeta",),
-    "errors": ("DidaError", "Error"),
+    "errors": ("DidaError", "Error", "InvalidValue", "NonRetryable"),
+    "functions.context": ("AsyncContext", "Context"),
+    "functions.definition": ("Stop", "operator"),
+    "functions.resources": ("resource",),
     "records": ("Change", "Page", "Record"),
     "versions": ("Version",),
 }

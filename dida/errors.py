@@ -235,6 +235,14 @@ class UserError(DidaError):
         return self.words[0]
 
 
+class InvalidValue(UserError):
+    """An argument, a result or a record does not fit its type. A step that raises this is not retried."""
+
+
+class NonRetryable(Error):
+    """Raise it in an operator to fail the run without further retries."""
+
+
 class Damaged(UserError):
     """A data folder or a backup is not as it was written."""
 

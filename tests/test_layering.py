@@ -24,7 +24,13 @@ TIME_OF_DAY = {"dida.cli.runs", "dida.scheduler.admission", "dida.services.stora
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
-DATES = {"dida.cli.protect", "dida.security.authority", "dida.security.credentials", "dida.security.tokens"}
+DATES = {
+    "dida.functions.context",
+    "dida.cli.protect",
+    "dida.security.authority",
+    "dida.security.credentials",
+    "dida.security.tokens",
+}
 """Who computes with dates that come in: certificates begin and end."""
 
 
@@ -171,8 +177,8 @@ def test_the_plugins_folder_is_no_package_of_ours(folder: str) -> None:
 
 NODES = {
     "storage": {"pcs", "protocols", "replication", "services", "storage", "wire"},
-    "worker": {"chains", "client", "pcs", "protocols", "services", "wire", "worker"},
-    "scheduler": {"chains", "client", "pcs", "protocols", "scheduler", "services", "wire"},
+    "worker": {"chains", "client", "functions", "pcs", "protocols", "services", "wire", "worker"},
+    "scheduler": {"chains", "client", "functions", "pcs", "protocols", "scheduler", "services", "wire"},
     "pcs": {"chains", "pcs", "protocols", "services", "wire"},
 }
 """Node to the packages of `dida` that it loads. (The module of the options of all nodes is in `pcs`.)"""

@@ -73,6 +73,8 @@ class Execute(Request, frozen=True, kw_only=True):
     """The id that the client gave the run; empty: none."""
     application: ClientId = ""
     """The name of the application; empty: none."""
+    start: float = 0.0
+    """The run's start, in seconds since 1970 on its scheduler's clock."""
     base: Position = 0
     """If not 0, `chain` has only the steps from this position to `next` (`dida.chains.worker.deltas`)."""
     chain_bytes: Counter = 0
@@ -285,6 +287,8 @@ class Holding(Request, frozen=True):
     about: ClassVar[str] = "from a worker: its queued and long steps; {steps: [[RUN, SECONDS LEFT, QUEUED], …]}"
     worker: Name
     steps: tuple[tuple[Name, Seconds, bool], ...] = ()
+    progress: tuple[tuple[Name, Position, int | float, int | float | None], ...] = ()
+    """What operators have reported: run, position, done, total."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -373,6 +377,7 @@ class StepCall(Request, frozen=True):
     """A random word that the worker has given to the engine with the step: it allows nothing but this."""
     begin: str = ""
     """The sender's versions of Python and DIDA."""
+    progress: tuple[int | float, int | float | None] | None = None
     call: str = ""
     arguments: tuple[Any, ...] = ()
     end: dict[str, Any] | None = None

@@ -26,6 +26,9 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
             step = runs.on_reassign(it.run, it.position, it.avoid, workers, now, it.round, it.epoch, it.sure)
             return Ok((step.worker, step.host, str(step.port), str(step.attempt)), {"epoch": runs[it.run].epoch})
         case Holding():
+            for id, position, done, total in it.progress:
+                if id in runs:
+                    runs[id].reported = position, done, total
             return Ok(tuple(held[0] for held in it.steps if not runs.on_holding(it.worker, *held, now)))
         case Returned():
             runs.on_returned(it.run, it.position, it.round, now, it.epoch)

@@ -12,7 +12,7 @@ from dida.chains.records import Assignment, KnownValue, Step, steps
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch
-from dida.wire.runs import DONE, FAILED, GOING_ON
+from dida.wire.runs import DONE, FAILED, GOING_ON, final_phase
 
 FOREVER = float("inf")
 SLACK = 0.2
@@ -79,6 +79,8 @@ class RunRecord:
     """True if that is the scheduler's default, which workers extend (`dida.chains.worker.budget`)."""
     queued: Assignment | None = None
     """The step that was waiting for a thread when its worker last reported."""
+    reported: tuple[int, float, float | None] | None = None
+    """The progress that an operator has last reported: position, done, total."""
     client: str = ""
     """The session of its client, if that has named it."""
     client_id: str = ""
@@ -167,6 +169,13 @@ class RunRecord:
         return self.steps or steps(confirmed, self.why, self.printed)
 
     @property
+    def phase(self) -> str:
+        """Its state in more detail."""
+        if self.state == GOING_ON or self.unsaved:
+            return "queued" if self.waits or (self.queued is not None and self.queued is self.current) else "running"
+        return final_phase(self.state, self.reason)
+
+    @property
     def output(self) -> str:
         """The output of the last operator."""
         return self.steps[-1].output if self.steps else ""
@@ -235,6 +244,7 @@ def summary(run: RunRecord) -> dict[str, object]:
     return {
         "run": run.id,
         "state": run.state if not run.unsaved else GOING_ON,
+        "phase": run.phase,
         "input": _cut(run.input, MAX_SHOWN),
         "operators": [_cut(each.operator, MAX_SHOWN) for each in run.chain[:MAX_OPERATORS_SHOWN]],
         "size": len(run.chain),
@@ -271,9 +281,11 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
         **_named(run),
     }
     if detail:
-        members["start"] = run.start
+        members |= {"start": run.start, "phase": run.phase}
     if detail and run.values:
         members["values"] = [[key, version, value] for (key, version), value in run.values.items()]
+    if run.state == GOING_ON and run.reported is not None and run.reported[0] not in run.confirmed:
+        members["progress"] = {"done": run.reported[1], "total": run.reported[2]}
     if run.gone:
         members["lost"] = run.gone
     if run.failed_at is not None:

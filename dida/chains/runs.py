@@ -184,7 +184,7 @@ class Runs(RunIndex):
             traceparent=request.meta.traceparent,
             life=request.life,
             adopted=True,
-            start=kept.start if kept is not None else 0.0,
+            start=kept.start if kept is not None else request.start,
             confirmed=dict.fromkeys(range(request.next), request.round),
             carried={request.next - 1: Carried.by(request)},
         )
@@ -295,6 +295,7 @@ class Runs(RunIndex):
             known=carried.known,
             apart=run.apart == step.position,
             life=run.life,
+            start=run.start,
             id=run.client_id,
             application=run.application,
         )

@@ -85,6 +85,8 @@ def _from_operator(problem: BaseException) -> TracebackType | None:
     step = problem.__traceback__
     while step is not None and step.tb_frame.f_code.co_name != "process_record":
         step = step.tb_next
+    while step is not None and step.tb_next and step.tb_frame.f_globals.get("__package__") == "dida.functions":
+        step = step.tb_next
     return step or problem.__traceback__
 
 

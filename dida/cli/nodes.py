@@ -95,7 +95,10 @@ def operators(url: str | None, form: str) -> None:
     with system(url) as d:
         found = d.operators()
     rows = [["operator", "workers", "file"]]
-    rows += [[e["operator"], " ".join(e["workers"]) or "none", e.get("file") or e["problem"]] for e in found]
+    rows += [[e["operator"], " ".join(e["workers"]) or "none", e.problem or e.file or ""] for e in found]
+    if any(e.signature for e in found):
+        more = [["signature", "summary"], *([e.signature or "", e.summary or ""] for e in found)]
+        rows = [row + cells for row, cells in zip(rows, more, strict=True)]
     emit(
         form,
         {"operators": found},

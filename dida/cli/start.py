@@ -19,32 +19,22 @@ worker-nodes = 2
 # [worker]
 # threads = 64
 """,
-    "operators/greet.py": '''"""Operators: each class is one step of a chain. Changes count at once."""
+    "operators/greet.py": '''"""Each function is an operator. Workers reload this file when it changes."""
+
+import dida
 
 
-class Greet:
-    """Counts how often a name was greeted."""
-
-    def configure_storage(self, storage):
-        self.storage = storage
-
-    def process_record(self, meta, input, previous_output):
-        while True:
-            if self.storage.create(f"greeted/{input}", "1") is not None:
-                return f"Hello {input}!"
-            times = int(self.storage.read(f"greeted/{input}").value) + 1
-            if self.storage.update_if_value_is(f"greeted/{input}", str(times - 1), str(times)) is not None:
-                return f"Hello {input}, for the {times}. time!"
+@dida.operator(name="Greet")
+def greet(ctx: dida.Context, name: str) -> str:
+    """Greet someone and count their visits."""
+    visits = ctx.state.update(f"visits/{name}", int, lambda n: n + 1, default=0)
+    return f"Hello {name}, visit {visits}"
 
 
-class Shout:
-    """Makes the output of the step before louder."""
-
-    def configure_storage(self, storage):
-        pass
-
-    def process_record(self, meta, input, previous_output):
-        return previous_output.upper()
+@dida.operator(name="Shout")
+def shout(text: str) -> str:
+    """Turn the previous step's output into upper case."""
+    return text.upper()
 ''',
     "greeting": "operator Greet 0\noperator Shout 1\n",
     "names": "Ada\nGrace\nBarbara\n",
@@ -55,29 +45,30 @@ worker w1 http://localhost:4101
 scheduler sc1 http://localhost:2100
 
 client Ada greeting
-expect-run LAST done "HELLO ADA!"
+expect-run LAST done "HELLO ADA, VISIT 1"
 crash s1
 client Ada greeting
-expect-run LAST done "HELLO ADA, FOR THE 2. TIME!"
+expect-run LAST done "HELLO ADA, VISIT 2"
 """,
-    "test_greet.py": '''"""python test_greet.py, or pytest: the operators are executed here, and die at any moment."""
+    "test_greet.py": '''"""Run with pytest, or with python test_greet.py. No DIDA system needs to be running."""
 
-from dida.testing import every_crash, run_chain
+from dida.testing import every_crash, local_client
+from operators.greet import greet, shout
 
 
-def test_greet():
-    run = run_chain(["Greet", "Shout"], "Ada")
-    assert run.output == "HELLO ADA!"
-    assert run.storage.values == {"greeted/Ada": "1"}
+def test_greet(dida_client):
+    assert dida_client.call(greet, "Ada") == "Hello Ada, visit 1"
+    assert dida_client.run("Ada", [greet, shout]).value() == "HELLO ADA, VISIT 2"
+    assert dida_client.state.get("visits/Ada", int) == 2
 
 
 def test_no_greeting_counts_twice():
-    for run in every_crash(["Greet", "Shout"], "Ada"):
-        assert run.storage.values == {"greeted/Ada": "1"}, run.crash
+    for run in every_crash([greet, shout], "Ada"):
+        assert run.storage.values == {"visits/Ada": "1"}, run.crash
 
 
 if __name__ == "__main__":
-    test_greet()
+    test_greet(local_client())
     test_no_greeting_counts_twice()
     print("ok")
 ''',
@@ -100,7 +91,7 @@ def init(folder: Path) -> None:
     if folder != Path():
         click.echo(f"  cd {folder}")
     for command, what in (
-        ("python test_greet.py", "test the operators"),
+        ("pytest", "test the operators"),
         ("dida up --detach", "start a system that has them"),
         ("dida run Ada --app greeting", "run them"),
         ("dida map names --app greeting", "run them for each line of a file"),

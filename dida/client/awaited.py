@@ -7,18 +7,25 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from copy import copy
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Protocol, TypeVar, Unpack, overload
 
-from dida.client.conversation import Call, Conversation
+from dida.client import calls
+from dida.client.calls import P, R, RunOptions
+from dida.client.conversation import Call, Conversation, Operator
 from dida.client.outcomes import Outcome, Started
-from dida.client.results import NodeInfo, OperatorInfo, RunPage, WorkerInfo
-from dida.client.storage import AsyncListableStorage
+from dida.client.results import NodeInfo, OperatorInfo, RunPage, RunStatus, WorkerInfo
 from dida.client.streams import Map, Watch
 from dida.errors import DidaError
+from dida.functions.state import AsyncState
+from dida.functions.storage import AsyncListableStorage
 from dida.records import Change
 from dida.wire.messages import Ok, Request
 from dida.wire.runs import ListRuns
+
+if TYPE_CHECKING:
+    from dida.functions.context import AsyncContext, Context
 
 T = TypeVar("T")
 
@@ -61,7 +68,7 @@ class Storage(AsyncListableStorage):
                 yield change
 
 
-class Run:
+class Run(Generic[R]):
     """A run."""
 
     def __init__(self, talk: Conversation, drive: Drive, started: Started) -> None:
@@ -82,6 +89,15 @@ class Run:
         """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds (None: never)."""
         return self._drive(self._talk.success(self._started, timeout))
 
+    def value(self, timeout: float | None = None) -> Awaitable[R]:
+        """Wait for the end and return the typed result. Raises `RunFailed`, or timed-out after `timeout` seconds."""
+        value: Awaitable[R] = self._drive(calls.value(self._talk, self._started, timeout))
+        return value
+
+    def status(self) -> Awaitable[RunStatus]:
+        """Return the run's status without waiting for its end."""
+        return self._drive(calls.status(self._talk, self._started))
+
     def cancel(self) -> Awaitable[bool]:
         """Cancel the run; return False if it had ended before."""
         return self._drive(self._talk.cancel(self.id))
@@ -94,13 +110,57 @@ class Client:
         """`drive` begins a call at once, and returns what can be awaited, or cancelled."""
         self.close = close
         self.storage = Storage(talk, drive)
+        self.state = AsyncState(self.storage.call)
         self._talk = talk
         self._drive = drive
+
+    @overload
+    def call(
+        self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[R]: ...
+    @overload
+    def call(self, fn: Callable[Concatenate[Context, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
+    @overload
+    def call(self, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
+    @overload
+    def call(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
+    @overload
+    def call(self, fn: str, /, *args: Any, **kwargs: Any) -> Awaitable[Any]: ...
+    def call(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a function, or the operator of that name, and return its value.
+
+        Raises `InvalidValue` for arguments that do not fit, and `RunFailed` if the run fails.
+        """
+        return self._drive(calls.call(self._talk, fn, args, kwargs))
+
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[Run[R]]: ...
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[Context, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[Run[R]]: ...
+    @overload
+    def submit(self, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[Run[R]]: ...
+    @overload
+    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[Run[R]]: ...
+    @overload
+    def submit(self, fn: str, /, *args: Any, **kwargs: Any) -> Awaitable[Run[Any]]: ...
+    def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Start a run of a function, or of the operator of that name, without waiting for it."""
+        return self._drive(self._run(calls.submit(self._talk, fn, args, kwargs)))
+
+    def options(self, **options: Unpack[RunOptions]) -> Client:
+        """Return a client whose runs have these options. It shares this one's connections."""
+        other = copy(self)
+        other._talk = calls.with_options(self._talk, options)
+        return other
 
     def run(
         self,
         input: str,
-        operators: Sequence[str],
+        operators: Sequence[Operator],
         key: str | None = None,
         application: str = "",
         deadline: float | None = None,
@@ -109,16 +169,16 @@ class Client:
 
         `deadline`: seconds in which the run must end, waiting included; by default the scheduler's applies.
         """
-        return self._drive(self._run(input, operators, key, application, deadline))
+        return self._drive(self._run(self._talk.run(input, operators, key, application, deadline)))
 
-    def _run(self, *words: Any) -> Call[Run]:
-        started = yield from self._talk.run(*words)
+    def _run(self, start: Call[Started]) -> Call[Run]:
+        started = yield from start
         return Run(self._talk, self._drive, started)
 
     async def map(
         self,
         inputs: Iterable[str],
-        operators: Sequence[str],
+        operators: Sequence[Operator],
         at_once: int = 50,
         application: str = "",
         deadline: float | None = None,

@@ -26,9 +26,9 @@ from zope.interface import implementer
 from dida import errors
 from dida.addresses import Address, StorageAddress
 from dida.client.forks import PerProcess
-from dida.client.storage import AsyncStorage, ListableStorage, Storage
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError, UserError
+from dida.functions.storage import AsyncStorage, ListableStorage, Storage
 from dida.interfaces import IStorage
 from dida.timestamps import Timestamp
 from dida.wire.messages import DEFAULT_DEADLINE, Request

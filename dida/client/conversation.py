@@ -87,6 +87,8 @@ class Ask(Struct, frozen=True):
     """Of a gateway's client, for which the request is sent."""
 
 
+Operator = str | Callable[..., Any]
+"""An operator's name, function or class."""
 Call = Generator[Ask | Pause, Reply, T]
 """A call: it yields what to do, and returns the result."""
 
@@ -118,6 +120,8 @@ class Conversation:
         self._ids = RequestIds(session)
         self._numbers = count(1)
         self._now = now
+        self.options: Mapping[str, Any] = {}
+        """Defaults for its runs (`dida.client.calls.RunOptions`)."""
         self._shared = False
         """True if the session is shared by many clients, as in a gateway."""
 
@@ -214,9 +218,13 @@ class Conversation:
                 reply = yield Ask(Address.parse(worker["url"]), ListOperators(), FIND)
             except DidaError:
                 continue  # it can't be asked: what it has does not count now
+            if reply.object.get("operators", {}).keys() - having.keys():
+                with suppress(DidaError):  # details need imports, which may be slow
+                    reply = yield from self.ask(worker["url"], ListOperators(detail=True))
             for name, file in reply.object.get("operators", {}).items():
                 found = having.setdefault(name, {"operator": name, "file": file, "workers": []})
                 found["workers"].append(worker["id"])
+                found.update(reply.object.get("details", {}).get(name, {}))
             unable.update(reply.object.get("unable", {}))
         others = {name: {"operator": name, "workers": [], "problem": reason} for name, reason in unable.items()}
         return [OperatorInfo(found) for _, found in sorted((others | having).items())]
@@ -227,10 +235,18 @@ class Conversation:
 
     # --- runs -----------------------------------------------------------------------------------
 
+    def names(self, operators: Sequence[Operator]) -> list[Any]:
+        """Return the names of a chain's operators."""
+        if not any(map(callable, operators := list(operators))):
+            return operators
+        from dida.functions.definition import name_of  # slow to import, and the CLI does without
+
+        return list(map(name_of, operators))
+
     def request(
         self,
         input: str,
-        operators: Sequence[str],
+        operators: Sequence[Operator],
         key: str | None,
         application: str,
         wait: float = 0.0,
@@ -238,12 +254,15 @@ class Conversation:
     ) -> Run:
         """Return the request for a run. `key`: the client's id for it, the same each time that it asks; None: a new
         one. `deadline`: for the whole run, in seconds."""
+        key = self.options.get("key") if key is None else key
+        deadline = self.options.get("deadline") if deadline is None else deadline
+        application = application or self.options.get("application", "")
         if deadline is not None and not (isinstance(deadline, int | float) and 0.001 <= deadline <= MAX_DEADLINE):
             raise BadRequest(f"a run's deadline must be between 0.001 and {MAX_DEADLINE} seconds: {deadline!r}")
         if isinstance(operators, str):
             raise BadRequest(f'operators are a list of names, not a string: write ["{operators}"]')
         id = key if key is not None else f"{self._ids.session}:{next(self._numbers)}"
-        texts = plain(input, *operators)
+        texts = plain(input, *self.names(operators))
         return Run(
             texts[0],
             tuple(texts[1:]),
@@ -257,7 +276,7 @@ class Conversation:
         )
 
     def run(
-        self, input: str, operators: Sequence[str], key: str | None, application: str, deadline: float | None
+        self, input: str, operators: Sequence[Operator], key: str | None, application: str, deadline: float | None
     ) -> Call[Started]:
         """Start a run; the arguments are those of `request`."""
         return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
@@ -345,7 +364,7 @@ class Conversation:
         return outcome
 
     def outcome(
-        self, input: str, operators: Sequence[str], application: str = "", deadline: float | None = None
+        self, input: str, operators: Sequence[Operator], application: str = "", deadline: float | None = None
     ) -> Call[Outcome]:
         """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""
         try:
@@ -402,7 +421,7 @@ class Conversation:
     # --- the storage ----------------------------------------------------------------------------
 
     def call(self, request: Request) -> Call[Any]:
-        """Execute a storage request; the result is that of its method in `dida.client.storage`."""
+        """Execute a storage request; the result is that of its method in `dida.functions.storage`."""
         if isinstance(request, ListRecords):
             return self._list(request.from_, request.limit, request.prefix)
         return self._storage(lambda ends: operation_of(request, self.nodes.replicas, self.seen, ends, self._ids))

@@ -10,7 +10,8 @@ from msgspec import Struct
 from dida import errors
 from dida.client.results import StepInfo
 from dida.errors import DidaError, Unavailable, Unreachable
-from dida.wire.runs import Run
+from dida.functions.encoding import Codec
+from dida.wire.runs import Run, final_phase
 
 
 class Outcome(Struct, frozen=True, weakref=True):
@@ -40,7 +41,7 @@ class Outcome(Struct, frozen=True, weakref=True):
         """All of it in one object, as programs get it."""
         text = {"output": self.output} if not self.reason else {"reason": self.reason}
         rest = {name: value for name, value in self.members.items() if name not in ("run", "after")}
-        return {"run": self.id, "state": self.state, **text, **rest}
+        return {"run": self.id, "state": self.state, **text, **rest, "phase": final_phase(self.state, self.reason)}
 
 
 class RunFailed(errors.Error):
@@ -63,6 +64,8 @@ class Started(Struct, eq=False, weakref=True):
     repeated: bool = False
     """True if the request's id was known: it has started nothing."""
     outcome: Outcome | None = None
+    result: Codec | None = None
+    """Decodes its output, if the type of that is known."""
 
 
 def may_have_begun(problem: DidaError) -> bool:

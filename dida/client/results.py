@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal
 
+Phase = Literal["queued", "running", "done", "failed", "cancelled"]
+
 
 class _Members(dict[str, Any]):
     """A dictionary whose declared members are attributes, too. One that the node left out is None."""
@@ -35,6 +37,7 @@ class RunInfo(_Members):
 
     run: str
     state: Literal["going on", "done", "failed"]
+    phase: Phase
     input: str
     operators: list[str]
     size: int
@@ -42,6 +45,19 @@ class RunInfo(_Members):
     ms: float
     reason: str | None
     application: str | None
+
+
+class RunStatus(_Members):
+    """A run as it is now. `progress` has the `done` and `total` that its current step has reported."""
+
+    run: str
+    state: Literal["going on", "done", "failed"]
+    phase: Phase
+    input: str
+    steps: list[dict[str, Any]]
+    progress: dict[str, float | None] | None
+    output: str | None
+    reason: str | None
 
 
 class RunPage(_Members):
@@ -80,4 +96,8 @@ class OperatorInfo(_Members):
     operator: str
     workers: list[str]
     file: str | None
+    signature: str | None
+    summary: str | None
+    schema: dict[str, dict[str, Any]] | None
+    """The JSON Schemas of its `input` and `output`."""
     problem: str | None

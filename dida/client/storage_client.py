@@ -39,8 +39,8 @@ from dida.client.operations import (
 )
 from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds, RunUpdate
-from dida.client.storage import AsyncListableStorage
 from dida.errors import BadRequest, DidaError, Unreachable, UserError
+from dida.functions.storage import AsyncListableStorage
 from dida.interfaces import IStorage
 from dida.protocols.clock import steady
 from dida.protocols.links import LinkListener, ReconnectingClient

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
-from dida.client.conversation import Call, Conversation
+from dida.client.conversation import Call, Conversation, Operator
 from dida.client.outcomes import Outcome
 from dida.errors import DidaError, Unavailable, Untrusted
 from dida.records import Change
@@ -20,7 +20,9 @@ Mapped = Outcome | DidaError | None
 class Map:
     """One run per input. After an error nothing more is submitted, and the runs that started are still reported."""
 
-    def __init__(self, talk: Conversation, operators: Sequence[str], application: str, deadline: float | None) -> None:
+    def __init__(
+        self, talk: Conversation, operators: Sequence[Operator], application: str, deadline: float | None
+    ) -> None:
         self._talk = talk
         self._options = operators, application, deadline
         self._problem: Exception | None = None

@@ -15,20 +15,23 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
+from copy import copy
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, TypeVar, Unpack, overload
 
 from dida.addresses import Address
-from dida.client import driver
-from dida.client.conversation import Ask, Call, Conversation
+from dida.client import calls, driver
+from dida.client.calls import P, R, RunOptions
+from dida.client.conversation import Ask, Call, Conversation, Operator
 from dida.client.outcomes import Outcome, Started
-from dida.client.results import NodeInfo, OperatorInfo, RunPage, WorkerInfo
+from dida.client.results import NodeInfo, OperatorInfo, RunPage, RunStatus, WorkerInfo
 from dida.client.sockets import Connection, Connections
-from dida.client.storage import ListableStorage
 from dida.client.streams import Map, Mapped, Watch
 from dida.errors import DidaError
+from dida.functions.state import State, finish
+from dida.functions.storage import ListableStorage
 from dida.protocols.clock import monotonic, sleep
 from dida.records import Change
 from dida.security.client import Access
@@ -37,6 +40,8 @@ from dida.wire.runs import ListRuns
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
+
+    from dida.functions.context import AsyncContext, Context
 
 T = TypeVar("T")
 
@@ -51,11 +56,7 @@ class Driver(driver.Driver):
 
     def __call__(self, call: Call[T]) -> T:
         """Return the result of a call."""
-        try:
-            self.result(call).send(None)
-        except StopIteration as end:
-            result: T = end.value
-        return result
+        return finish(self.result(call))
 
     async def ask(self, step: Ask) -> Reply:
         return self.connections.ask(step.address, step.request, step.timeout)
@@ -94,7 +95,7 @@ class Storage(ListableStorage):
             yield from self._drive(watch.poll())
 
 
-class Run:
+class Run(Generic[R]):
     """A run."""
 
     def __init__(self, talk: Conversation, drive: Driver, started: Started) -> None:
@@ -115,6 +116,15 @@ class Run:
         """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds (None: never)."""
         return self._drive(self._talk.success(self._started, timeout))
 
+    def value(self, timeout: float | None = None) -> R:
+        """Wait for the end and return the typed result. Raises `RunFailed`, or timed-out after `timeout` seconds."""
+        value: R = self._drive(calls.value(self._talk, self._started, timeout))
+        return value
+
+    def status(self) -> RunStatus:
+        """Return the run's status without waiting for its end."""
+        return self._drive(calls.status(self._talk, self._started))
+
     def cancel(self) -> bool:
         """Cancel the run; return False if it had ended before."""
         return self._drive(self._talk.cancel(self.id))
@@ -123,15 +133,57 @@ class Run:
 class Client:
     """A client of a system. `close` it at the end, or use it in a `with` statement."""
 
-    def __init__(self, talk: Conversation, access: Access | None = None) -> None:
+    def __init__(self, talk: Conversation, access: Access | None = None, drive: Driver | None = None) -> None:
         self._talk = talk
-        self._drive = Driver(talk.nodes.urls, access or Access())
+        self._drive = drive or Driver(talk.nodes.urls, access or Access())
         self.storage = Storage(talk, self._drive)
+        self.state = State(self.storage.call)
+
+    @overload
+    def call(
+        self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    def call(self, fn: Callable[Concatenate[Context, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    def call(self, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    def call(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    def call(self, fn: str, /, *args: Any, **kwargs: Any) -> Any: ...
+    def call(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a function, or the operator of that name, and return its value.
+
+        Raises `InvalidValue` for arguments that do not fit, and `RunFailed` if the run fails.
+        """
+        return self._drive(calls.call(self._talk, fn, args, kwargs))
+
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Run[R]: ...
+    @overload
+    def submit(self, fn: Callable[Concatenate[Context, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
+    @overload
+    def submit(self, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
+    @overload
+    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
+    @overload
+    def submit(self, fn: str, /, *args: Any, **kwargs: Any) -> Run[Any]: ...
+    def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Start a run of a function, or of the operator of that name, without waiting for it."""
+        return Run(self._talk, self._drive, self._drive(calls.submit(self._talk, fn, args, kwargs)))
+
+    def options(self, **options: Unpack[RunOptions]) -> Client:
+        """Return a client whose runs have these options. It shares this one's connections."""
+        other = copy(self)
+        other._talk = calls.with_options(self._talk, options)
+        return other
 
     def run(
         self,
         input: str,
-        operators: Sequence[str],
+        operators: Sequence[Operator],
         key: str | None = None,
         application: str = "",
         deadline: float | None = None,
@@ -145,7 +197,7 @@ class Client:
     def map(
         self,
         inputs: Iterable[str],
-        operators: Sequence[str],
+        operators: Sequence[Operator],
         at_once: int = 50,
         application: str = "",
         deadline: float | None = None,

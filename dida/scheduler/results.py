@@ -71,7 +71,9 @@ def _still_going_on(run: RunRecord, detail: bool) -> DidaError:
     at = f", at {step.operator} at position {step.position}" if step is not None else ""
     at += f" on {step.worker}" if step is not None and step.worker else ""  # unknown after a restart
     text = f"run {run.id} is still going on{at}: ask again, or give it a longer timeout"
-    return DidaError(errors.TIMED_OUT, text, object={"state": GOING_ON, **outcome(run)} if detail else None)
+    return DidaError(
+        errors.TIMED_OUT, text, object={"state": GOING_ON, "phase": run.phase, **outcome(run)} if detail else None
+    )
 
 
 def _result(run: RunRecord, detail: bool = False) -> Reply:

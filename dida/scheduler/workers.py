@@ -329,7 +329,12 @@ class Workers:
                     worker.id,
                     operators,
                     map(str, others) if isinstance(others, list) else (),
-                    unable if isinstance(unable, dict) else {},
+                    {
+                        name: text
+                        for each in (found.get("hints"), unable)
+                        if isinstance(each, dict)
+                        for name, text in each.items()
+                    },
                 )
             else:
                 self._catalog.on_unknown(worker.id)

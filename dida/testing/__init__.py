@@ -14,6 +14,7 @@ from dida.testing.chains import (
     execute_chain,
     run_chain,
 )
+from dida.testing.client import local_client
 from dida.testing.memory import MemoryStorage
 
 __all__ = [
@@ -25,5 +26,6 @@ __all__ = [
     "Records",
     "every_crash",
     "execute_chain",
+    "local_client",
     "run_chain",
 ]

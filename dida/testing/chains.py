@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
+import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import Empty, SimpleQueue
@@ -28,17 +30,26 @@ from dida.chains.journal import History, Kept, resume
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, Step, steps
 from dida.chains.texts import NotAnOutput, output_of, raised
-from dida.client.storage import AsyncStorage, Storage
 from dida.errors import NOT_DETERMINISTIC, DidaError
+from dida.functions.definition import Stop, definition_in, definition_of, instantiate, is_final
+from dida.functions.encoding import encode
+from dida.functions.link import StepLink
+from dida.functions.resources import close_resources, open_resources
+from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.wire.messages import Epoch, Read, Request
 from dida.worker.code.loading import OperatorFolder
+from dida.worker.loaded import PREFIX
 
 __all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
 
-Operators = Sequence[type[Any] | str] | type[Any] | str
-"""Operator classes, or names of classes in the operators folder."""
+START = 1_767_225_600.0
+"""When virtual time begins, in seconds since 1970: 2026-01-01."""
+
+Operator = Callable[..., Any] | str
+Operators = Sequence[Operator] | Operator
+"""Decorated functions, operator classes, or names of operators in the operators folder."""
 Records = MemoryStorage | Mapping[str, str] | None
 """A storage, or the records of a new one."""
 Meanwhile = Callable[[MemoryStorage], object] | None
@@ -83,7 +94,7 @@ class Execution:
 
 def run_chain(
     operators: Operators,
-    input: str = "",
+    input: object = "",
     storage: Records = None,
     crash: Crash | None = None,
     folder: str = "operators",
@@ -96,12 +107,12 @@ def run_chain(
     other clients. With `zombie` the worker was only paused: it goes on when the step is executed again, and what it
     does then counts for nothing.
     """
-    return _driven(execute_chain(operators, input, storage, crash, folder, meanwhile, zombie))
+    return driven(execute_chain(operators, input, storage, crash, folder, meanwhile, zombie))
 
 
 async def execute_chain(
     operators: Operators,
-    input: str = "",
+    input: object = "",
     storage: Records = None,
     crash: Crash | None = None,
     folder: str = "operators",
@@ -109,18 +120,21 @@ async def execute_chain(
     zombie: bool = False,
 ) -> Execution:
     """Do the same on a running reactor, for `async` operators that await more than the storage."""
-    kinds = [_kind(each, folder) for each in ([operators] if isinstance(operators, type | str) else operators)]
+    listed = [operators] if callable(operators) or isinstance(operators, str) else operators
+    kinds = [kind_of(each, folder) for each in listed]
     kept = storage if isinstance(storage, MemoryStorage) else MemoryStorage(storage)
     chain = tuple(Assignment(kind.__name__, at, f"w{at % 2 + 1}", "memory", 1) for at, kind in enumerate(kinds))
     meta = kept.new_run()
-    request = Execute(meta=meta, input=input, next=0, size=len(chain), chain=chain, left=120.0)
-    done, calls = await _Chain(kinds, kept, crash, meanwhile, zombie).execute(request)
+    request = Execute(
+        meta=meta, input=encode(input, "the input"), next=0, size=len(chain), chain=chain, left=120.0, start=START
+    )
+    done, calls = await LocalRun(kinds, kept, crash, meanwhile, zombie).execute(request)
     return Execution(done.assignment.output, tuple(steps(done.chain)), done.meta, kept, crash, calls)
 
 
 def every_crash(
     operators: Operators,
-    input: str = "",
+    input: object = "",
     records: Mapping[str, str] | None = None,
     folder: str = "operators",
     meanwhile: Meanwhile = None,
@@ -175,7 +189,7 @@ class _Awaited(AsyncStorage):
         return self._storage.call(request)
 
 
-class _Chain:
+class LocalRun:
     """One run: its steps are executed as by workers, one of which may die."""
 
     def __init__(
@@ -193,6 +207,8 @@ class _Chain:
         self._meanwhile = meanwhile
         self._zombie = zombie
         self._calls: dict[int, int] = {}
+        self.request: Execute | None = None
+        """That of the latest attempt."""
 
     async def execute(self, request: Execute) -> tuple[Execute, tuple[int, ...]]:
         """Return the request after its last step, and the number of storage calls of each."""
@@ -208,6 +224,7 @@ class _Chain:
         history = History(request)
         while True:
             kind = self._kinds[request.next]
+            self.request = request
             before = replace(request, meta=request.meta.copy())
             view = StepView(self._storage, request.meta, history, request.known)
             dies = self._crash if self._crash is not None and self._crash.position == request.next else None
@@ -221,6 +238,7 @@ class _Chain:
                     output = await _output(request, kind, _Mortal(view, dies, _die))
                 if view.run.differs:
                     raise NotDeterministic(_text(request, first, view.run.differs))
+                stop, output = (True, output.output) if isinstance(output, Stop) else (False, output)
                 mark = history.end(output)
                 if dies is not None:
                     raise _Died
@@ -238,7 +256,7 @@ class _Chain:
                     raise NotDeterministic(_text(request, first, view.run.differs or problem.words[0])) from None
                 if view.run.differs:
                     raise NotDeterministic(_text(request, first, view.run.differs)) from None
-                if tries >= getattr(kind, "retries", 0):
+                if tries >= getattr(kind, "retries", 0) or is_final(kind, problem):
                     raise
                 tries, first = tries + 1, f" {raised(problem).reason}; then"
                 meta = replace(before.meta, after=request.meta.after)
@@ -249,6 +267,8 @@ class _Chain:
                 after = dict(request.meta.after)
                 done = request.with_step(output=output, records=view.run.records, after=after, mark=mark)
                 done = replace(done, number=history.number, bytes=history.bytes, kept=history.travelling())
+                if stop:
+                    done = replace(done, size=done.next + 1, chain=done.chain[: done.next + 1])
                 return replace(done, known=view.run.known)
 
     async def _again(self, request: Execute, worker: str) -> tuple[Execute, Mapping[int, Kept]]:
@@ -259,7 +279,7 @@ class _Chain:
 
     def _paused(
         self, request: Execute, kind: type[Any], view: StepView, crash: Crash
-    ) -> tuple[str, Callable[[], None] | None]:
+    ) -> tuple[str | Stop, Callable[[], None] | None]:
         """Execute the step in a thread, up to the crash. Return its output, or how to let it go on to its end."""
         news: SimpleQueue[Any] = SimpleQueue()
         resumed = Event()
@@ -270,7 +290,7 @@ class _Chain:
 
         def work() -> None:
             try:
-                news.put((_driven(_output(request, kind, _Mortal(view, crash, pause))), None))
+                news.put((driven(_output(request, kind, _Mortal(view, crash, pause))), None))
             except BaseException as problem:  # noqa: BLE001 - it is raised below, or of a zombie
                 news.put(("", problem))
 
@@ -303,30 +323,48 @@ def _text(request: Execute, first: str, what: str) -> str:
     return f"{step.operator} at position {step.position} on {step.worker}{first}, {what}"
 
 
-async def _output(request: Execute, kind: type[Any], storage: _Mortal) -> str:
-    operator = kind()
+async def _output(request: Execute, kind: type[Any], storage: _Mortal) -> str | Stop:
     asynchronous = inspect.iscoroutinefunction(kind.process_record)
-    operator.configure_storage(_Awaited(storage) if asynchronous else storage)
-    output = operator.process_record(request.meta.of_step(request.next), request.input, request.previous_output)
-    if asynchronous and getattr(kind, "loop", "") == "asyncio":
-        with ThreadPoolExecutor(1) as thread:  # a separate loop, whatever runs here
-            output = thread.submit(asyncio.run, output).result()
-    elif asynchronous:
-        output = await output
+    link = StepLink(request.assignment.attempt, request.start)
+    operator = instantiate(kind, _Awaited(storage) if asynchronous else storage, link)
+    try:
+        output = operator.process_record(request.meta.of_step(request.next), request.input, request.previous_output)
+        if asynchronous and getattr(kind, "loop", "") == "asyncio":
+            with ThreadPoolExecutor(1) as thread:  # a separate loop, whatever runs here
+                output = thread.submit(asyncio.run, _closing_resources(output)).result()
+        elif asynchronous:
+            output = await output
+    except Stop as stop:
+        return stop
     try:
         return output_of(output)
     except NotAnOutput as problem:
         raise NotAnOutput(f"{kind.__name__} {problem}") from None
 
 
-def _kind(operator: type[Any] | str, folder: str) -> type[Any]:
-    if isinstance(operator, str):
-        kind: type[Any] = OperatorFolder(folder).find(operator)
-        return kind
-    return operator
+async def _closing_resources(step: Coroutine[Any, Any, _T]) -> _T:
+    """Run a step, then close the asynchronous resources, which cannot outlive its loop."""
+    try:
+        return await step
+    finally:
+        await asyncio.to_thread(close_resources, [each for each in open_resources() if each.asynchronous])
 
 
-def _driven(work: Coroutine[Any, Any, _T]) -> _T:
+def kind_of(operator: Operator, folder: str) -> type[Any]:
+    """Return an operator's class. For a name, a function that the test has imported comes first, so patches apply."""
+    if not isinstance(operator, str):
+        return operator if isinstance(operator, type) else definition_of(operator).kind
+    within = os.path.join(os.path.abspath(folder), "")
+    for name, module in list(sys.modules.items()):
+        imported = str(getattr(module, "__dict__", {}).get("__file__")).startswith(within) and not name.startswith(
+            PREFIX
+        )
+        if imported and (definition := definition_in(module, operator)):
+            return definition.kind
+    return OperatorFolder(folder).find(operator)
+
+
+def driven(work: Coroutine[Any, Any, _T]) -> _T:
     """Return the result of a coroutine that awaits nothing but the storage in memory."""
     try:
         work.send(None)

@@ -26,8 +26,8 @@ from dida.client.operations import (
 )
 from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds
-from dida.client.storage import Storage
 from dida.client.storage_client import StorageClient
+from dida.functions.storage import Storage
 from dida.interfaces import IStorage
 from dida.replication.config import Config
 from dida.replication.messages import Member
@@ -35,7 +35,7 @@ from dida.replication.outputs import Answer, Output
 from dida.replication.replica import Replica
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Request
+from dida.wire.messages import Reply, Request
 from dida.worker.runtime.run_storage import RunStorage
 
 ADDRESS = StorageAddress(1, "memory", Address("memory", 1))
@@ -52,12 +52,12 @@ class View(Storage):
     deadline = 10.0
 
     def __init__(self, node: _Node, seen: CausalContext, ids: RequestIds) -> None:
-        self._node = node
+        self.node = node
         self._seen = seen
         self._ids = ids
 
     def call(self, request: Request) -> Any:
-        node = self._node
+        node = self.node
         return node.carry_out(operation_of(request, node.replicas, self._seen, node.now + self.deadline, self._ids))
 
 
@@ -73,7 +73,7 @@ class MemoryStorage(View):
     @property
     def records(self) -> dict[str, list[tuple[Version, str]]]:
         """All records: key to (version, value), newest first."""
-        node = self._node
+        node = self.node
         found: dict[str, list[tuple[Version, str]]] = {}
         start: str | None = ""
         while start is not None:
@@ -89,7 +89,7 @@ class MemoryStorage(View):
 
     def versions(self, key: str) -> list[tuple[Version, str]]:
         """Return the kept versions of a record, newest first."""
-        node = self._node
+        node = self.node
         return node.carry_out(VersionsOperation(node.replicas, self._seen, key, node.now + self.deadline))
 
     def new_run(self) -> Meta:
@@ -115,15 +115,15 @@ class MemoryClient(StorageClient):
     """The client of a worker, without connections: its operations end before they return."""
 
     def __init__(self, storage: MemoryStorage) -> None:
-        self._node = storage._node
-        self.reactor = _Later(self._node)
+        self.node = storage.node
+        self.reactor = _Later(self.node)
         self.deadline = storage.deadline
         self.ids = storage._ids
         self.max_line = grammar.MAX_LINE
-        self.replicas = self._node.replicas
+        self.replicas = self.node.replicas
 
     def _carry_out(self, operation: ClientOperation[_T]) -> Deferred[_T]:
-        return maybeDeferred(self._node.carry_out, operation)
+        return maybeDeferred(self.node.carry_out, operation)
 
     def result(self, answer: Deferred[_T]) -> _T:
         """Return the result of a call, or raise its error."""
@@ -140,11 +140,11 @@ class _Later:
     """What a client needs of a reactor."""
 
     def __init__(self, node: _Node) -> None:
-        self._node = node
+        self.node = node
         self._calls: list[Callable[[], object]] = []
 
     def seconds(self) -> float:
-        return self._node.now
+        return self.node.now
 
     def callLater(self, seconds: float, call: Callable[..., object], *arguments: object) -> None:
         self._calls.append(partial(call, *arguments))
@@ -164,7 +164,7 @@ class _Node:
         me = Member(f"{ADDRESS.replica}:memory", ADDRESS.replica, ADDRESS.id, str(ADDRESS.address))
         self._replica = Replica(Config(max_versions=max_versions), me, (ADDRESS,), self.now)
         while not self._replica.context.serving:
-            self._tick()
+            self.tick()
 
     def carry_out(self, operation: ClientOperation[_T]) -> _T:
         """Return the result of the operation; raise the error with which it ends."""
@@ -172,19 +172,23 @@ class _Node:
             while True:
                 step = operation.next(self.now)
                 if isinstance(step, Pause):
-                    self._tick(step.seconds)
+                    self.tick(step.seconds)
                     continue
-                self._answer = None
-                self._act(self._replica.on_request(operation, step.request, self.now))
-                while self._answer is None:
-                    self._tick()
-                done = operation.on_reply(step.member, self._answer.reply)
+                done = operation.on_reply(step.member, self.answer(step.request))
                 if done is not None:
                     return done.value
         finally:
             operation.close()
 
-    def _tick(self, seconds: float = TICK) -> None:
+    def answer(self, request: Request) -> Reply:
+        """Return the replica's reply, letting time pass until there is one."""
+        self._answer = None
+        self._act(self._replica.on_request(object(), request, self.now))
+        while self._answer is None:
+            self.tick()
+        return self._answer.reply
+
+    def tick(self, seconds: float = TICK) -> None:
         self.now += seconds
         self._act(self._replica.tick(self.now))
 

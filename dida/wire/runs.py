@@ -28,6 +28,11 @@ TRACE_PARENT = r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
 TraceParent = Annotated[str, msgspec.Meta(pattern=f"^({TRACE_PARENT})?$", description="W3C traceparent, or empty")]
 
 
+def final_phase(state: str, reason: str) -> str:
+    """Return the phase of a run that has ended: done, failed or cancelled."""
+    return "cancelled" if reason.partition(",")[0] == "cancelled" else state
+
+
 class Run(Request, frozen=True):
     usage: ClassVar[str] = "run INPUT OPERATOR…"
     about: ClassVar[str] = (
@@ -131,5 +136,6 @@ class Drain(Request, frozen=True):
 
 class ListOperators(Request, frozen=True):
     usage: ClassVar[str] = "operators"
-    about: ClassVar[str] = "the operators that this worker finds, and their files"
+    about: ClassVar[str] = "the operators that this worker finds, and their files; {detail: true}: functions' schemas"
+    detail: bool = False
     permission: ClassVar[Permission] = Permission.VIEWER

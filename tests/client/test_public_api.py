@@ -53,7 +53,9 @@ def test_the_exports_need_no_twisted():
 def test_an_application_passes_strict_type_checks(checker, tmp_path):
     shutil.copy(Path(__file__).with_name("typed_application.py"), tmp_path / "app.py")
     (tmp_path / "dida").symlink_to(Path(dida.__file__).parent)
-    (tmp_path / "pyrightconfig.json").write_text(json.dumps({"typeCheckingMode": "strict"}))
+    (tmp_path / "pyrightconfig.json").write_text(
+        json.dumps({"typeCheckingMode": "strict", "reportUnnecessaryTypeIgnoreComment": "error"})
+    )
     done = subprocess.run(
         [sys.executable, "-m", *checker, "app.py"], cwd=tmp_path, capture_output=True, text=True, timeout=120
     )

@@ -49,3 +49,22 @@ async def awaited() -> None:
         assert_type(await d.storage.records(prefix="k"), dida.Page)
         async for outcome in d.map(["k"], ["Peek"]):
             assert_type(outcome.output, str)
+
+
+@dida.operator(retries=1)
+def visits(ctx: dida.Context, name: str) -> int:
+    assert_type(ctx.state.get(name, list[int], default=None), list[int] | None)
+    return ctx.state.update(name, int, lambda n: n + 1, default=0)
+
+
+@dida.operator
+async def double(n: int) -> int:
+    return 2 * n
+
+
+def functions(d: dida.Client) -> None:
+    """In strict mode an unused `type: ignore` is an error, so each one asserts that its line is rejected."""
+    assert_type(d.call(visits, "Ada"), int)
+    assert_type(d.options(key="k").submit(double, n=1).value(), int)
+    d.call(visits, 1)  # type: ignore
+    d.call(double, "1")  # type: ignore

@@ -286,3 +286,17 @@ async def test_engines_that_are_not_there(stage: Stage, attribute: str, reason: 
         stage.start(id, timing=Timing(lacking_pause=0.01))
     put(stage, "return ''", attribute)
     assert reason in await stage.reason()
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_step_waits_while_the_engine_is_busy_with_others(stage, engine, monkeypatch):
+    """Longer than its own timeout."""
+    put(stage, "self.storage.write('begun', ''); time.sleep(30)", "timeout = 30")
+    await stage.send(stage.request("Op@w1"))
+    await until(lambda: "begun" in stage.storage.group.records, 20.0)
+    monkeypatch.setattr(engine, "submit", lambda *task: None)
+    put(stage, "return ''", "timeout = 0.05")
+    waiting = stage.request("Op@w1", left=1.0)
+    began = stage.workers["w1"].state.now()
+    assert "has not begun it in time" in (await stage.outcome(waiting)).reason
+    assert stage.workers["w1"].state.now() - began >= 1.0

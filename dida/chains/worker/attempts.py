@@ -23,9 +23,6 @@ from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError
 from dida.wire.grammar import epoch_in
 
-MAX_PAUSE = 3600.0
-"""The longest pause between two attempts, in seconds."""
-
 
 class StepMoved(Exception):
     """The journal says that the run goes on at another step."""
@@ -60,9 +57,9 @@ class Attempts:
                 if isinstance(problem, StepLost | NotDeterministic) or problem.lack:
                     raise
                 failed = problem
-            pause = min(failed.backoff * 2.0 ** min(tries, 30), MAX_PAUSE)
+            pause = min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
             in_time = self._budget.exempt or pause < self._budget.left(self._worker.now())
-            if tries >= failed.retries or not in_time:
+            if tries >= failed.retries or failed.final or not in_time:
                 failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
                 raise failed
             tries += 1

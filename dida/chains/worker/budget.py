@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dida.chains.messages import Execute
+from dida.functions.link import StepLink
 
 
 class Budget:
@@ -26,6 +27,8 @@ class Budget:
         """The time that was left when the operator last started."""
         self.changed = False
         """True once the scheduler has something to learn: the step was queued, or its clock was stopped."""
+        self.link: StepLink | None = None
+        """Of the running attempt, with the progress that it has reported."""
         self._left = request.left
         self._since = now
 

@@ -15,6 +15,9 @@ from dida.records import Access
 from dida.timestamps import Timestamp
 from dida.wire.messages import Epoch, Request
 
+MAX_PAUSE = 3600.0
+"""The longest pause between two attempts, in seconds."""
+
 
 class Fence(Struct, frozen=True):
     """Fence the run's older executions. Gives each shard's reply (none without storage), or raises DidaError."""
@@ -82,6 +85,8 @@ class Outcome(Struct, frozen=True):
     """What the run has done by the end of the step."""
     known: tuple[KnownValue, ...] = ()
     """What it has read or written, for its next step."""
+    stop: bool = False
+    """True if it ends its chain early."""
 
 
 class StepFailed(Exception):
@@ -99,6 +104,9 @@ class StepFailed(Exception):
     """How many retries the operator allows for this failure."""
     backoff: float = 0.0
     """Seconds before the first retry; it doubles each time."""
+    max_backoff: float = MAX_PAUSE
+    final: bool = False
+    """True if the operator wants no retry of this failure."""
 
 
 class NotDeterministic(StepFailed):

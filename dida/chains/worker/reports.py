@@ -57,7 +57,7 @@ class Outcomes:
         """Return the report of the run's end; raise LineTooLong if no line can carry its outputs."""
         kept = self._fitting(printed, request.chain)
         run, after = request.meta.run, request.meta.after
-        ended = Ended(run=run, chain=request.chain, epoch=request.epoch, after=after, printed=kept)
+        ended = Ended(run=run, chain=request.chain[: request.next + 1], epoch=request.epoch, after=after, printed=kept)
         self.check(ended, request.chain)
         return ended
 

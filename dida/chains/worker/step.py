@@ -119,7 +119,7 @@ class StepMachine:
             after=dict(request.meta.after),
             mark=outcome.mark,
         )
-        if request.next + 1 == request.size:
+        if outcome.stop or request.next + 1 == request.size:
             yield from self._end_run(replace(request, chain=chain))
             return None
         following = replace(
@@ -173,7 +173,7 @@ class StepMachine:
         return following
 
     def _end_run(self, done: Execute) -> Work[None]:
-        accesses = (access for step in done.chain for access in step.records)
+        accesses = (access for step in done.chain[: done.next + 1] for access in step.records)
         written = {access.version.replica: access.key for access in accesses if access.how == "written"}
         try:
             if written:

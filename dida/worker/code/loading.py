@@ -17,6 +17,7 @@ import os
 import traceback
 from collections.abc import Mapping
 from importlib import import_module
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from attrs import define, field
 
 from dida.chains.texts import raised
 from dida.errors import DidaError, UserError
+from dida.functions.definition import definition_in
 from dida.records import is_class_name
 from dida.worker import loaded
 from dida.worker.code.sources import Outline, Parts, Stamp, Text, engine_of, processes, stamp_of
@@ -31,6 +33,7 @@ from dida.worker.loaded import Loader
 
 MAX_FILES = 5000
 """The most files of a folder, the nearest ones; also the most sub-folders."""
+MAX_HINTS = 500
 OF_THE_PROCESS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors of the process or the machine (too much is open), not of the folder."""
 METHODS = {"configure_storage": (None,), "process_record": (None, "", "")}
@@ -120,14 +123,20 @@ class OperatorFolder:
 
     def _load(self, name: str) -> tuple[type[Any], Loader]:
         self._scan()
-        holders = [file for file in self._files.values() if name in file.mentioned and name in file.classes]
+        holders = [file for file in self._files.values() if file.defines(name)]
         if not holders:
+            if hint := self.hints().get(name):
+                raise NoSuchOperator(hint)
             raise NoSuchOperator(f"no class {name} in the files of {self.path}{self._unread()}")
         nearest = min(len(file.text.module) for file in holders)
         holders = [file for file in holders if len(file.text.module) == nearest]
         if len(holders) > 1:
             where = " and ".join(sorted(file.name for file in holders))
             raise AmbiguousOperator(f"{name} is defined in {where} of {self.path}: keep one of them")
+        if len(lines := holders[0].classes[name].lines) > 1:
+            raise AmbiguousOperator(
+                f"{name} is defined in lines {lines[0]} and {lines[1]} of {holders[0].name}: rename one"
+            )
         return load(self._root, holders[0].text.module, name)
 
     def operators(self) -> dict[str, str]:
@@ -139,6 +148,23 @@ class OperatorFolder:
             for name in file.classes:
                 if name[0] != "_" and name not in found and processes(name, file, modules):
                     found[name] = file.name
+        return found
+
+    def hints(self) -> dict[str, str]:
+        """Return what to tell somebody who tries to run a function that lacks its decorator, by name."""
+        plain = ((name, file.name) for file in self._files.values() for name in file.undecorated)
+        return {
+            name: f"{name} in {file} is not an operator: add @dida.operator" for name, file in islice(plain, MAX_HINTS)
+        }
+
+    def details(self, operators: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+        """Return the description of each operator that is a function, or its `problem`. This imports their files."""
+        found = {}
+        for name in [name for name, file in operators.items() if self._files[file].classes[name].lines]:
+            try:
+                found[name] = (self.known(name) or self.find(name)).definition.describe()
+            except LoadingError as problem:
+                found[name] = {"problem": str(problem)}
         return found
 
     def broken(self) -> dict[str, str]:
@@ -259,6 +285,12 @@ def load(folder: str, module: Parts, name: str) -> tuple[type[Any], Loader]:
         raise BrokenFile(_where(problem, folder, path)) from None
     loader = loaded.loader_of(found)
     assert loader is not None
+    definition = definition_in(found, name)
+    if definition is not None:
+        try:
+            return definition.kind, loader
+        except UserError as problem:
+            raise NoOperator(f"{loader.path}: {problem}") from None
     return _checked(getattr(found, name, None), name, loader.path), loader
 
 
@@ -284,7 +316,8 @@ def _where(problem: BaseException, folder: str, path: str) -> str:
 def _checked(kind: object, name: str, path: str) -> type[Any]:
     """Return the class; NoOperator if it can't be used as an operator."""
     if not isinstance(kind, type):
-        raise NoOperator(f"{name} in {path} is not a class")
+        hint = ": give dida.operator its name= as a string literal" if hasattr(kind, "__dida__") else ""
+        raise NoOperator(f"{name} in {path} is not a class{hint}")
     for method, arguments in METHODS.items():
         function = getattr(kind, method, None)
         if not callable(function):

@@ -19,6 +19,8 @@ from types import CodeType
 
 from attrs import define, field, frozen
 
+from dida.worker.code.decorated import Function, options_of, roughly
+
 MAX_FILE = 4 * 2**20
 """The most bytes of an operator file."""
 MAX_DEPTH = 20
@@ -53,13 +55,15 @@ def compiled(tree: ast.Module, path: str) -> CodeType:
 
 @frozen
 class Class:
-    """A class that a file defines at its top level."""
+    """A class, or a decorated function, that a file defines at its top level."""
 
     processes: bool
     """True if it defines process_record itself."""
     bases: tuple[ast.expr, ...]
     engine: str | None = None
     """The engine that it names itself; empty: none, or not in plain text."""
+    lines: tuple[int, ...] = ()
+    """Of a function: the lines of all definitions that have its operator name."""
 
 
 @frozen
@@ -109,7 +113,12 @@ class Outline:
     """Names of classes, and maybe others, that occur in it."""
 
     def __attrs_post_init__(self) -> None:
-        self.mentioned = frozenset(_CLASS.findall(self.text.content.decode(errors="replace")))
+        text = self.text.content.decode(errors="replace")
+        self.mentioned = frozenset([*_CLASS.findall(text), *roughly(text)])
+
+    def defines(self, name: str) -> bool:
+        """Return True if it has a class or an operator of that name. Most files need not be parsed for that."""
+        return (name in self.mentioned or b"dida" in self.text.content) and name in self.classes
 
     @cached_property
     def problem(self) -> str:
@@ -145,7 +154,25 @@ class Outline:
         """The classes at its top level, also within an if or try; of a broken file all names that occur in it."""
         if not self.tree.body and self.problem:
             return {name: Class(False, ()) for name in self.mentioned}
-        return {node.name: _class(node) for node in _classes(self.tree.body)}
+        found: dict[str, Class] = {}
+        lines: dict[str, list[int]] = {}
+        for node in _definitions(self.tree.body):
+            if isinstance(node, ast.ClassDef):
+                found[name := node.name] = _class(node)
+            elif (options := options_of(node, self.imported, self.tree.body)) is not None:
+                name = options.get("name", node.name)
+                found[name] = Class(True, (), options.get("engine", ""), (*lines.get(name, ()), node.lineno))
+            else:
+                continue
+            if not node.col_offset and found[name].processes:  # the branches of an if are alternatives
+                lines.setdefault(name, []).append(node.lineno)
+        return found
+
+    @cached_property
+    def undecorated(self) -> list[str]:
+        """Its public functions that are no operators."""
+        functions = (node for node in self.tree.body if isinstance(node, Function) and node.name[0] != "_")
+        return [node.name for node in functions if options_of(node, self.imported, ()) is None]
 
     @cached_property
     def imported(self) -> dict[str, tuple[int, str, str]]:
@@ -292,13 +319,13 @@ def _class(node: ast.ClassDef) -> Class:
     return Class("process_record" in methods, tuple(node.bases), engine)
 
 
-def _classes(body: Iterable[ast.stmt]) -> Iterator[ast.ClassDef]:
-    """Return the classes that a module defines, also within an if or try."""
+def _definitions(body: Iterable[ast.stmt]) -> Iterator[ast.ClassDef | Function]:
+    """Return the classes and functions that a module defines, also within an if or try."""
     for node in body:
-        if isinstance(node, ast.ClassDef):
+        if isinstance(node, ast.ClassDef | Function):
             yield node
         elif isinstance(node, ast.If | ast.Try):
             for part in (node.body, node.orelse, getattr(node, "finalbody", [])):
-                yield from _classes(part)
+                yield from _definitions(part)
             for caught in getattr(node, "handlers", []):
-                yield from _classes(caught.body)
+                yield from _definitions(caught.body)

@@ -157,6 +157,8 @@ class EngineSteps:
             return Error(UNAVAILABLE, ("the step has ended: its storage is closed",))
         if request.printed:
             step.printed.write(request.printed.encode())
+        if request.progress is not None and step.budget.link is not None:
+            step.budget.link.progress = request.progress
         if request.begin:
             return self._begin(step, request.begin, connection)
         if request.end is not None:

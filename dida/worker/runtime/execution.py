@@ -14,6 +14,7 @@ import os
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 from attrs import evolve, frozen
@@ -24,13 +25,14 @@ from dida.chains.journal import History
 from dida.chains.messages import Execute
 from dida.chains.records import Mark
 from dida.chains.texts import NotAnOutput, Raised, output_of, raised, shown
-from dida.chains.worker.attempts import MAX_PAUSE
 from dida.chains.worker.budget import Budget
-from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
+from dida.chains.worker.effects import MAX_PAUSE, NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.client.blocking import BlockingStorage
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
+from dida.functions.definition import FunctionOperator, Stop, instantiate, is_final
+from dida.functions.link import StepLink
 from dida.interfaces import ENGINES
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
 from dida.wire import grammar
@@ -38,6 +40,7 @@ from dida.worker.code.loading import OperatorFolder
 from dida.worker.runtime.forks import Forks
 from dida.worker.runtime.interrupts import interrupts
 from dida.worker.runtime.isolation import Bounds, OperatorProcess, environment, task_of
+from dida.worker.runtime.lifetimes import ResourceLifetimes
 from dida.worker.runtime.loops import AsyncioStorage, Loop, Loops
 from dida.worker.runtime.printing import LogOfSteps, Printed
 from dida.worker.runtime.run_storage import RunStorage
@@ -121,6 +124,10 @@ class OperatorNames:
     """Other classes, which may inherit from an operator elsewhere."""
     unable: dict[str, str]
     """Operators that this worker can't execute as they are, with the reason."""
+    hints: dict[str, str]
+    """Functions that lack the decorator, with what to do."""
+    details: dict[str, dict[str, Any]]
+    """The descriptions of functions, if they were asked for."""
 
 
 class Operators:
@@ -151,6 +158,8 @@ class Operators:
         self._forks = Forks(reactor, environment)
         self.loops = Loops(reactor)
         self.loading = Threads(reactor, 1, spare=STUCK_IMPORTS)  # reading and executing files may take a while
+        self._resources = ResourceLifetimes()
+        self._random = Random()
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
         """Tells a step's scheduler that it may take so many seconds."""
         self.moment: Callable[[], object] = object
@@ -168,12 +177,13 @@ class Operators:
         """Let idle threads end."""
         if self.engines is not None:
             self.engines.stop()
+        self._resources.stop()
         self._forks.stop()
         self.threads.stop()
         self.loading.stop()
         self.loops.stop()
 
-    async def names(self) -> OperatorNames:
+    async def names(self, detail: bool = False) -> OperatorNames:
         """Return the names of the operators."""
 
         def look() -> OperatorNames:
@@ -186,11 +196,13 @@ class Operators:
                 for name, engine in lacking.items()
             }
             able = {name: file for name, file in operators.items() if name not in lacking}
-            return OperatorNames(able, others, self.folder.broken() | unable)
+            details = self.folder.details(able) if detail else {}
+            return OperatorNames(able, others, self.folder.broken() | unable, self.folder.hints(), details)
 
         found: OperatorNames | TimedOut = await self.loading.run(look, self.timeout, self.timeout)
         if isinstance(found, TimedOut):
             raise DidaError("timed-out", "reading the operators folder takes too long")
+        self._resources.look()
         return found
 
     async def execute(
@@ -204,6 +216,7 @@ class Operators:
         known = self._known(name)
         if known is None:
             known = self._described(await self.find(name, budget.left(self._reactor.seconds())))
+            self._resources.look()
         kind, policy, asynchronous = known.kind, known.policy, known.asynchronous
         if request.apart and not asynchronous and policy.isolation != "process":
             policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
@@ -218,9 +231,14 @@ class Operators:
         loop = self._loop(policy, asynchronous) if policy.loop else None
         apart = loop.after_effects if loop is not None else None
         storage = RunStorage(storage_client, request.meta, deadline, history, apart, request.known, self.known_values)
+        link = budget.link = StepLink(request.assignment.attempt, request.start)
+        stop = False
+        self._resources.enter(link)
         try:
             try:
                 output = await self._output(kind, policy, request, storage, loop, limit, budget, printed, asynchronous)
+                if isinstance(output, Stop):
+                    output, stop = output.output, True
                 mark = await _ended(storage, history, output)
             except StepFailed:
                 _check(storage)
@@ -229,8 +247,14 @@ class Operators:
             problem.lack = problem.lack or self.lack()
             problem.unsure = bool(storage.unanswered) or history.unsure
             problem.mark, problem.retries, problem.backoff = history.mark, policy.retries, policy.backoff
+            if issubclass(kind, FunctionOperator):
+                jitter = self._random.uniform(0.75, 1.0)
+                problem.backoff, problem.max_backoff = jitter * policy.backoff, jitter * max(0.0, kind.max_backoff)
             raise
-        return Outcome(output, storage.records, mark, storage.known)
+        finally:
+            link.ended = True
+            self._resources.leave(link)
+        return Outcome(output, storage.records, mark, storage.known, stop)
 
     async def _output(
         self,
@@ -243,15 +267,15 @@ class Operators:
         budget: Budget,
         printed: Printed,
         asynchronous: bool,
-    ) -> str:
-        left = budget.granted
+    ) -> str | Stop:
+        left, link = budget.granted, budget.link
+        assert link is not None
         shown: Any = storage if asynchronous else BlockingStorage(self._reactor, storage)
         if loop is not None:
             shown = AsyncioStorage(self._reactor, storage, loop)
 
         def call() -> Any:
-            operator = kind()
-            operator.configure_storage(shown)
+            operator = instantiate(kind, shown, link)
             meta = request.meta.of_step(request.next)
             return operator.process_record(meta, request.input, request.previous_output)
 
@@ -282,19 +306,23 @@ class Operators:
             raise problem
         if isinstance(problem, Lacking):
             raise _lacking(problem.what)
-        if problem is not None:
+        if isinstance(problem, Stop):
+            output = problem.output
+        elif problem is not None:
             described = raised(problem)
             hint = about_await(problem, described.text)
             if loop is None and policy.isolation != "process":
                 hint = hint or about_asyncio(problem, described.text)
-            raise _has_raised(described, hint)
+            raise _has_raised(described, is_final(kind, problem), hint)
         if isinstance(output, TimedOut):
             limit = limit if budget.exempt else min(limit, budget.granted)
-            raise StepFailed(self._lateness(output, policy.own_thread(asynchronous), policy, limit, left))
+            late = StepFailed(self._lateness(output, policy.own_thread(asynchronous), policy, limit, left))
+            late.final = is_final(kind, TimeoutError())
+            raise late
         if storage.unanswered:
             raise StepFailed(f"returned before {storage.unanswered} of its storage calls were answered: await them")
         try:
-            return output_of(output)
+            return output_of(output) if problem is None else Stop(output_of(output))
         except NotAnOutput as wrong:
             raise StepFailed(str(wrong)) from None
 
@@ -381,7 +409,7 @@ class Operators:
             return TimedOut(False)
         budget.set_queued(False, self._reactor.seconds())
         module = self.folder.module_of(request.assignment.operator)
-        process = OperatorProcess(request, storage, module, printed, bounds, limit)
+        process = OperatorProcess(request, storage, module, printed, bounds, limit, budget.link)
         try:
             limit = limit if budget.exempt else min(limit, budget.granted)
             if limit <= 0:
@@ -431,7 +459,9 @@ def _output_in(outcome: Mapping[str, Any]) -> str:
     if "failed" in outcome:
         raise StepFailed(outcome["failed"])
     if "raised" in outcome:
-        raise _has_raised(grammar.structure(outcome["raised"], Raised))
+        raise _has_raised(grammar.structure(outcome["raised"], Raised), bool(outcome.get("final")))
+    if outcome.get("stop"):
+        raise Stop(outcome["output"])
     output: str = outcome["output"]
     return output
 
@@ -528,7 +558,8 @@ def _end(result: Any) -> tuple[Any, BaseException | None]:
     return (None, result.value) if isinstance(result, Failure) else (result, None)
 
 
-def _has_raised(problem: Raised, hint: str = "") -> StepFailed:
+def _has_raised(problem: Raised, final: bool, hint: str = "") -> StepFailed:
     failed = StepFailed(problem.reason + hint)
+    failed.final = final
     failed.trace = problem.trace if problem.kind else ""
     return failed

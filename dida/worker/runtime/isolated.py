@@ -22,14 +22,20 @@ import msgspec
 
 from dida.chains.records import StepMeta
 from dida.chains.texts import MAX_REASON, NotAnOutput, bounded, output_of, raised
-from dida.client import storage
 from dida.client.verbs import decode_result, encode_call
 from dida.errors import DidaError
+from dida.functions import storage
+from dida.functions.definition import Stop, instantiate, is_final
+from dida.functions.link import StepLink
+from dida.functions.resources import close_resources
+from dida.protocols.clock import sleep
 from dida.wire import grammar
 from dida.wire.messages import Request
 from dida.worker.code.loading import OperatorFolder, load
 from dida.worker.runtime.confined import enclose, limit
 
+SYNC_INTERVAL = 0.25
+"""Seconds between two reports of progress."""
 TO_WORKER = 3
 """The descriptor for lines to the worker."""
 
@@ -71,7 +77,10 @@ class _Piped:
             return self.receive()
 
     def end(self, **members: Any) -> None:
-        self._send(members)
+        close_resources()  # the worker kills this process as soon as it has the outcome
+        _flush()
+        with self._asking:
+            self._send(members)
 
     def _send(self, members: dict[str, Any]) -> None:
         try:
@@ -105,6 +114,26 @@ class Storage(storage.Storage):
         return decode_result(request, answer["answer"])
 
 
+class _RemoteLink(StepLink):
+    """From its first use on, a thread keeps it in step with the worker."""
+
+    def __init__(self, worker: Worker, task: Mapping[str, Any]) -> None:
+        super().__init__(task.get("attempt", 1), task.get("start", 0.0))
+        self._worker = worker
+        self._syncing = False
+
+    def sync(self) -> None:
+        if not self._syncing:
+            self._syncing = True
+            Thread(target=self._keep_syncing, daemon=True).start()
+
+    def _keep_syncing(self) -> None:
+        with suppress(DidaError):
+            while "error" not in self._worker.ask(progress=self.progress):
+                sleep(SYNC_INTERVAL)
+        self.ended = True
+
+
 def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Worker, why: str) -> None:
     """Execute a task and send the outcome. `find` returns the operator's class; `why`: why it runs here."""
     meta = grammar.structure(task["meta"], StepMeta)
@@ -116,17 +145,19 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
     if inspect.iscoroutinefunction(kind.process_record):
         worker.end(failed=f"has {why}, which is for a plain process_record: write def, not async def")
         return
+    stop = False
     try:
-        operator = kind()
-        operator.configure_storage(Storage(worker, task["deadline"]))
+        operator = instantiate(kind, Storage(worker, task["deadline"]), _RemoteLink(worker, task))
         output = operator.process_record(meta, task["input"], task["previous_output"])
+    except Stop as end:
+        output, stop = end.output, True
     except BaseException as problem:  # noqa: BLE001 - SystemExit, too, is an outcome
         _flush()
-        worker.end(raised=grammar.unstructure(raised(problem)))
+        worker.end(raised=grammar.unstructure(raised(problem)), final=is_final(kind, problem))
         return
     _flush()
     try:
-        worker.end(output=output_of(output))
+        worker.end(output=output_of(output), stop=stop)
     except NotAnOutput as problem:
         worker.end(failed=str(problem))
 

@@ -22,6 +22,7 @@ from twisted.python.failure import Failure
 from dida.chains.messages import Execute
 from dida.client.verbs import CALLS, decode_call, encode_result
 from dida.errors import DidaError
+from dida.functions.link import StepLink
 from dida.wire import grammar
 from dida.worker.code.sources import Parts
 from dida.worker.code.temporary import own_folder, remove
@@ -82,6 +83,8 @@ def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
         "input": request.input,
         "previous_output": request.previous_output,
         "deadline": deadline,
+        "attempt": request.assignment.attempt,
+        "start": request.start,
     }
 
 
@@ -101,7 +104,14 @@ class OperatorProcess(ProcessProtocol):
     """One process. `outcome` fires with its last line; if there is none, with how it ended."""
 
     def __init__(
-        self, request: Execute, storage: RunStorage, module: Parts, printed: Printed, bounds: Bounds, seconds: float
+        self,
+        request: Execute,
+        storage: RunStorage,
+        module: Parts,
+        printed: Printed,
+        bounds: Bounds,
+        seconds: float,
+        link: StepLink | None = None,
     ) -> None:
         """`module` is the module of the operator's class; if it is empty the process looks for it. `seconds`: the
         operator's time-out."""
@@ -112,6 +122,7 @@ class OperatorProcess(ProcessProtocol):
         self._printed = printed
         self._bounds = bounds
         self._seconds = seconds
+        self._link = link or StepLink()
         self._temporary = ""
         self._pid: int | None = None
         self._late = False
@@ -202,6 +213,12 @@ class OperatorProcess(ProcessProtocol):
         try:
             message = msgspec.json.decode(line)
             call = message.get("call")
+            if "progress" in message:
+                self._link.progress = msgspec.convert(
+                    message["progress"], tuple[int | float, int | float | None] | None
+                )
+                self._send()
+                return
         except (msgspec.DecodeError, AttributeError):
             self._end({"failed": "wrote to the descriptor of the connection to its worker"})
             return

@@ -20,7 +20,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from dida.client.storage import AsyncStorage
+from dida.functions.storage import AsyncStorage
 from dida.interfaces import IStorage
 from dida.wire.messages import Request
 from dida.worker.runtime.printing import Printed

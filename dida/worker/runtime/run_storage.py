@@ -21,10 +21,10 @@ from dida.chains.journal import HOW, MAX_NOTED, Call, History, fold
 from dida.chains.records import KnownValue, Meta
 from dida.client.operations import epoch_of
 from dida.client.sessions import KNOWN_VALUES, CausalContext, KnownValues, RunUpdate
-from dida.client.storage import AsyncStorage
 from dida.client.storage_client import StorageClient
 from dida.client.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
+from dida.functions.storage import AsyncStorage
 from dida.interfaces import IStorage
 from dida.records import Access, Record
 from dida.timestamps import Timestamp

@@ -15,6 +15,7 @@ from twisted.logger import Logger
 
 from dida.addresses import Address
 from dida.chains.messages import HOP_TIMEOUT, Execute, Holding
+from dida.chains.worker.budget import Budget
 from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError
 from dida.protocols.link_pool import ConnectionPool
@@ -24,7 +25,7 @@ INTERVAL = 0.25
 """Seconds between two snapshots."""
 STALL = 3.0
 """Seconds by which a snapshot must be late for a hint in the log."""
-ENTRY_BYTES = 250
+ENTRY_BYTES = 500
 """The most that one step adds to a line."""
 
 _log = Logger()
@@ -86,16 +87,23 @@ class HeldSteps:
         if not self._steps:
             return
         self._plan()
-        held: dict[str, list[tuple[str, float, bool]]] = {}
+        held: dict[str, list[tuple[Budget, Execute]]] = {}
         for budget, request in self._steps.items():
-            if budget.changed:
-                entry = request.meta.run, round(max(budget.allowance, budget.left(self._looked)), 3), budget.queued
-                held.setdefault(request.meta.scheduler, []).append(entry)
+            if budget.changed or (budget.link and budget.link.progress):
+                held.setdefault(request.meta.scheduler, []).append((budget, request))
         for url, steps in held.items():
             to = Address.parse(url)
             for first in range(0, len(steps), self._per_line):
-                message = Holding(self._me, tuple(steps[first : first + self._per_line]))
+                message = self._snapshot(steps[first : first + self._per_line])
                 self._pool.send(to.host, to.port, message, HOP_TIMEOUT, self._answered)
+
+    def _snapshot(self, steps: list[tuple[Budget, Execute]]) -> Holding:
+        times, progress = [], []
+        for budget, request in steps:
+            times.append((request.meta.run, round(max(budget.allowance, budget.left(self._looked)), 3), budget.queued))
+            if budget.link and budget.link.progress:
+                progress.append((request.meta.run, request.next, *budget.link.progress))
+        return Holding(self._me, tuple(times), tuple(progress))
 
     def _answered(self, reply: Reply | DidaError) -> None:
         for run in reply.words if isinstance(reply, Ok) else ():

@@ -254,11 +254,11 @@ class WorkerNode(NodeCommands):
         return self._leave(Drain(within=self._drain, deadline=self._drain), ends=True)
 
     def cmd_operators(self, request: ListOperators) -> Answer:
-        return Deferred.fromCoroutine(self._list())
+        return Deferred.fromCoroutine(self._list(request.detail))
 
-    async def _list(self) -> Ok:
-        names = await self.operators.names()
-        more = {"classes": names.classes, "unable": names.unable}
+    async def _list(self, detail: bool) -> Ok:
+        names = await self.operators.names(detail)
+        more = {"classes": names.classes, "unable": names.unable, "hints": names.hints, "details": names.details}
         return ok(operators=names.operators, **{name: value for name, value in more.items() if value})
 
     def cmd_scheduler(self, request: SchedulerAt) -> Answer:

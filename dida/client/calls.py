@@ -1,0 +1,77 @@
+"""Typed calls of functions, and the options of runs, for the blocking and the awaitable client."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict
+
+from dida.client.conversation import LOOK, Call, Conversation
+from dida.client.outcomes import Started
+from dida.client.results import RunStatus
+from dida.functions.encoding import codec
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    R = TypeVar("R", default=Any)
+else:
+    from typing import TypeVar
+
+    R = TypeVar("R")
+P = ParamSpec("P")
+
+
+class RunOptions(TypedDict, total=False):
+    """The arguments of a client's `options`."""
+
+    key: str | None
+    """An idempotency key: the same one starts nothing again, and gives the same run."""
+    deadline: float | None
+    """Seconds in which the run must end."""
+    application: str
+    """A name by which listings find the run."""
+
+
+def with_options(talk: Conversation, options: RunOptions) -> Conversation:
+    """Return the same conversation with more run options."""
+    if unknown := options.keys() - RunOptions.__annotations__.keys():
+        raise TypeError(f"there is no run option {min(unknown)}: choose from {', '.join(RunOptions.__annotations__)}")
+    other = copy(talk)
+    other.options = {**talk.options, **options}
+    return other
+
+
+def submit(
+    talk: Conversation,
+    target: Callable[..., Any] | str,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    wait: float = 0,
+) -> Call[Started]:
+    """Start a run of one function."""
+    from dida.functions.definition import encode_call  # slow to import, and the CLI does without
+
+    input, result = encode_call(target, args, kwargs)
+    run = yield from talk.start(talk.request(input, [target], None, "", wait))
+    run.result = result
+    return run
+
+
+def call(
+    talk: Conversation, target: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Call[Any]:
+    """Run one function and return its value."""
+    run = yield from submit(talk, target, args, kwargs, LOOK)
+    return (yield from value(talk, run, None))
+
+
+def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:
+    """Wait for a run and decode its output."""
+    outcome = yield from talk.success(run, timeout)
+    return (run.result or codec(Any)).decode(outcome.output, f"result of run {run.id}")
+
+
+def status(talk: Conversation, run: Started) -> Call[RunStatus]:
+    """Return a run's status without waiting."""
+    return RunStatus(run.outcome.shown if run.outcome else (yield from talk.progress(run.id, 0.0)))

@@ -1,0 +1,94 @@
+"""What a function learns about its step through its first parameter, `ctx`."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from random import Random
+from typing import Any
+from uuid import NAMESPACE_URL, UUID, uuid5
+
+from dida.errors import InvalidValue
+from dida.functions.link import StepLink
+from dida.functions.state import AsyncState, State
+from dida.functions.storage import AsyncStorage, Storage
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class BaseContext:
+    """What `Context` and `AsyncContext` share."""
+
+    def __init__(self, run: str, position: int, input: str, storage: Any, link: StepLink) -> None:
+        self.run = run
+        """The run's id."""
+        self.position = position
+        """The step's place in its chain, from 0."""
+        self.attempt = link.attempt
+        """The number of this execution of the step, from 1."""
+        self.input = input
+        """The run's input, as text."""
+        self.storage = storage
+        """The records as text, with their versions."""
+        self._link = link
+        self._uuids = 0
+
+    @property
+    def idempotency_key(self) -> str:
+        """A key for outside services that is unique to this step, and the same in every attempt."""
+        return f"{self.run}-{self.position}"
+
+    @property
+    def started_at(self) -> datetime:
+        """When the run started, in UTC; the same in every attempt."""
+        return EPOCH + timedelta(seconds=self._link.started)
+
+    def uuid(self) -> UUID:
+        """Return a new UUID. Every attempt gets the same sequence."""
+        self._uuids += 1
+        return uuid5(NAMESPACE_URL, f"dida:{self.idempotency_key}/{self._uuids}")
+
+    @cached_property
+    def random(self) -> Random:
+        """A generator that gives the same sequence in every attempt. It is predictable: do not use it for secrets."""
+        return Random(self.idempotency_key)
+
+    @property
+    def cancelled(self) -> bool:
+        """True once the run was cancelled or this attempt has timed out. Long loops should check it and return."""
+        self._link.sync()
+        return self._link.ended
+
+    def progress(self, done: float, total: float | None = None) -> None:
+        """Report progress, which shows in the run's status. It is cheap enough to call in a loop."""
+        try:
+            self._link.progress = _number(done), None if total is None else _number(total)
+        except (TypeError, ValueError, OverflowError):
+            raise InvalidValue(f"progress takes finite numbers, not {done!r} and {total!r}") from None
+        self._link.sync()
+
+
+def _number(value: float) -> float:
+    return int(value) if int(value) == value else float(value)
+
+
+class Context(BaseContext):
+    """The optional first parameter of a `def` operator."""
+
+    storage: Storage
+
+    @property
+    def state(self) -> State:
+        """The records as typed values."""
+        return State(self.storage.call)
+
+
+class AsyncContext(BaseContext):
+    """The optional first parameter of an `async def` operator, which awaits the calls of `state` and `storage`."""
+
+    storage: AsyncStorage
+
+    @property
+    def state(self) -> AsyncState:
+        """The records as typed values."""
+        return AsyncState(self.storage.call)

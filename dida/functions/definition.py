@@ -1,0 +1,191 @@
+"""`@dida.operator`: marks a function, and makes the operator class that workers run for it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
+
+from dida.errors import InvalidValue, NonRetryable, UserError
+from dida.functions.context import AsyncContext, Context
+from dida.functions.encoding import Codec, codec, encode, to_json
+from dida.functions.link import StepLink
+from dida.functions.signature import Signature
+from dida.records import is_class_name
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+BACKOFF = 0.1
+"""A function's default pause before its first retry, in seconds."""
+MAX_BACKOFF = 60.0
+"""A function's default for the longest pause between retries, in seconds."""
+
+
+class Options(TypedDict, total=False):
+    """The options of `operator`."""
+
+    name: str
+    timeout: float
+    retries: int
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    backoff: float
+    max_backoff: float
+    isolation: Literal["thread", "process"]
+    pass_env: Sequence[str]
+    engine: Literal["dask", "ray"]
+    loop: Literal["asyncio", "twisted"]
+
+
+@overload
+def operator(function: F, /, **options: Unpack[Options]) -> F: ...
+@overload
+def operator(**options: Unpack[Options]) -> Callable[[F], F]: ...
+def operator(function: Any = None, /, **options: Any) -> Any:
+    """Make a function an operator. It remains an ordinary function that you can call and test.
+
+    :param name: the operator's name; by default the function's.
+    :param timeout: seconds for one attempt; by default the worker's ``--operator-timeout``.
+    :param retries: how often a failed attempt is repeated.
+    :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
+    :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
+    :param isolation: ``"process"`` runs each attempt in its own process, which gets the secrets in ``pass_env``.
+    :param engine: ``"dask"`` or ``"ray"`` runs it on that cluster.
+    :param loop: ``"twisted"`` runs an ``async def`` on the reactor instead of asyncio.
+    :raises TypeError: for an unknown option, or for anything but a function.
+    """
+    if unknown := options.keys() - Options.__annotations__.keys():
+        raise TypeError(f"dida.operator has no option {min(unknown)}: choose from {', '.join(Options.__annotations__)}")
+    if function is None:
+        return lambda function: operator(function, **options)
+    function.__dida__ = Definition(function, options)
+    return function
+
+
+class Definition:
+    """A decorated function. Its annotations are resolved on first use, when all that they name exists."""
+
+    def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
+        if not inspect.isfunction(inspect.unwrap(function)):
+            raise TypeError(f"dida.operator is for functions, not {function!r}: give options by name, as in name='x'")
+        self.function = function
+        self.options = dict(options)
+        self.name: str = self.options.pop("name", function.__name__)
+        if not is_class_name(self.name):
+            raise TypeError(f"invalid operator name {self.name!r}: use letters, digits and underscores")
+        given = self.options.get("retry_on", BaseException)
+        kinds = self.options["retry_on"] = tuple(given) if isinstance(given, list | tuple | set) else (given,)
+        if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+            raise TypeError(f"retry_on of {self.name} must be an exception class or a tuple of them, not {given!r}")
+        if not all(isinstance(self.options.get(name, 0), int | float) for name in ("backoff", "max_backoff")):
+            raise TypeError(f"backoff and max_backoff of {self.name} must be numbers of seconds")
+
+    @cached_property
+    def signature(self) -> Signature:
+        """Raises UserError if it is not supported."""
+        return Signature(self.function, self.name)
+
+    @cached_property
+    def kind(self) -> type[Any]:
+        """The operator class. Raises UserError if the function cannot be an operator."""
+        members = {"backoff": BACKOFF, "max_backoff": max(MAX_BACKOFF, self.options.get("backoff", 0)), **self.options}
+        asynchronous = inspect.iscoroutinefunction(self.function)
+        loop = members.pop("loop", "asyncio" if asynchronous else "")
+        members |= {"loop": "" if loop == "twisted" else loop, "__module__": self.function.__module__}
+        base = _AsyncOperator if asynchronous else FunctionOperator
+        return type(self.name, (base,), {**members, "signature": self.signature, "definition": self})
+
+    def describe(self) -> dict[str, Any]:
+        """Return the signature, the docstring's first line, and the JSON Schemas of input and output."""
+        return {
+            "signature": self.signature.text,
+            "summary": (inspect.getdoc(self.function) or "").partition("\n")[0],
+            "schema": {"input": self.signature.input.schema, "output": self.signature.result.schema},
+        }
+
+
+class FunctionOperator:
+    """The base of the operator classes of functions."""
+
+    definition: Definition
+    signature: Signature
+    link: StepLink
+    retry_on: tuple[type[BaseException], ...]
+    max_backoff: float
+
+    def configure_storage(self, storage: Any) -> None:
+        self._storage = storage
+
+    def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
+        return self.signature.result.encode(self._call(Context, meta, input, previous_output), "result")
+
+    def _call(self, context: type[Context | AsyncContext], meta: Any, input: str, previous_output: str) -> Any:
+        text = previous_output if meta.position else input
+        if self.signature.has_context:
+            return self.signature.call(text, context(meta.run, meta.position, input, self._storage, self.link))
+        return self.signature.call(text)
+
+
+class _AsyncOperator(FunctionOperator):
+    async def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
+        return self.signature.result.encode(await self._call(AsyncContext, meta, input, previous_output), "result")
+
+
+def instantiate(kind: type[Any], storage: object, link: StepLink) -> Any:
+    """Return an operator, of a class or a function, that is ready for `process_record`."""
+    made = kind()
+    if isinstance(made, FunctionOperator):
+        made.link = link
+    made.configure_storage(storage)
+    return made
+
+
+def is_final(kind: type[Any], problem: BaseException) -> bool:
+    """Return True if an operator's exception is not to be retried."""
+    retry_on = kind.retry_on if issubclass(kind, FunctionOperator) else BaseException
+    return isinstance(problem, NonRetryable | InvalidValue) or not isinstance(problem, retry_on)
+
+
+class Stop(Exception):
+    """Raise it to end a chain early and successfully, with `value` as the run's output."""
+
+    def __init__(self, value: object = None) -> None:
+        super().__init__(value)
+        self.value = value
+        self.output = encode(value, "the value of dida.Stop")
+
+
+def definition_of(function: object) -> Definition:
+    """Return the definition of a decorated function. Raises UserError for anything else."""
+    found = getattr(function, "__dida__", None)
+    if not isinstance(found, Definition):
+        name = getattr(function, "__name__", repr(function))
+        raise UserError(f"{name} is not an operator: decorate the function with @dida.operator")
+    return found
+
+
+def definition_in(module: object, name: str) -> Definition | None:
+    """Return the module's decorated function with that operator name, if it has one."""
+    found = (inspect.getattr_static(each, "__dida__", None) for each in list(vars(module).values()) if callable(each))
+    named = [each for each in found if isinstance(each, Definition) and each.name == name]
+    return next((each for each in named if each.function.__module__ == vars(module)["__name__"]), None)
+
+
+def name_of(target: object) -> str:
+    """Return the operator name of a function, a class or a name."""
+    if isinstance(target, type):
+        return target.__name__
+    return definition_of(target).name if callable(target) else target  # type: ignore[return-value]
+
+
+def encode_call(target: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, Codec]:
+    """Return the input of a call, and the codec of its result. Without a function, the types are not known."""
+    if not isinstance(target, str | type):
+        signature = definition_of(target).signature
+        return signature.encode(args, kwargs), signature.result
+    if args and kwargs:
+        raise InvalidValue(f"to call {name_of(target)} by name, give its arguments all by position or all by keyword")
+    result = codec(str if isinstance(target, type) else Any)
+    if len(args) == 1:
+        return encode(args[0], "the argument"), result
+    return to_json(args or kwargs, "the arguments") if args or kwargs else "", result

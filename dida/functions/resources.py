@@ -1,0 +1,126 @@
+"""`@dida.resource`: values that are made once per process, such as connection pools and models."""
+
+from __future__ import annotations
+
+import atexit
+import inspect
+import os
+import sys
+import threading
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import suppress
+from contextvars import Context
+from functools import partial, update_wrapper
+from typing import Any, Generic, TypeVar, overload
+
+T = TypeVar("T")
+
+CLOSE_TIMEOUT = 5.0
+"""Seconds that an asynchronous resource gets to close."""
+
+_open: list[Resource[Any]] = []
+"""The resources that this process has made, oldest first."""
+
+
+class Resource(Generic[T]):
+    """Call it to get its value. If making the value raises, the next call tries again."""
+
+    def __init__(self, factory: Callable[[], Any]) -> None:
+        update_wrapper(self, factory)
+        self._factory = factory
+        self.asynchronous = inspect.iscoroutinefunction(factory) or inspect.isasyncgenfunction(factory)
+        self._lock = threading.RLock()
+        self._values: dict[Any, Any] = {}
+        """By process id; for an asynchronous factory, its task by event loop."""
+        self._closers: list[tuple[int, Callable[[], object]]] = []
+
+    def __call__(self) -> T:
+        value: Any = self._awaited() if self.asynchronous else self._get()
+        return value  # type: ignore[no-any-return]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Resource, (self._factory,)  # an engine's subtask makes its own value
+
+    def _get(self) -> Any:
+        with self._lock:
+            if os.getpid() not in self._values:
+                made = self._factory()
+                yields = inspect.isgeneratorfunction(self._factory)
+                self._values[os.getpid()] = next(made) if yields else made
+                self._opened(partial(next, made, None) if yields else getattr(made, "close", None))
+            return self._values[os.getpid()]
+
+    async def _awaited(self) -> Any:
+        import asyncio
+
+        async def make() -> Any:
+            made = self._factory()
+            value = await (anext(made) if inspect.isasyncgen(made) else made)
+
+            async def close() -> None:
+                end: Any = getattr(value, "aclose", None) or getattr(value, "close", lambda: None)
+                if inspect.isawaitable(ended := anext(made, None) if inspect.isasyncgen(made) else end()):
+                    await ended
+
+            self._opened(
+                lambda: loop.is_running() and asyncio.run_coroutine_threadsafe(close(), loop).result(CLOSE_TIMEOUT)
+            )
+            return value
+
+        loop = asyncio.get_running_loop()
+        task = self._values.get(loop)
+        if task is None or (task.done() and (task.cancelled() or task.exception())):
+            # In an empty context, or it and its own tasks would be cancelled when the calling step ends.
+            task = self._values[loop] = Context().run(loop.create_task, make())
+        return await asyncio.shield(task)
+
+    def _opened(self, close: object) -> None:
+        _open.append(self)
+        if callable(close):
+            self._closers.append((os.getpid(), close))
+
+    @property
+    def outdated(self) -> bool:
+        """True if the module that defines it has been reloaded or removed."""
+        factory = inspect.unwrap(self._factory)
+        return getattr(sys.modules.get(factory.__module__), "__dict__", None) is not factory.__globals__
+
+    def close(self) -> None:
+        """Run the rest of the generator, or call the value's `close`. The next call makes a new value."""
+        with self._lock:
+            closers, self._closers, self._values = self._closers, [], {}
+        for pid, close in closers:
+            if pid == os.getpid():
+                close()
+
+
+@overload
+def resource(factory: Callable[[], AsyncIterator[T]], /) -> Resource[Awaitable[T]]: ...
+@overload
+def resource(factory: Callable[[], Iterator[T]], /) -> Resource[T]: ...
+@overload
+def resource(factory: Callable[[], T], /) -> Resource[T]: ...
+def resource(factory: Callable[[], Any], /) -> Resource[Any]:
+    """Evaluate a function once per worker process, on first use. Await the call if it is an ``async def``.
+
+    On reload and shutdown, a generator is resumed after its ``yield``; a returned value's ``close()`` is called.
+    """
+    return Resource(factory)
+
+
+def open_resources() -> list[Resource[Any]]:
+    """Return the resources that have a value in this process, oldest first."""
+    return list(_open)
+
+
+@atexit.register
+def close_resources(some: list[Resource[Any]] | None = None) -> None:
+    """Close these resources, or all, newest first. One that fails is reported on standard error."""
+    for each in reversed(open_resources() if some is None else some):
+        try:
+            with suppress(ValueError):  # another thread was first
+                _open.remove(each)
+            each.close()
+        except Exception:  # noqa: BLE001 - it is the user's code
+            traceback.print_exc()

@@ -1,0 +1,119 @@
+"""The records as typed values. Every change is a compare-and-swap, so all of them are ordered."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from copy import deepcopy
+from typing import Any, TypeVar, overload
+
+from dida.errors import NO_SUCH_RECORD, DidaError, Unavailable
+from dida.functions.encoding import codec, encode
+from dida.records import Record
+from dida.wire.messages import Create, Delete, Read, Replace, Request
+
+T = TypeVar("T")
+D = TypeVar("D")
+
+REQUIRED: Any = ...
+"""In place of a default: a missing record is an error."""
+MAX_CONFLICTS = 10_000
+"""The most compare-and-swaps that one change may lose to others."""
+
+
+def finish(work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine that only awaits blocking calls, and so never suspends."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+    return result
+
+
+class AsyncState:
+    """`State` for coroutines: the same methods, awaited."""
+
+    def __init__(self, call: Callable[[Request], Awaitable[Any]]) -> None:
+        self._call = call
+
+    @overload
+    async def get(self, key: str, type: type[T]) -> T: ...
+    @overload
+    async def get(self, key: str, type: type[T], default: D) -> T | D: ...
+    @overload
+    async def get(self, key: str, type: Any = ..., default: Any = ...) -> Any: ...
+    async def get(self, key: str, type: Any = Any, default: Any = REQUIRED) -> Any:
+        """See `State.get`."""
+        record = await self._read(key, default)
+        return default if record is None else codec(type).decode(record.value, f"value of {key!r}")
+
+    async def set(self, key: str, value: object) -> None:
+        """See `State.set`."""
+        text = encode(value, f"the value for {key!r}")
+        await self._change(key, None, lambda record: (text, None))
+
+    async def delete(self, key: str) -> bool:
+        """See `State.delete`."""
+        return await self._call(Delete(key)) is not None
+
+    async def update(self, key: str, type: type[T], fn: Callable[[T], T], default: T = REQUIRED) -> T:
+        """See `State.update`."""
+        annotation: Any = type
+        values, what = codec(annotation), f"value of {key!r}"
+
+        def change(record: Record | None) -> tuple[str, T]:
+            new = fn(deepcopy(default) if record is None else values.decode(record.value, what))
+            return values.encode(new, f"new {what}"), new
+
+        return await self._change(key, default, change)
+
+    async def _change(self, key: str, default: object, change: Callable[[Record | None], tuple[str, T]]) -> T:
+        for _ in range(MAX_CONFLICTS):
+            record = await self._read(key, default)
+            text, result = change(record)
+            if await self._call(Create(key, text) if record is None else Replace(key, record.version, text)):
+                return result
+        raise Unavailable(f"others changed {key!r} first {MAX_CONFLICTS} times: spread the updates over more keys")
+
+    async def _read(self, key: str, default: object) -> Record | None:
+        try:
+            record: Record = await self._call(Read(key))
+        except DidaError as problem:
+            if problem.code != NO_SUCH_RECORD or default is REQUIRED:
+                raise
+            return None
+        return record
+
+
+class State:
+    """The records as typed values: `ctx.state` in an operator, `d.state` on a client.
+
+    A `str` is stored as it is, anything else as JSON. A value that does not fit its type raises `InvalidValue`.
+    """
+
+    def __init__(self, call: Callable[[Request], Any]) -> None:
+        async def awaitable(request: Request) -> Any:
+            return call(request)
+
+        self._state = AsyncState(awaitable)
+
+    @overload
+    def get(self, key: str, type: type[T]) -> T: ...
+    @overload
+    def get(self, key: str, type: type[T], default: D) -> T | D: ...
+    @overload
+    def get(self, key: str, type: Any = ..., default: Any = ...) -> Any: ...
+    def get(self, key: str, type: Any = Any, default: Any = REQUIRED) -> Any:
+        """Return a record's value. If there is none, return `default`, or raise no-such-record without one."""
+        return finish(self._state.get(key, type, default))
+
+    def set(self, key: str, value: object) -> None:
+        """Store a value."""
+        finish(self._state.set(key, value))
+
+    def delete(self, key: str) -> bool:
+        """Delete a record. Return False if there was none."""
+        return finish(self._state.delete(key))
+
+    def update(self, key: str, type: type[T], fn: Callable[[T], T], default: T = REQUIRED) -> T:
+        """Atomically replace a value with `fn(value)` and return the result. `fn` runs again after a conflict."""
+        return finish(self._state.update(key, type, fn, default))

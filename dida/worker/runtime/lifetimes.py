@@ -1,0 +1,50 @@
+"""When a worker closes resources: after a reload, once the steps that may use them have ended, and at shutdown."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from threading import Thread
+from typing import Any
+
+from dida.functions.resources import CLOSE_TIMEOUT, Resource, close_resources, open_resources
+
+
+class ResourceLifetimes:
+    """All methods run on the reactor's thread; the closing, which is the user's code, does not."""
+
+    def __init__(self) -> None:
+        self._running: set[object] = set()
+        self._retired: dict[Resource[Any], set[object]] = {}
+        """Outdated resources, each with the attempts that were running when that was noticed."""
+
+    def enter(self, attempt: object) -> None:
+        """Note that an attempt begins."""
+        self._running.add(attempt)
+
+    def leave(self, attempt: object) -> None:
+        """Note that an attempt has ended."""
+        self._running.discard(attempt)
+        if self._retired:
+            self.look()
+
+    def look(self) -> None:
+        """Close the resources of reloaded code that no step can be using."""
+        for each in open_resources():
+            if each.outdated and each not in self._retired:
+                self._retired[each] = set(self._running)
+        unused = [each for each, users in self._retired.items() if users.isdisjoint(self._running)]
+        for each in unused:
+            del self._retired[each]
+        _close(unused, 0.0)
+
+    def stop(self) -> None:
+        """Close all resources."""
+        _close(open_resources(), CLOSE_TIMEOUT)
+
+
+def _close(resources: list[Resource[Any]], wait: float) -> None:
+    if resources:
+        with suppress(RuntimeError):  # no more threads: they stay open until the next look
+            thread = Thread(target=close_resources, args=(resources,), daemon=True)
+            thread.start()
+            thread.join(wait)
