@@ -7,8 +7,10 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).parent.parent
@@ -195,3 +197,9 @@ def test_what_a_node_loads(node: str) -> None:
     rooms = {name.split(".")[1] for name in loaded if name.count(".") > 1 and name.startswith("dida.")}
     assert rooms == NODES[node]
     assert not HEAVY.intersection(loaded)
+
+
+def test_there_is_no_import_cycle():
+    """Imports inside functions and for type checking count, too."""
+    graph = grimp.build_graph("dida", cache_dir=None)
+    TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
-from attrs import define
 
 from dida import errors
 from dida.chains.journal import MAX_CALLS, Call, History
@@ -21,36 +20,11 @@ from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
 from dida.simulate.operators import CHANCE, PROGRAMS, RETRIES, Raised
+from dida.simulate.runs import Done, Process, SimulatedRuns
 from dida.timestamps import merged
 from dida.versions import Version
 from dida.wire.grammar import epoch_in
 from dida.wire.messages import Error, Fence, Fenced, No, Ok, Read, Reply, Request, UpdateIf, Write
-
-if TYPE_CHECKING:
-    from dida.simulate.runs import Process, SimulatedRuns
-
-AGAIN = 0.1
-"""Pause before a message is sent again, in seconds."""
-
-
-@define
-class Done:
-    """A call of an execution, with its result."""
-
-    number: int
-    verb: str
-    key: str
-    version: Version | None
-    value: str | None
-    """What it has read or found; None of an update."""
-    free: bool = False
-    """True if it may have been executed at any time: a read of a version that the run had seen before."""
-    asked: str = ""
-    """The new value, of an update."""
-
-
-def result_of(done: Done) -> str:
-    return f"{done.version} {done.value}"
 
 
 class Execution:

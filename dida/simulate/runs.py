@@ -35,11 +35,11 @@ from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError, Unreachable
 from dida.replication.store import Store
-from dida.simulate.execution import AGAIN, Done, Execution, result_of
 from dida.simulate.network import Cluster
 from dida.simulate.node import Node
 from dida.simulate.operators import CHANCE, INITIAL, PROGRAMS
 from dida.simulate.plan import NEVER, Plan
+from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
 from dida.wire.runs import DONE, GOING_ON
@@ -54,6 +54,28 @@ LOSS = 0.5
 RUN_DEADLINE = 60.0
 
 # --- processes ----------------------------------------------------------------------------------
+AGAIN = 0.1
+"""Pause before a message is sent again, in seconds."""
+
+
+@define
+class Done:
+    """A call of an execution, with its result."""
+
+    number: int
+    verb: str
+    key: str
+    version: Version | None
+    value: str | None
+    """What it has read or found; None of an update."""
+    free: bool = False
+    """True if it may have been executed at any time: a read of a version that the run had seen before."""
+    asked: str = ""
+    """The new value, of an update."""
+
+
+def result_of(done: Done) -> str:
+    return f"{done.version} {done.value}"
 
 
 @define(eq=False)
@@ -106,7 +128,16 @@ def _reply(answer: Callable[[], Reply]) -> Reply:
 class SimulatedRuns:
     """The scheduler, the workers and the runs of one simulation."""
 
-    def __init__(self, clusters: Sequence[Cluster], plan: Plan, rng: Random, wrong: list[str]) -> None:
+    def __init__(
+        self,
+        clusters: Sequence[Cluster],
+        plan: Plan,
+        rng: Random,
+        wrong: list[str],
+        execute: Callable[[SimulatedRuns, Process, Execute], None],
+    ) -> None:
+        """`execute` starts a step on a worker."""
+        self._execute = execute
         self.clusters = clusters
         self.cluster = clusters[0]
         """Whose clock this is."""
@@ -478,7 +509,7 @@ class SimulatedRuns:
         meta = replace(request.meta, versions=dict(request.meta.versions), after=dict(request.meta.after))
         reply, todo = self.states[worker.name].on_execute(replace(request, meta=meta))
         if isinstance(todo, Execute):
-            Execution(self, worker, todo).resume()
+            self._execute(self, worker, todo)
         elif todo is not None:
             self.report(worker, todo)
         return reply

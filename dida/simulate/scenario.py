@@ -18,6 +18,7 @@ from typing import Any
 from dida.replication.replica import Replica
 from dida.simulate.clients import Clients
 from dida.simulate.events import Storm
+from dida.simulate.execution import Execution
 from dida.simulate.faults import Faults
 from dida.simulate.network import Beside, Cluster, Network
 from dida.simulate.node import Node
@@ -54,7 +55,9 @@ class Simulation:
         self.clients = Clients(self.cluster, self.plan, dice, fast, self.wrong)
         self.faults = [Faults(self.cluster, self.plan, Random(f"{seed} faults"))]
         self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
-        self.runs = SimulatedRuns(self.clusters, self.plan, Random(f"{seed} runs"), self.wrong)
+        self.runs = SimulatedRuns(
+            self.clusters, self.plan, Random(f"{seed} runs"), self.wrong, lambda *step: Execution(*step).resume()
+        )
         for cluster in self.clusters:
             cluster.disks = self.plan.disks
             cluster.on_reply = self._replied
