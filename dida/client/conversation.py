@@ -35,6 +35,7 @@ from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.results import NodeInfo, OperatorInfo, RunInfo, RunPage, WorkerInfo
 from dida.client.sessions import CausalContext, RequestIds
 from dida.errors import FORBIDDEN, TLS_REQUIRED, BadRequest, DidaError, Unavailable, Unreachable, UserError
+from dida.placement import Shards
 from dida.records import Change, Page
 from dida.timestamps import Timestamp
 from dida.wire.grammar import structure
@@ -46,6 +47,8 @@ from dida.wire.messages import (
     Request,
     Status,
     System,
+    View,
+    Watch,
     expect_ok,
 )
 from dida.wire.runs import (
@@ -429,11 +432,23 @@ class Conversation:
     def _list(self, start: str, limit: int, prefix: str) -> Call[Page]:
         if self.nodes.replicas.unknown:
             yield from self.find()
+        yield from self._find_shards()
         pages = []
         for group in self.nodes.replicas.apart():
             operation = ListOperation(group, self.seen, start, self._now() + self.deadline, limit, prefix, True)
             pages.append((yield from self._carry_out(operation)))
         return joined(pages, limit)
+
+    def _find_shards(self) -> Call[None]:
+        """Ask a storage node how the keys are sharded, which `system` does not say."""
+        replicas = self.nodes.replicas
+        for member in replicas.order("", self._now()):
+            try:
+                reply = yield Ask(member.address, Watch(), min(FIND, self.deadline))
+                replicas.groups = Shards.told(structure(expect_ok(reply).object, View).groups)
+                return
+            except DidaError:
+                replicas.suspect(member, self._now() + SUSPICION)
 
     def changes(self, key: str, after: Timestamp | None) -> Call[tuple[list[Change], Timestamp]]:
         """Return the changes of `key` (`P*`: of all keys that begin with P) after what `after` covers, as soon as there

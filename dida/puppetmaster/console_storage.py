@@ -73,7 +73,6 @@ class ConsoleStorage:
         client = self.client()
         talk = Conversation(None, "", client.reactor.seconds, client.deadline)
         talk.nodes.replicas, talk.seen = ReplicaDirectory(client.replicas.living), client.seen
-        talk.nodes.replicas.groups = client.replicas.groups
         return talk
 
     async def page(self, start: str, prefix: str) -> Page:

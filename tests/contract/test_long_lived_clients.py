@@ -203,3 +203,15 @@ def test_the_console_has_every_record_verb(whole, tmp_path):
         "listed 1 record",
         "changed c/2 -> x",
     }, done.stdout
+
+
+def test_a_listing_covers_every_shard(tmp_path):
+    sharded = Whole(tmp_path, storage=("--replication-factor", "1"))
+    try:
+        with dida.connect(f"localhost:{sharded.port}") as d:
+            keys = [f"k{number:02}" for number in range(20)]
+            for key in keys:
+                d.storage.write(key, "")
+            assert list(d.storage.records().records) == keys
+    finally:
+        sharded.end()
