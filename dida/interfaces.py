@@ -34,7 +34,7 @@ class IStorage(Interface):
     Every call may raise `dida.errors.DidaError`; its `code` names the problem.
     """
 
-    deadline = Attribute("time-out for one call, in seconds")
+    deadline = Attribute("timeout for one call, in seconds")
 
     def read(key, version=None):  # type: ignore[no-untyped-def] # noqa: N805
         """Return the newest `Record`, or that `Version` of it. Errors: no-such-record and no-such-version."""

@@ -51,7 +51,7 @@ MAX_VALUES = 4 * 2**20
 """Length of the entries of a run, in bytes, from which on the journal has no values, only their hashes."""
 MAX_JOURNAL = 8 * 2**20
 """Length of the entries of a run, in bytes, from which on there are no more."""
-TOO_MUCH = "it has read too much for its journal"
+TOO_MUCH = "it read more than its journal can hold"
 CALLS = {"r": "read", "w": "write", "c": "update_if_value_is", "v": "replace", "a": "create", "d": "delete"}
 """The storage call of each verb."""
 SWAPS = "cvad"
@@ -98,7 +98,7 @@ def decoded(entries: str) -> list[tuple[Any, ...]]:
     except (ValueError, RecursionError):
         found = [()]
     if not all(map(_is_entry, found)):
-        raise Hole("its journal can't be read: somebody else has written updates under its id")
+        raise Hole("its journal can't be read: another client wrote updates under its id")
     return found
 
 

@@ -274,7 +274,7 @@ class Leaving(Request, frozen=True):
 
     usage: ClassVar[str] = "leaving WORKER"
     speaks_for: ClassVar[str] = "worker"
-    about: ClassVar[str] = "from a worker that is drained: no more operators for it"
+    about: ClassVar[str] = "from a draining worker: send it no more steps"
     worker: Name
     permission: ClassVar[Permission] = Permission.NODE
 
@@ -347,7 +347,7 @@ SCHEDULER = (
 
 class CancelStep(Request, frozen=True):
     usage: ClassVar[str] = "cancel RUN"
-    about: ClassVar[str] = "cancel the steps of that run, and begin no more of them"
+    about: ClassVar[str] = "cancel the run's steps and start no more"
     run: Name
     permission: ClassVar[Permission] = Permission.NODE
 

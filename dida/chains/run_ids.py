@@ -64,7 +64,7 @@ class RunIds:
             name = computed(id, input, operators, application)
             return name if name in self._forgotten else None
         if not run.is_of(input, operators, application):
-            text = f"run {run.id} has that id, with another input, chain or application: give this one another id"
+            text = f"run {run.id} has that id, with a different input, chain or application: use another id"
             raise DidaError(ID_IN_USE, id, text)
         return run.id
 

@@ -113,7 +113,7 @@ class Runs(RunIndex):
         it.
         """
         if self.full:
-            raise Unavailable(f"{self.keep} runs are going on already: try again later, or raise --keep-runs")
+            raise Unavailable(f"{self.keep} runs are already running: try again later, or raise --keep-runs")
         chain, why = self._route(operators, workers)
         self.started += 1
         run = RunRecord(
@@ -408,7 +408,7 @@ class Runs(RunIndex):
         if not borne_out and run.state == GOING_ON:
             self.anew(run)
             run.progress = now
-            run.unsent = "its outcome was that of an execution that was superseded"
+            run.unsent = "its outcome came from a superseded execution"
 
     def on_superseded(self, id: str, by: Epoch, now: float) -> None:
         """Note that an execution was refused because of the epoch `by`; begin another if that is not known here."""
@@ -417,7 +417,7 @@ class Runs(RunIndex):
             self.anew(run, by)
             run.sealed = False
             run.progress = now
-            run.unsent = "its execution was superseded by one that is not known here"
+            run.unsent = "its execution was superseded by an unknown one"
 
     def on_returned(self, id: str, position: int, round: int, now: float, epoch: Epoch = FIRST) -> None:
         """Go back to the step at `position`: updates were lost."""
@@ -459,7 +459,7 @@ class Runs(RunIndex):
             epoch, sure = run.epoch, True  # the reply to the same question before did not arrive
         old_epoch = epoch is not None and epoch < run.epoch
         if run.state != GOING_ON or round < run.round or (round == run.round and done) or old_epoch:
-            raise DidaError(SUPERSEDED, f"run {id} has ended, or goes on elsewhere")
+            raise DidaError(SUPERSEDED, f"run {id} has ended or moved to another worker")
         if round > run.round:
             self._go_back(run, position, round)
         old = run.chain[position]
@@ -511,7 +511,7 @@ class Runs(RunIndex):
             del self.doubts[id]
             if id in self._going_on and not (run := self._going_on[id]).unsent:
                 self.anew(run)
-                run.unsent = "nobody has reported that its worker has it"
+                run.unsent = "no worker confirmed that it has the step"
                 found.append(run)
         return found
 
@@ -553,7 +553,9 @@ class Runs(RunIndex):
         if text and run.state == GOING_ON and position < len(run.chain):
             run.printed.pop(position, None)
             room = MAX_PRINTED - sum(map(len, run.printed.values()))
-            run.printed[position] = text if len(text) <= room else f"{text[: max(0, room)]}… more than a run may print"
+            run.printed[position] = (
+                text if len(text) <= room else f"{text[: max(0, room)]}… truncated at the run's output limit"
+            )
 
     def on_ended(
         self,

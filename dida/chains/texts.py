@@ -42,7 +42,9 @@ def output_of(returned: object) -> str:
     except UnicodeEncodeError:
         raise NotAnOutput("returned text that can't be encoded as UTF-8 (half a surrogate pair)") from None
     if size > MAX_OUTPUT:
-        raise NotAnOutput(f"returned {size} bytes, more than the {MAX_OUTPUT} of an output: write it into the storage")
+        raise NotAnOutput(
+            f"returned {size} bytes, more than the {MAX_OUTPUT} of an output: store it and return its key"
+        )
     return text
 
 

@@ -29,7 +29,7 @@ with_url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the
 
 def asks(command: F) -> F:
     """Give a command the options of all that ask a running system."""
-    form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="form of the output")
+    form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
     return with_url(form(command))
 
 

@@ -13,7 +13,10 @@ _FOLDER = click.argument("folder", type=click.Path(exists=True, file_okay=False,
 @_FOLDER
 @click.argument("file", type=click.Path(path_type=Path))
 def backup(folder: Path, file: Path) -> None:
-    """Save the records of a storage node's data FOLDER in FILE. The node may run."""
+    """Back up a storage node's data FOLDER to FILE.
+
+    The node can keep running.
+    """
     from dida.disk import archive
 
     saved = archive.backup(folder, file)
@@ -29,23 +32,23 @@ def _warn(id: str, older: str) -> None:
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.argument("folder", type=click.Path(path_type=Path))
-@click.option("--id", help="id of the node that will use the folder (default: that of the backup)")
-@click.option("--replica", type=click.IntRange(0), help="its replica number (default: that of the backup)")
+@click.option("--id", help="id of the node that will use the directory (default: from the backup)")
+@click.option("--replica", type=click.IntRange(0), help="its replica number (default: from the backup)")
 def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> None:
-    """Make a new data FOLDER from the backup in FILE.
+    """Restore the backup in FILE to a new data FOLDER.
 
-    One node begins with it, the other nodes of its group begin with empty folders.
+    Start one node with it, and the rest of its group with empty directories.
     """
     from dida.disk import archive
 
     made = archive.restore(file, folder, id, replica)
     click.echo(f"{folder} has {made.records:,} records, for storage {made.id} (--replica {made.replica})")
-    click.echo("start that node with --data, and the others of its group with empty folders")
+    click.echo("start that node with --data, and the rest of its group with empty directories")
 
 
 @click.group()
 def data() -> None:
-    """Look at the data folder of a storage node, or begin again with it."""
+    """Inspect or recover a storage node's data directory."""
 
 
 @data.command()
@@ -70,15 +73,15 @@ def show(folder: Path) -> None:
 
 @data.command()
 @_FOLDER
-@click.confirmation_option(prompt="Updates that only other nodes have will be lost. Go on?")
+@click.confirmation_option(prompt="Updates that only other nodes have will be lost. Continue?")
 def force(folder: Path) -> None:
-    """Let the node of a data FOLDER begin alone, when the others that it waits for are lost.
+    """Force a node to start without its lost peers.
 
-    They can only come back with empty folders. The old folder is kept under another name.
+    They can only rejoin with empty directories. The old FOLDER is kept under another name.
     """
     from dida.disk import archive
 
     made, aside = archive.force(folder)
     click.echo(f"{made.id} will begin with {made.records:,} records; the old folder is {aside}")
     _warn(made.id, made.older)
-    click.echo("start the other nodes of its group with empty folders")
+    click.echo("start the rest of its group with empty directories")

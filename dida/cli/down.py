@@ -37,10 +37,10 @@ DISCARDED = "this system was memory-only: its records and runs are discarded"
     help="let unfinished runs finish first, for at most this long (600 if no number is given)",
 )
 def down(wait: float) -> None:
-    """Stop the system that `dida up` started in this directory, and list the runs that this interrupts."""
+    """Stop this directory's system and list interrupted runs."""
     folder = Path(FOLDER).absolute()
     if running_pid(folder) is None:
-        raise UserError("no system of dida up runs in this folder")
+        raise UserError("no system is running in this directory: start one with dida up")
     state = None
     try:
         if (state := read_state(folder)) is not None:

@@ -72,19 +72,20 @@ def _is_free(port: int) -> bool:
 @click.argument("script", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--storage-nodes", type=click.IntRange(1, 99), help="number of storage nodes (default 3)")
 @click.option("--worker-nodes", type=click.IntRange(1, 99), help="number of workers (default 2)")
-@click.option("--operators", type=click.Path(exists=True, file_okay=False), help="folder of operator files")
+@click.option("--operators", type=click.Path(exists=True, file_okay=False), help="directory of operator files")
 @click.option("--data", type=click.Path(file_okay=False), help="directory for persistent data")
 @click.option("--memory", is_flag=True, help="keep data in memory only, even if dida.toml names a data directory")
-@click.option("--ports", type=click.IntRange(1024, 65_000), help="first port (default: 5001, 4001, 2000 and on)")
-@click.option("--http", type=click.IntRange(1, 65_535), help="port of the gateway (default: 8080 and on)")
-@click.option("--tls/--no-tls", default=None, help="certificates for all nodes, and TLS between them")
-@click.option("--open", "browser", is_flag=True, help="open the page in the browser when all nodes are ready")
-@click.option("--detach", is_flag=True, help="return when all nodes are ready; dida down ends them")
+@click.option("--ports", type=click.IntRange(1024, 65_000), help="first port to try (default: 5001, 4001, 2000)")
+@click.option("--http", type=click.IntRange(1, 65_535), help="gateway port (default: the first free one from 8080)")
+@click.option("--tls/--no-tls", default=None, help="issue certificates and use TLS")
+@click.option("--open", "browser", is_flag=True, help="open the dashboard in a browser")
+@click.option("--detach", is_flag=True, help="run in the background; stop it with dida down")
 def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: Any) -> None:
-    """Start a whole system on this machine; Ctrl-C ends it.
+    """Start a local system; Ctrl-C stops it.
 
-    Settings come from dida.toml in this directory, and flags override them. SCRIPT is checked first, and played when
-    the nodes are ready. State and logs are in the folder .dida.
+    Flags override the settings in dida.toml. SCRIPT is checked first, and played once the nodes are ready.
+
+    State and logs are kept in .dida.
     """
     project = _settings(flags, memory)
     options = node_options(project, CONFIG)
@@ -101,7 +102,7 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
     scheduler = f"localhost:{free.take('scheduler')}"
     lines.append(f"scheduler sc1 {scheduler}")
     if project.http and not _is_free(project.http):
-        raise UserError(f"port {project.http} is in use, or may not be used: choose another --http")
+        raise UserError(f"port {project.http} is in use or not permitted: choose another --http")
     gateway = project.http or free.take("http")
     lines.append(f"http g1 localhost:{gateway}")
     if script is not None:
@@ -110,7 +111,7 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
         _go_on_in_background(folder)
     print(os.getpid(), file=lock, flush=True)  # for dida down
     if free.taken:
-        click.echo(f"ports    in use: {' '.join(map(str, free.taken))}; the next ones are taken")
+        click.echo(f"ports    in use: {' '.join(map(str, free.taken))}; using the next free ones")
     words = ["--stay", "--metrics", "0", "--logs", str(folder / "logs"), "--deadline", str(START)]
     words += ["--operators", project.operators] if project.operators else []
     words += ["--data", project.data] if project.data else []
@@ -161,7 +162,7 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
 def _settings(flags: dict[str, Any], memory: bool) -> Project:
     """Return the settings of dida.toml, overridden by the flags that were given."""
     if memory and flags["data"]:
-        raise click.UsageError("--memory and --data exclude each other")
+        raise click.UsageError("--memory and --data are mutually exclusive")
     given = {name: value for name, value in flags.items() if value is not None}
     project = structs.replace(load(Path(CONFIG), Project), **given)
     data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
@@ -226,7 +227,7 @@ def _go_on_in_background(folder: Path) -> None:
         if ended:
             break
         sleep(0.05)  # a file can't be awaited
-    for line in log.read_text().replace("Ctrl-C ends the system.", "dida down ends the system.").splitlines():
+    for line in log.read_text().replace("Ctrl-C stops the system.", "dida down ends the system.").splitlines():
         click.echo(line, err=line.startswith("dida: "))
     sys.exit(os.waitstatus_to_exitcode(status))
 
@@ -262,8 +263,8 @@ def _say_next(own: str | None, gateway: int, certificate: Path | None) -> None:
         (f"curl {url}/v1/nodes", "the same over HTTP"),
     ):
         click.echo(f"  {command:32}  {what}")
-    click.echo(f"The page: http{'s' if certificate is not None else ''}://localhost:{gateway}")
-    click.echo("Ctrl-C ends the system.")
+    click.echo(f"Dashboard: http{'s' if certificate is not None else ''}://localhost:{gateway}")
+    click.echo("Ctrl-C stops the system.")
 
 
 def _end(process: subprocess.Popen[str], folder: Path) -> None:
@@ -300,7 +301,7 @@ def _pass_on(output: IO[str], errors: list[str]) -> None:
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def check(file: Path) -> None:
-    """Report the errors in a script, an application file, or a file of operators; start nothing."""
+    """Check a script, application or operator file for errors."""
     from dida.console.application import Application
 
     if file.suffix == ".py":
@@ -322,7 +323,7 @@ def check(file: Path) -> None:
 @click.argument("script", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--keep", is_flag=True, help="leave the nodes running at the end")
 def play(script: Path, keep: bool) -> None:
-    """Play a script of the puppetmaster, and stop the nodes that it has started."""
+    """Play a puppetmaster script, then stop its nodes."""
     _become_puppetmaster(script, *(["--keep"] if keep else []))
 
 

@@ -81,10 +81,10 @@ class _Main(click.Group):
 @click.option(
     "--tls",
     type=click.Path(exists=True),
-    help="folder with the cluster's ca.pem, or a certificate in it, as tls/alice.pem  [env: DIDA_TLS]",
+    help="directory with the cluster's ca.pem, or a certificate in it such as tls/alice.pem  [env: DIDA_TLS]",
 )
 def main(tls: str | None) -> None:
-    """Chains of operators over replicated state."""
+    """Run Python functions across machines, with replicated state."""
     if tls:
         os.environ["DIDA_TLS"] = os.path.abspath(tls)
 

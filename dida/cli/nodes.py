@@ -41,7 +41,7 @@ def _table(nodes: Sequence[dict[str, Any]], page: Page) -> list[str]:
 @click.command()
 @asks
 def status(url: str | None, form: str) -> None:
-    """Show every node: its state, what it sees, what it did (verb: status)."""
+    """Show each node's state and counters (verb: status)."""
     with system(url) as d:
         nodes = d.status()
     emit(form, {"nodes": nodes}, lambda page: _table(nodes, page), [node["id"] for node in nodes], "nodes")
@@ -50,7 +50,7 @@ def status(url: str | None, form: str) -> None:
 @click.command()
 @click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
 def top(url: str | None) -> None:
-    """Show the nodes and the newest runs again and again, until Ctrl-C."""
+    """Monitor nodes and recent runs until Ctrl-C."""
     from dida.console.tables import runs_table
     from dida.protocols.clock import sleep
     from dida.wire.runs import ListRuns
@@ -68,7 +68,7 @@ def top(url: str | None) -> None:
 @click.command()
 @asks
 def workers(url: str | None, form: str) -> None:
-    """List the workers, and how many steps each executes (verb: workers)."""
+    """List workers and their active steps (verb: workers)."""
     from dida.console.tables import table
 
     with system(url) as d:
@@ -112,7 +112,7 @@ def operators(url: str | None, form: str) -> None:
 @click.argument("worker")
 @asks
 def drain(worker: str, url: str | None, form: str) -> None:
-    """Let a worker finish its steps, and get no further ones (verb: drain)."""
+    """Stop a worker after its current steps (verb: drain)."""
     from dida.wire.runs import Drain
 
     with system(url) as d:
@@ -121,5 +121,5 @@ def drain(worker: str, url: str | None, form: str) -> None:
             known = ", ".join(id for id, node in nodes.items() if node["role"] == "worker") or "none"
             raise DidaError(NO_SUCH_NODE, worker, f"the workers are {known}")
         reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN))
-    text = "has finished its steps" if reply.words == ("drained",) else "does not finish its steps in time"
+    text = "has finished its steps" if reply.words == ("drained",) else "did not finish its steps in time"
     emit(form, {reply.words[0]: worker}, lambda page: [f"{worker} {text}"], [worker])

@@ -24,7 +24,7 @@ folder = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     default=FOLDER,
     show_default=True,
-    help="folder of the authority and its certificates",
+    help="certificate directory",
 )
 file = click.option(
     "--file",
@@ -32,14 +32,14 @@ file = click.option(
     default=TOKENS,
     show_default=True,
     envvar="DIDA_TOKENS",
-    help="file of the tokens",
+    help="token file",
 )
-form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="form of the output")
+form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
 
 
 @click.group()
 def ca() -> None:
-    """Certificates for the nodes and people of a cluster."""
+    """Manage TLS certificates."""
     try:
         import cryptography  # noqa: F401 - only whether it is there
     except ImportError:
@@ -50,7 +50,7 @@ def ca() -> None:
 @click.option("--cluster", default="dida", show_default=True, help="name of the cluster")
 @folder
 def init_(cluster: str, folder: Path) -> None:
-    """Make an authority for a cluster."""
+    """Create a certificate authority."""
     from dida.security.authority import create
 
     made = create(folder, cluster, utc())
@@ -61,7 +61,7 @@ def init_(cluster: str, folder: Path) -> None:
 @click.argument("kind", type=click.Choice(KINDS))
 @click.argument("id")
 @click.option("--host", "hosts", multiple=True, help="name or address at which others reach the node; repeatable")
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="how long it is valid")
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="validity period")
 @folder
 def issue(kind: str, id: str, hosts: tuple[str, ...], days: int, folder: Path) -> None:
     """Issue a certificate for a node, or for a person or program (admin, runner, viewer)."""
@@ -75,12 +75,12 @@ def issue(kind: str, id: str, hosts: tuple[str, ...], days: int, folder: Path) -
 
 @ca.command()
 @click.argument("ids", nargs=-1, metavar="[ID]...")
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="how long they are valid")
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="validity period")
 @folder
 def renew(ids: tuple[str, ...], days: int, folder: Path) -> None:
-    """Issue certificates again, with new keys; without ID those that end within 30 days.
+    """Renew certificates with new keys; by default, those that expire within 30 days.
 
-    Nodes use the new files from the next connection on.
+    Nodes use the new files for new connections.
     """
     from dida.security.authority import issued_in
     from dida.security.authority import renew as renewed
@@ -90,7 +90,7 @@ def renew(ids: tuple[str, ...], days: int, folder: Path) -> None:
     for name in names:
         click.echo(f"{renewed(folder, name, utc(), days)}, valid for {days} days")
     if not names:
-        click.echo("no certificate ends within 30 days")
+        click.echo("no certificate expires within 30 days")
 
 
 @ca.command()
@@ -125,16 +125,16 @@ def show(folder: Path, form: str) -> None:
 
 @click.group()
 def token() -> None:
-    """Tokens for people and programs that have no certificate."""
+    """Manage access tokens."""
 
 
 @token.command("new")
 @click.argument("permission", type=click.Choice([str(each) for each in OF_PEOPLE]))
 @click.argument("name")
-@click.option("--days", type=click.IntRange(1, 3650), help="how long it holds (default: until it is revoked)")
+@click.option("--days", type=click.IntRange(1, 3650), help="validity period (default: until revoked)")
 @file
 def new_(permission: str, name: str, days: int | None, file: Path) -> None:
-    """Make a token and print it: it is written down nowhere else."""
+    """Create a token and print it, this one time only."""
     from dida.security import tokens
 
     until = (utc() + timedelta(days=days)).date().isoformat() if days else tokens.NEVER
@@ -175,9 +175,9 @@ def revoke(name: str, file: Path) -> None:
 @click.argument("node", required=False)
 @with_url
 def shell(node: str | None, url: str | None) -> None:
-    """Type lines to a NODE, by its id or URL (default: the scheduler), as telnet does; help shows the verbs.
+    """Send protocol lines to a node, like telnet.
 
-    A token in DIDA_TOKEN is shown first.
+    NODE is an id or URL (default: the scheduler). Type help for the verbs. DIDA_TOKEN is used if set.
     """
     from dida.client.shell import talk
 

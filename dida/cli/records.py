@@ -45,7 +45,7 @@ def _refused(url: Any, key: str, version: Version | None, expected: str) -> None
 
 @click.command(cls=TakesNumbers)
 @click.argument("key")
-@click.option("--version", "version", type=VERSION, help="that version (default: the newest)")
+@click.option("--version", "version", type=VERSION, help="version to read (default: the newest)")
 @asks
 def get(key: str, version: Version | None, url: str | None, form: str) -> None:
     """Print the value of a record (verb: read)."""
@@ -60,7 +60,10 @@ def get(key: str, version: Version | None, url: str | None, form: str) -> None:
 @click.argument("value")
 @asks
 def put(key: str, value: str, url: str | None, form: str) -> None:
-    """Write a new version of a record (verb: write). A value may begin with a minus sign."""
+    """Write a record (verb: write).
+
+    The value may start with a minus sign.
+    """
     with system(url) as d:
         _written(form, key, d.storage.write(key, value), value)
 
@@ -72,9 +75,12 @@ def put(key: str, value: str, url: str | None, form: str) -> None:
 @click.option("--create", is_flag=True, help="only if there is no record")
 @asks
 def cas(key: str, values: tuple[str, ...], version: Version | None, create: bool, url: str | None, form: str) -> None:
-    """Write NEW if the value is OLD (verbs: updateif, replace, create)."""
+    """Compare and swap: write NEW if the value is OLD.
+
+    Verbs: updateif, replace, create.
+    """
     if create and version is not None:
-        raise click.UsageError("--create and --version exclude each other")
+        raise click.UsageError("--create and --version are mutually exclusive")
     wanted = 1 if create or version is not None else 2
     if len(values) != wanted:
         raise click.UsageError("expected KEY NEW" if wanted == 1 else "expected KEY OLD NEW")
@@ -97,7 +103,10 @@ def cas(key: str, values: tuple[str, ...], version: Version | None, create: bool
 @click.option("--version", "version", type=VERSION, help="only if that is the newest version")
 @asks
 def delete(key: str, version: Version | None, url: str | None, form: str) -> None:
-    """Delete a record. Its older versions can be read for a while (verb: delete)."""
+    """Delete a record (verb: delete).
+
+    Its older versions stay readable for a while.
+    """
     with system(url) as d:
         deleted = d.storage.delete(key, version)
         if deleted is None:
@@ -110,7 +119,7 @@ def delete(key: str, version: Version | None, url: str | None, form: str) -> Non
 @click.argument("key")
 @asks
 def history(key: str, url: str | None, form: str) -> None:
-    """List the kept versions of a record, newest first (verb: versions)."""
+    """List a record's versions, newest first (verb: versions)."""
     from dida.console.tables import table
 
     with system(url) as d:
@@ -124,7 +133,7 @@ def history(key: str, url: str | None, form: str) -> None:
 
 @click.command("list", cls=TakesNumbers)
 @click.argument("prefix", default="")
-@click.option("--limit", type=click.IntRange(1), default=1000, help="the most records that are listed")
+@click.option("--limit", type=click.IntRange(1), default=1000, help="maximum number of records")
 @asks
 def list_(prefix: str, limit: int, url: str | None, form: str) -> None:
     """List the records whose keys begin with PREFIX (verb: list)."""
@@ -153,7 +162,10 @@ def list_(prefix: str, limit: int, url: str | None, form: str) -> None:
 @click.argument("key")
 @asks
 def watch(key: str, url: str | None, form: str) -> None:
-    """Print the changes of a record, or with 'P*' of all whose keys begin with P, until Ctrl-C (verb: watch-key)."""
+    """Follow changes to a record until Ctrl-C (verb: watch-key).
+
+    Use 'P*' for all keys with the prefix P.
+    """
     from dida.console.tables import printable
 
     with system(url) as d:

@@ -75,8 +75,8 @@ def _report(outcome: Outcome, page: Page) -> list[str]:
 @click.argument("input")
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
-@click.option("--key", help="name of the run: the same one starts it once, however often the command is repeated")
-@click.option("--detach", is_flag=True, help="print the run's id, and do not wait for its end")
+@click.option("--key", help="idempotency key: repeating the command starts no second run")
+@click.option("--detach", is_flag=True, help="print the run's id without waiting")
 @click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues")
 @with_deadline
 @asks
@@ -91,9 +91,9 @@ def run(
     url: str | None,
     form: str,
 ) -> None:
-    """Run OPERATORS one after the other on INPUT, and print the last one's output (verb: run).
+    """Run a chain of OPERATORS and print its output (verb: run).
 
-    INPUT `-` is the standard input, `@FILE` a file.
+    INPUT can be `-` for standard input, or `@FILE`.
     """
     chain, application = _chain(operators, app)
     with system(url, deadline=STARTING if timeout is None else min(STARTING, max(1.0, timeout))) as d:
@@ -108,7 +108,7 @@ def run(
                 raise
             raise DidaError(problem.code, f"{problem.words[0]}: dida show {started.id}") from None
         except KeyboardInterrupt:
-            click.echo(f"\nrun {started.id} goes on: dida cancel {started.id} ends it", err=True, nl=False)
+            click.echo(f"\nrun {started.id} is still running: dida cancel {started.id} stops it", err=True, nl=False)
             raise
     if outcome.reason:
         if form in ("json", "ndjson"):
@@ -134,7 +134,7 @@ def _wait(run: Run) -> Outcome:
 @click.argument("inputs")
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
-@click.option("--at-once", type=click.IntRange(1, 1000), default=50, help="runs that go on at a time (default 50)")
+@click.option("--at-once", type=click.IntRange(1, 1000), default=50, help="maximum concurrent runs (default 50)")
 @with_deadline
 @asks
 def map_(
@@ -146,9 +146,9 @@ def map_(
     url: str | None,
     form: str,
 ) -> None:
-    """Run OPERATORS once for each line of the file INPUTS; print the outputs in the order of the lines.
+    """Run OPERATORS on each line of the file INPUTS.
 
-    A summary goes to the standard error, with the lines that have failed.
+    Outputs are printed in input order. Failures and a summary go to standard error.
     """
     from dida.console.data_files import parse_inputs
     from dida.console.tables import counted, printable
@@ -175,7 +175,7 @@ def map_(
                 )
             raise
         except KeyboardInterrupt:
-            click.echo("\nruns that have begun go on: dida runs lists them, dida cancel ends them", err=True, nl=False)
+            click.echo("\nstarted runs continue: dida runs lists them, dida cancel stops them", err=True, nl=False)
             raise
     took = monotonic() - begun
     summary = f"{counted(len(lines), 'run')}, {len(lines) - len(failed)} done, {len(failed) or 'none'} failed"
@@ -214,11 +214,11 @@ def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
 
 
 @click.command()
-@click.option("--state", type=click.Choice(["going on", "done", "failed"]), help="runs in that state")
-@click.option("--app", help="runs of that application")
-@click.option("--operator", help="runs whose chain has that operator")
-@click.option("--since", help="runs that began in that time: 90s, 10m, 1h, 2d")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=20, help="the most runs that are listed (default 20)")
+@click.option("--state", type=click.Choice(["going on", "done", "failed"]), help="filter by state")
+@click.option("--app", help="filter by application")
+@click.option("--operator", help="filter by operator")
+@click.option("--since", help="maximum age: 90s, 10m, 1h, 2d")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=20, help="maximum number of runs (default 20)")
 @asks
 def runs(
     state: str | None, app: str | None, operator: str | None, since: str | None, limit: int, url: str | None, form: str
@@ -250,10 +250,10 @@ def runs(
 
 @click.command()
 @click.argument("run")
-@click.option("--wait", type=click.FloatRange(0), default=0.0, help="seconds to wait for its end (default 0)")
+@click.option("--wait", type=click.FloatRange(0), default=0.0, help="seconds to wait for it to finish (default 0)")
 @asks
 def show(run: str, wait: float, url: str | None, form: str) -> None:
-    """Show what a run has done: each step, what it read, wrote and printed (verb: result)."""
+    """Show a run's steps, records and output (verb: result)."""
     from dida.client.outcomes import Outcome
 
     with system(url) as d:
@@ -280,7 +280,7 @@ def _whole(d: Client, run: str) -> str:
 @click.argument("runs", nargs=-1, required=True, metavar="RUN...")
 @asks
 def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
-    """End runs; what they have written stays (verb: cancel)."""
+    """Cancel runs; their writes remain (verb: cancel)."""
     done: dict[str, bool] = {}
     unknown: list[DidaError] = []
     with system(url) as d:

@@ -104,7 +104,10 @@ def init(folder: Path) -> None:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
-    """Print the completion of dida for a SHELL: eval "$(dida completion bash)"."""
+    """Print a shell completion script.
+
+    Enable it with: eval "$(dida completion bash)"
+    """
     from click.shell_completion import get_completion_class
 
     kind = get_completion_class(shell)

@@ -61,7 +61,7 @@ def claim(folder: Path) -> IO[str]:
     try:
         flock(lock, LOCK_EX | LOCK_NB)
     except BlockingIOError:
-        raise UserError("a system is running here already: dida down ends it") from None
+        raise UserError("a system is already running here: stop it with dida down") from None
     lock.truncate(0)
     for stale in (STATE, STOP_ERRORS):
         (folder / stale).unlink(missing_ok=True)

@@ -186,7 +186,7 @@ async def _open(address: Address, access: Access, protocol: asyncio.Protocol) ->
     try:
         transport, _ = await asyncio.wait_for(made, CONNECT)
     except TimeoutError:
-        raise Unreachable(f"nobody replies at {address}: no connection within {CONNECT:g} s") from None
+        raise Unreachable(f"cannot connect to {address}: no connection within {CONNECT:g} s") from None
     except OSError as problem:
         raise refused(address, problem) from None
     try:

@@ -39,7 +39,7 @@ def decode(gateway: Address, data: bytes) -> Reply:
             return grammar.decode_reply(members["line"].encode())[1]
         code, detail = members["code"], members["detail"]
     except (HTTPException, ValueError, KeyError, TypeError):
-        raise Unavailable(f"what replies at {gateway} is neither a node nor a gateway of DIDA") from None
+        raise Unavailable(f"the server at {gateway} is not a DIDA node or gateway") from None
     if members.get("sent") is False:
         raise Unreachable(detail)
     raise Unavailable(detail) if code == UNAVAILABLE else DidaError(code, detail)

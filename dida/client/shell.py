@@ -21,7 +21,7 @@ def talk(url: str) -> None:
     if typed:
         import readline  # noqa: F401 - gives input() its history and editing
 
-        print(f"connected to {url}; help shows the verbs, quit ends")  # noqa: T201
+        print(f"connected to {url}; help shows the verbs, quit exits")  # noqa: T201
     try:
         while (line := (input("> ") if typed else sys.stdin.readline())) or typed:
             if line.strip():

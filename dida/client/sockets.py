@@ -27,7 +27,7 @@ def refused(address: Address, problem: OSError) -> Unreachable:
         return Untrusted(f"{address} is not a node of this cluster: {message}")
     if reason := getattr(problem, "reason", ""):
         return Unreachable(f"{address} and this client do not agree on TLS: {reason}")
-    return Unreachable(f"nobody replies at {address}: {problem.strerror or problem}")
+    return Unreachable(f"cannot connect to {address}: {problem.strerror or problem}")
 
 
 @contextmanager
@@ -109,7 +109,7 @@ class Connection:
     def _received(self) -> bytes:
         data = self._socket.recv(2**16)
         if not data:
-            raise OSError("the node has closed it")
+            raise OSError("closed by the node")
         return data
 
     @property

@@ -118,7 +118,7 @@ class ShowCommand(Command):
 @frozen
 class CancelCommand(Command):
     usage: ClassVar[str] = "cancel RUN"
-    about: ClassVar[str] = "end a run: it has failed as cancelled; what it has written stays"
+    about: ClassVar[str] = "cancel a run; its writes remain"
     parsers = (fields.node_id,)
     run: str
 
@@ -216,7 +216,7 @@ class RestartCommand(Command):
 @frozen
 class StopCommand(Command):
     usage: ClassVar[str] = "stop ID"
-    about: ClassVar[str] = "shut a node down in order"
+    about: ClassVar[str] = "shut a node down gracefully"
     parsers = (fields.node_id,)
     id: str
 

@@ -55,12 +55,12 @@ DETAILS: dict[str, str] = {
     " members. The delay is the time before an update is sent on, in ms.",
     "worker": "The delay is the time before it forwards a request, in ms.",
     "http": "The URL is for browsers and curl; /v1/openapi.json there describes what it takes.",
-    "client": "The file has lines `operator CLASSNAME SEQ`; it is sought in the current folder, then in pmscripts and"
-    " below it. The result is shown when the run ends; meanwhile you may type other commands.",
+    "client": "The file has lines `operator CLASSNAME SEQ`, and is looked up in the current directory, then under "
+    "pmscripts. You can type other commands while the run is in progress.",
     "run": "Like client, with the names of operators in place of a file.",
-    "map": "A hundred runs go on at a time. Failures are shown with the line of the input, the rest is summed up.",
-    "show": "The beginning of a run's id is enough. A run that goes on is reported when it has ended.",
-    "cancel": "The beginning of a run's id is enough. The current step is abandoned, and no further step begins.",
+    "map": "Up to 100 runs execute concurrently. Failures are shown with their input line, followed by a summary.",
+    "show": "A prefix of the run's id is enough. An unfinished run is shown when it ends.",
+    "cancel": "A prefix of the run's id is enough. The current step is abandoned, and no further step begins.",
     "debug": "Workers that start later report, too.",
     "populate": "The file has lines `key,value`; it is sought as applications are. --csv reads quoted CSV"
     " (--csv=; and --csv=tab for other separators); --raw keeps quotes and semicolons as they are.",

@@ -45,7 +45,7 @@ def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDT
         lines += _paragraph("printed", outcome.printed, width)
     if outcome.rounds:
         times = "once" if outcome.rounds == 1 else f"{outcome.rounds} times"
-        lines += _paragraph("went back", f"{times}, for updates were lost with a storage node", width)
+        lines += _paragraph("went back", f"{times}, because updates were lost with a storage node", width)
     if not outcome.steps:
         return [*lines, "  no step has succeeded" if ended else "  no step has ended yet"]
     first = outcome.steps[0].start

@@ -102,7 +102,7 @@ def parse_line(text: str, number: int = 0, file: str = SCRIPT) -> Line | None:
 def parse_script(data: bytes, file: str = SCRIPT) -> tuple[Line, ...]:
     """Return the lines of a script that are neither blank nor comments, valid or not."""
     if len(data) > MAX_SIZE:
-        raise UserError(f"{file} is longer than {MAX_SIZE} bytes: cut it in two")
+        raise UserError(f"{file} is longer than {MAX_SIZE} bytes: split it")
     lines: list[Line] = []
     for number, text, problem in decoded_lines(data):
         if problem:

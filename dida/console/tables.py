@@ -269,7 +269,7 @@ def _status_row(node: NodeState, host: str, groups: bool) -> list[str]:
     view += f" g{says['group']}" if view and groups else ""
     alive, dead = len(says.get("alive", ())), len(says.get("dead", ()))
     lag = str(sum(says["lag"].values())) if "lag" in says else ""
-    did = [] if says.get("ready") else ["serves not yet"]
+    did = [] if says.get("ready") else ["not serving yet"]
     hidden = (*_SHOWN_ELSEWHERE, *_HIDDEN.get(node.role, ()))
     did += [_did(name, value) for name, value in says.items() if name not in hidden and value]
     return [node.id, node.role, at, node.state, view, f"{alive}/{alive + dead}", lag, ", ".join(did)]

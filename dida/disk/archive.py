@@ -111,7 +111,7 @@ def _save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
 
 def _older(ghost: Ghost) -> str:
     if ghost.noted is not None:
-        return f"it has shut down, and {', '.join(m.id for m in ghost.noted.members)} went on without it"
+        return f"it has shut down, and {', '.join(m.id for m in ghost.noted.members)} continued without it"
     return "it has not been a member of a group yet" if ghost.view is None else ""
 
 

@@ -70,7 +70,7 @@ class DataFolder:
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise InUse(f"{path} is in use by another process: a node has its data folder for itself") from None
+            raise InUse(f"{path} is in use by another process: each node needs its own data directory") from None
         names = os.listdir(self.path)
         if IDENTITY not in names:
             if set(names) - {NEW, FIRST, OF_THE_DISK}:

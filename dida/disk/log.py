@@ -225,7 +225,7 @@ class Log:
         """Have all that was written survive a loss of power. After an OSError the log can't be used any more."""
         sync_file(self._file, data_only=True)
         if not is_still_there(self._path, self._opened):
-            raise FileNotFoundError(ENOENT, f"somebody has removed {self._path}")
+            raise FileNotFoundError(ENOENT, f"{self._path} was removed")
         self.mark = self.end
         if self.full:
             os.close(self._file)

@@ -80,7 +80,7 @@ class RunTable:
                     raise sqlite3.DataError
                 yield Row(id, bool(ended), run)
         except (sqlite3.Error, UnicodeDecodeError) as problem:
-            advice = "look at its permissions, and for room on its disk"
+            advice = "check its permissions and free disk space"
             if _code(problem) in _DAMAGED:
                 advice = "move it away, or put back a copy"
             what = "the file is corrupt" if _code(problem) == sqlite3.SQLITE_CORRUPT else problem
@@ -105,7 +105,7 @@ class RunTable:
                 raise
             raise NotNow(f"{self.path}: {problem}") from None
         if not is_still_there(self.path, self._opened):
-            raise sqlite3.OperationalError(f"somebody has removed {self.path}")
+            raise sqlite3.OperationalError(f"{self.path} was removed")
 
     def _drop(self, connection: sqlite3.Connection) -> None:
         """Forget the oldest ends, as far as newer ones need the room."""

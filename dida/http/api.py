@@ -315,23 +315,27 @@ ROUTES = (
     Route(
         "POST",
         "/v1/runs",
-        "Start a run. `Prefer: wait=S` waits for its end; an `Idempotency-Key` starts it once.",
+        "Start a run. `Prefer: wait=S` waits for the result; an `Idempotency-Key` makes retries safe.",
         start_run,
         body=NewRun,
-        statuses={200: "the outcome", 201: "it has begun", 202: "it has not ended by then", 422: "another run's key"},
+        statuses={
+            200: "the outcome",
+            201: "the run was started",
+            202: "the run is still in progress",
+            422: "the idempotency key belongs to another run",
+        },
         headers={"Prefer": r"^wait=[0-9]{1,2}$", "Idempotency-Key": r"^[!-~]{1,200}$"},
     ),
     Route(
         "GET",
         "/v1/events",
-        "All that changes, as server-sent events: `runs` with those that have begun, gone on or ended, `nodes` with the"
-        " state of each. The first ones have what there is.",
+        "Stream server-sent events: the current state, then changes to `runs` and `nodes`.",
         follow_all,
         statuses={200: "the events"},
         form=EVENT_STREAM,
         endless=True,
     ),
-    Route("GET", "/v1/runs", "The runs, newest first.", list_runs, query=RunsQuery, statuses={200: "a page of runs"}),
+    Route("GET", "/v1/runs", "List runs, newest first.", list_runs, query=RunsQuery, statuses={200: "a page of runs"}),
     Route(
         "GET",
         "/v1/runs/*",
@@ -343,17 +347,17 @@ ROUTES = (
     Route(
         "GET",
         "/v1/runs/*/events",
-        "A run as it goes on, as server-sent events: `step` for each step that ends, `end` with the outcome.",
+        "Stream a run's server-sent events: `step` after each step, and `end` with the outcome.",
         follow_run,
         statuses={200: "the events", 204: "`Last-Event-ID` was the end"},
         headers={"Last-Event-ID": r"^([0-9]{1,4}|end)$"},
         form=EVENT_STREAM,
     ),
-    Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still going on"}),
+    Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still running"}),
     Route(
         "GET",
         "/v1/records",
-        "Records by their keys.",
+        "List records in key order.",
         list_records,
         RecordsQuery,
         statuses={200: "a page of records, which may be short"},
@@ -369,13 +373,13 @@ ROUTES = (
     Route(
         "PUT",
         "/v1/records/*",
-        "Write a record; with `If-Match` only that version is replaced, with `If-None-Match: *` none.",
+        "Write a record. `If-Match` replaces only that version; `If-None-Match: *` only creates.",
         write_record,
         body=NewValue,
         statuses={
             200: "the new version",
             CONFLICT: "there is a record (code `no`), or the outcome is not known",
-            MOVED_ON: "another version is there",
+            MOVED_ON: "version mismatch",
         },
         headers={"If-Match": ETAG, "If-None-Match": r"^\*$"},
     ),
@@ -384,7 +388,7 @@ ROUTES = (
         "/v1/records/*",
         "Delete a record; with `If-Match` only that version.",
         delete_record,
-        statuses={200: "the version that says so", MOVED_ON: "another version is there"},
+        statuses={200: "the version of the deletion", MOVED_ON: "version mismatch"},
         headers={"If-Match": ETAG, "If-None-Match": r"^\*$"},
     ),
     Route("GET", "/v1/records/*/versions", "The kept versions, newest first.", list_versions, statuses={200: "they"}),
@@ -392,7 +396,7 @@ ROUTES = (
     Route(
         "POST",
         "/v1/lines",
-        "Pass a line of the line protocol on to a node, for clients that can reach the gateway alone.",
+        "Relay a protocol line to a node.",
         pass_line,
         body=NodeLine,
         statuses={200: "the reply, as a line"},
@@ -403,7 +407,7 @@ ROUTES = (
     Route(
         "GET",
         "/sd",
-        "Where Prometheus finds the metrics of all nodes (HTTP service discovery).",
+        "Prometheus HTTP service discovery.",
         list_targets,
         statuses={200: "a list of targets"},
     ),
@@ -425,6 +429,6 @@ def match(method: str, path: str, segments: tuple[str, ...]) -> tuple[Route, tup
             return route, words
         allowed.append(route.method)
     if allowed:
-        text = f"{method} is not possible at {path}"
+        text = f"{method} is not allowed at {path}"
         return problem_response(405, "bad-request", text, {"Allow": ", ".join(allowed)})
     return problem_response(404, "bad-request", f"there is nothing at {path}: see /v1/openapi.json")

@@ -46,16 +46,16 @@ class Guard:
     def _refusal(self, request: Request, method: str) -> Response | None:
         host = request.getHeader("host")
         if host is not None and not self._is_known(host):
-            text = f"this gateway is not known as {host[:100]}: give it that name by --host"
+            text = f"this gateway is not known as {host[:100]}: allow that name with --host"
             return problem_response(421, FORBIDDEN, text)
         if method in READING:
             return None
         origin = request.getHeader("origin")
         if origin is not None and urlsplit(origin).netloc.lower() != (host or "").lower():
-            return problem_response(403, FORBIDDEN, f"a page of {origin[:100]} may change nothing here")
+            return problem_response(403, FORBIDDEN, f"cross-origin request from {origin[:100]} refused")
         kind = request.getHeader("content-type")
         if kind is not None and kind.partition(";")[0].strip().lower() != JSON:
-            return problem_response(415, "bad-request", f"the body must be JSON: say Content-Type: {JSON}")
+            return problem_response(415, "bad-request", f"the body must be JSON: set Content-Type: {JSON}")
         return None
 
     def _is_known(self, host: str) -> bool:
@@ -72,6 +72,6 @@ def lacking(needed: Permission, granted: frozenset[Permission]) -> Response | No
     if needed in granted:
         return None
     if granted == NOTHING:
-        text = "show a token (Authorization: Bearer TOKEN) or a certificate"
+        text = "authenticate with a token (Authorization: Bearer TOKEN) or a certificate"
         return problem_response(401, FORBIDDEN, text, {"WWW-Authenticate": "Bearer"})
     return problem_response(403, FORBIDDEN, f"that needs the permission {needed}")

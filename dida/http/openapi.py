@@ -14,17 +14,17 @@ from dida.http.exchange import JSON, PROBLEM, Route
 from dida.versions import Version
 
 ERRORS = {
-    400: "the request is wrong, and `detail` says where",
-    401: "show a token, or a certificate",
-    403: "the client may not do that, or another site's page has sent it",
-    404: "there is no such thing",
-    405: "the path has other methods",
-    409: "the outcome is not known, or something it depended on is lost: ask again with the same key",
+    400: "invalid request; see `detail`",
+    401: "a token or certificate is required",
+    403: "permission denied, or a cross-origin request",
+    404: "not found",
+    405: "method not allowed",
+    409: "unknown outcome or lost update: retry with the same key",
     413: "the body is longer than 1 MiB",
     415: "the body is not JSON",
-    421: "the gateway is not known by that name",
-    429: "too many requests are being answered: try again",
-    503: "not possible now: try again",
+    421: "unknown host name",
+    429: "too many requests: retry later",
+    503: "unavailable: retry later",
 }
 """Statuses that any route may answer with a problem document."""
 

@@ -273,7 +273,10 @@ class _Api(Resource):
 
     async def _answer(self, request: BoundedRequest) -> None:
         if self._open >= MAX_OPEN:
-            send(request, problem_response(429, "unavailable", f"{MAX_OPEN} requests are being answered: try again"))
+            send(
+                request,
+                problem_response(429, "unavailable", f"too many concurrent requests (limit {MAX_OPEN}): try again"),
+            )
             return
         self._open += 1
         self._requests += 1
@@ -296,7 +299,7 @@ class _Api(Resource):
         finally:
             self._open -= 1
         if (response.events is not None or response.live) and self._streams + len(self._live) >= MAX_STREAMS:
-            response = problem_response(429, "unavailable", f"{MAX_STREAMS} clients follow runs: try again")
+            response = problem_response(429, "unavailable", f"too many event streams (limit {MAX_STREAMS}): try again")
         if talk.seen.after:
             response.headers["Dida-After"] = exchange.encode_after(talk.seen.after)
         self._count(request.route, response.status, began)
@@ -381,7 +384,7 @@ class _Api(Resource):
         body = None
         if route.body is not None:
             if headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
-                return problem_response(415, "bad-request", f"the body must be JSON: say Content-Type: {JSON}")
+                return problem_response(415, "bad-request", f"the body must be JSON: set Content-Type: {JSON}")
             body = _json(cast(Any, request.content).read())
         asked = Exchange(
             talk,

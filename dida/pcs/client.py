@@ -160,7 +160,7 @@ class Pcs:
             if not self.answers:
                 self.answers = True
                 living = " ".join(entry.id for entry in table.nodes if entry.state != "ended")
-                listener.trouble(f"the PCS at {self.address} is back; what runs there: {living or 'nothing'}")
+                listener.trouble(f"the PCS at {self.address} is back; running there: {living or 'nothing'}")
                 listener.pcs_back(self)
             listener.table_changed(self)
 

@@ -104,7 +104,7 @@ class CrashNode(Request, frozen=True):
 
 class Stop(Request, frozen=True):
     usage: ClassVar[str] = "stop [ID]"
-    about: ClassVar[str] = "end that node in order (SIGTERM); without ID: all nodes started here; {within: seconds}"
+    about: ClassVar[str] = "stop that node gracefully (SIGTERM); without ID: all nodes started here; {within: seconds}"
     id: Name | None = None
     within: Seconds | None = None
     """Seconds until a second signal ends the node at once; None: its `--drain` holds."""
@@ -152,7 +152,7 @@ class Output(Request, frozen=True):
 
 class Tell(Request, frozen=True):
     usage: ClassVar[str] = "tell ID LINE"
-    about: ClassVar[str] = 'relay a question to a node, as in: tell s1 status, tell s1 "home 13"'
+    about: ClassVar[str] = 'relay a request to a node, as in: tell s1 status, tell s1 "home 13"'
     id: Name
     line: str
     permission: ClassVar[Permission] = Permission.ADMIN

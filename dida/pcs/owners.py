@@ -41,7 +41,7 @@ class Owners:
     def own(self, owner: str, deadline: float) -> Deferred[None]:
         """Keep an owner's nodes until the result fires: at the deadline, or when it is cancelled."""
         if self._held.total() >= MAX_OWNERS:
-            raise Unavailable(f"{MAX_OWNERS} owners are here already")
+            raise Unavailable(f"too many owners (limit {MAX_OWNERS})")
         self._held[owner] += 1
         orphan = self._orphans.pop(owner, None)
         if orphan is not None:
@@ -61,7 +61,7 @@ class Owners:
     def know(self, owner: str, nodes: list[Elsewhere]) -> None:
         """Remember what an owner has started at other PCSs."""
         if owner not in self._elsewhere and len(self._elsewhere) >= MAX_OWNERS:
-            raise Unavailable(f"{MAX_OWNERS} owners are here already")
+            raise Unavailable(f"too many owners (limit {MAX_OWNERS})")
         self._elsewhere[owner] = nodes
         self.watch(owner)
 

@@ -164,7 +164,7 @@ class AdoptedProcess:
     def doRead(self) -> None:
         """The process has ended."""
         self.release()
-        self._on_end("how is not known, another PCS had started it")
+        self._on_end("exit status unknown: another PCS started it")
 
     def connectionLost(self, reason: Failure) -> None:
         self.release()

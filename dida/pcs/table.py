@@ -237,7 +237,7 @@ class Processes:
         if number != self._number or not self.running:
             return succeed(self._number)
         if len(self._watchers) >= MAX_WATCHERS:
-            raise Unavailable(f"{MAX_WATCHERS} clients watch already")
+            raise Unavailable(f"too many watchers (limit {MAX_WATCHERS})")
         watcher: Deferred[int] = Deferred()
         self._watchers.append(watcher)
 

@@ -72,9 +72,7 @@ def _exposed(metrics: Iterable[Metric]) -> bytes:
     return generate_latest(registry) + generate_latest(_process())
 
 
-_BUILD = Metric(
-    "build_info", "The release that runs.", [({"version": __version__, "python": platform.python_version()}, 1)]
-)
+_BUILD = Metric("build_info", "Running version.", [({"version": __version__, "python": platform.python_version()}, 1)])
 
 
 class Exposition:
@@ -110,9 +108,9 @@ class Exposition:
 
     def text(self) -> bytes:
         """Return the metrics in Prometheus' text format."""
-        late = Metric("reactor_turn_seconds", "How late the reactor makes its calls.", [({}, self._late)])
+        late = Metric("reactor_turn_seconds", "Event loop lag.", [({}, self._late)])
         metrics = [*self._read(), late]
         if (mine := tls.mine()) is not None:
-            about = "When the node's certificate ends."
+            about = "When the node's certificate expires."
             metrics.append(gauge("certificate_expiry_timestamp_seconds", about, mine.ends.timestamp()))
         return _exposed(metrics)

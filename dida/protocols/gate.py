@@ -160,9 +160,9 @@ class Visit:
             mine = self.identity.id if self.identity is not None else ""
             if not kind.speaks_for or getattr(request, kind.speaks_for) == mine:
                 return None
-            return Error(FORBIDDEN, (f"the certificate of {mine} does not speak for others",))
+            return Error(FORBIDDEN, (f"the certificate of {mine} cannot act for other nodes",))
         verb, needed = verb_of(kind), kind.permission
         if self.granted != NOTHING:
             return Error(FORBIDDEN, (f"{verb} needs the permission {needed}",))
         how = "a certificate of the cluster" if needed is Permission.NODE else "auth TOKEN, or a certificate"
-        return Error(FORBIDDEN, (f"{verb} needs the permission {needed}: show who you are, by {how}",))
+        return Error(FORBIDDEN, (f"{verb} needs the permission {needed}: authenticate with {how}",))

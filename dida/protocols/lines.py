@@ -258,7 +258,7 @@ class LineServer(TwistedProtocol):
         if not self._shaken:
             cast(Any, self.transport).abortConnection()
             return
-        self._answer(grammar.encode_reply(Error(errors.FORBIDDEN, ("no certificate and no token has come in time",))))
+        self._answer(grammar.encode_reply(Error(errors.FORBIDDEN, ("authentication timed out",))))
         self._give_up()
         self._write_output()
         self._hung_up = True

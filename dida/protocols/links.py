@@ -149,7 +149,7 @@ class LineClient(Protocol):
     def _checked(self, text: bytes) -> bytes:
         """Refuse what would make the peer cut the connection, with all that is in flight on it."""
         if self._max_sent and len(text) + VERB_AND_TAG > self._max_sent:
-            why = f"{len(text)} bytes, longer than a line may be ({self._max_sent}): return less, or raise --max-line"
+            why = f"{len(text)} bytes, over the line length limit ({self._max_sent}): return less, or raise --max-line"
             raise DidaError(errors.LINE_TOO_LONG, why)
         return text
 

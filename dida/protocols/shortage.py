@@ -22,7 +22,7 @@ LACKS = {
     errno.ENFILE: "file descriptors (of the machine)",
     errno.ENOMEM: "memory",
     errno.EAGAIN: "processes or threads (ulimit -u)",
-    errno.ENOSPC: "room on the disk",
+    errno.ENOSPC: "disk space",
 }
 
 

@@ -41,9 +41,8 @@ if TYPE_CHECKING:
 INSECURE = "DIDA_INSECURE_NETWORK"
 """The variable that stands for --insecure-network."""
 EXPOSED = (
-    "would be open to the network, where whoever reaches it may do all: "
-    "make certificates (dida ca init) and give their folder by --tls, "
-    "or listen on this machine alone (127.0.0.1), or say --insecure-network"
+    "would be open to the network, and anyone who can connect would have full access: create certificates"
+    " (dida ca init) and pass --tls, listen on 127.0.0.1, or pass --insecure-network"
 )
 GREETING = 5.0
 """Time for the first record of a connection to come, in seconds."""

@@ -167,7 +167,7 @@ class RunningSystem:
         node = self.nodes.setdefault(id, FoundNode(id, role, address))
         if (node.address.machine, node.address.port) == (address.machine, address.port):
             return node
-        self.notes.append(f"{id} is at {node.address} and at {address}: only the first of them is taken up")
+        self.notes.append(f"{id} is at {node.address} and at {address}: attaching only to the first")
         return None
 
     def _take_tables(self, address: Address, tables: _Tables) -> list[Address]:

@@ -204,7 +204,7 @@ class Cluster:
         away = [address for address in there if address.machine != HERE]
         if here and away and not self._warned:
             self._warned = True
-            text = f"note: for {away[0].host}, {here[0]} is itself: write this machine's name into that URL"
+            text = f"note: for {away[0].host}, {here[0]} means that host itself: use this machine's name in that URL"
             self._listener.trouble(text)
 
     def _too_late(self, node: Node) -> None:
@@ -415,7 +415,7 @@ class Cluster:
         """Close all connections, and end all waiting."""
         for node in self.nodes.named():
             if not node.answered.happened:
-                node.become(ENDED, "not waited for any more")
+                node.become(ENDED, "stopped waiting")
         await self.pcs_directory.close()
         await self.scheduler.stop()
         await self.calls.close()

@@ -70,7 +70,7 @@ def read_file(name: str, folders: Sequence[str]) -> tuple[str, bytes]:
     except OSError as problem:
         raise UserError(f"cannot read {path}: {os.strerror(problem.errno or 0).lower()}") from None
     if len(data) > MAX_SIZE:
-        raise UserError(f"{path} is longer than {MAX_SIZE} bytes: cut it in two")
+        raise UserError(f"{path} is longer than {MAX_SIZE} bytes: split it")
     return path, data
 
 

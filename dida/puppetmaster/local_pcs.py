@@ -95,7 +95,7 @@ class LocalPcs:
 
     async def _start_at(self, address: Address, why: str) -> Address:
         if self._stopping:
-            raise UserError("the puppetmaster is ending")
+            raise UserError("the puppetmaster is shutting down")
         words = [f"--logs={self.logs}", f"--serves={self.name}", "--quiet"]
         words += [
             f"--{name}={self._wanted[name]}"

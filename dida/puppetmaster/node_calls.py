@@ -42,7 +42,7 @@ class NodeCalls:
         if node.pcs is None and not node.taken_up:
             raise UserError(f"{node.id} was never started: {node.problem}")
         if node.paused:
-            raise UserError(f"paused: resume {node.id} lets it go on")
+            raise UserError(f"paused: use resume {node.id}")
         if node.pcs is None:
             return await self._link(node).ask_ok(request, request.deadline + 2 * GRACE)
         return await node.pcs.tell(node.id, request)

@@ -151,7 +151,7 @@ class Nodes:
         """Return the ready nodes of a role whose PCS answers; UserError when there is none."""
         nodes = [node for node in self.ready(role) if node.pcs is None or node.pcs.answers]
         if not nodes:
-            raise missing(role, "the PCS that could tell does not answer")
+            raise missing(role, "its PCS does not answer")
         return nodes
 
     def running(self, id: str) -> Node:

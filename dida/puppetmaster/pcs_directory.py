@@ -135,7 +135,7 @@ class PcsDirectory:
         if reply.object.get("serves") not in ("", None, self.name):
             taken = f"the PCS at {address} serves another puppetmaster"
             if key != HERE or self._local_pcs is None:
-                raise UserError(f"{taken}: start one for all there with twistd dida-pcs, at another port")
+                raise UserError(f"{taken}: start a shared one there with twistd dida-pcs, on another port")
             return await self._local_pcs.start(address, taken)
         if self._private and key == HERE and self._local_pcs is not None:
             return await self._local_pcs.start(address, f"the PCS at {address} has its own settings")

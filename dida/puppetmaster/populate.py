@@ -75,7 +75,7 @@ def _by_key(rows: Sequence[Row]) -> Iterator[list[Row]]:
 
 def _told(path: str, rows: Sequence[Row], missing: Sequence[Row], problems: dict[int, str]) -> str:
     """Return which lines are not written, and why."""
-    text = [f"{len(missing)} of {len(rows)} records are not known to be at every living replica of their group"]
+    text = [f"{len(missing)} of {len(rows)} records were not confirmed by every live replica of their group"]
     told = [row for row in missing if row.line in problems][:TOLD]
     text += [f"{path} line {row.line}: key {printable(row.key)}: {problems[row.line]}" for row in told]
     others = [row.line for row in missing if row not in told]

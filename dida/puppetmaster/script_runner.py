@@ -86,7 +86,7 @@ class ScriptRunner:
         await copied(self._queued)
         self.context.runs.finishing = True
         deadline = self.cluster.deadline
-        problem = f"not ended within {deadline:g} s of the script's end"
+        problem = f"still running {deadline:g} s after the script ended"
         late = self.cluster.reactor.callLater(deadline, self.work.cancel, problem)
         await self.work.wait()
         if late.active():
@@ -96,7 +96,7 @@ class ScriptRunner:
         """Cancel what still goes on; runs that are cut off have failed."""
         self._closed = True
         self.work.cancel(
-            "cut off by the end of the puppetmaster",
+            "interrupted by the puppetmaster's shutdown",
             lambda line: isinstance(line.command, ClientCommand | RunCommand | MapCommand),
         )
         self.work.close()

@@ -228,7 +228,7 @@ class Session(ConsoleListener):
             try:
                 self._typed_lines.put(line)
             except QueueOverflow:
-                self.console.say(f"{line}: too many commands wait already: it was dropped")
+                self.console.say(f"{line}: dropped because too many commands are queued")
         self._interrupted = False
 
     def input_ended(self) -> None:
@@ -260,7 +260,7 @@ class Session(ConsoleListener):
             os.kill(os.getpid(), signal.SIGINT)
         else:
             self._interrupted = True
-            self.console.say("press Ctrl-C again or Ctrl-D, or type quit, to end, with all nodes")
+            self.console.say("press Ctrl-C again or Ctrl-D, or type quit, to stop all nodes and exit")
 
     def suspended(self) -> None:
         self.console.suspend()

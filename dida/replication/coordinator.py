@@ -63,28 +63,28 @@ QUEUED, LOCKING, PREPARING, COMPARING, HOLDING, RELEASING, ENDED = (
 
 TRANSITIONS: dict[str, dict[str, str]] = {
     QUEUED: {
-        PREPARING: "its turn has come, the value here is `old`, and the gossip delay is over: PREPARE to all members",
-        LOCKING: "its turn has come, and the value here is another one, or it is a retry or a read: locks alone",
-        ENDED: "the one before it has ended with another value: its answer from that; or the deadline: unavailable",
+        PREPARING: "the local value is `old` and the gossip delay is over: send PREPARE",
+        LOCKING: "the local value differs, or it is a retry or a read: lock only",
+        ENDED: "answered by the previous commit, or deadline",
     },
     LOCKING: {
-        COMPARING: "all members have granted",
-        HOLDING: "a member has executed this update before, and the write concern wants it held by all",
-        ENDED: "a member has executed this update before: its answer again; or the deadline: unavailable",
+        COMPARING: "all locks granted",
+        HOLDING: "a duplicate that must still meet its write concern",
+        ENDED: "a duplicate, or deadline",
     },
     PREPARING: {
-        COMPARING: "all members have answered, and one of them has a newer version",
-        RELEASING: "a member has executed this update before, or refuses it for another reason",
-        ENDED: "all members have prepared the record: it is committed, the client hears ok",
+        COMPARING: "a member has a newer version",
+        RELEASING: "a duplicate, or a member refuses",
+        ENDED: "all members prepared: commit",
     },
     COMPARING: {
-        PREPARING: "the newest value of all is `old` (or it is a write): PREPARE to all members, the next round",
-        HOLDING: "the value is another one, or it is a read: the answer waits until all members hold that value",
-        RELEASING: "it is refused, and some members may have prepared a record",
-        ENDED: "there is no record; or the update was executed before; or the deadline: unavailable",
+        PREPARING: "the newest value is `old`, or it is a write: next PREPARE round",
+        HOLDING: "a mismatch or a read: wait until all members hold the value",
+        RELEASING: "refused, and members may have prepared it",
+        ENDED: "no record, a duplicate, or deadline",
     },
-    HOLDING: {ENDED: "all members hold the value: no, or the value read; RELEASE; or the deadline: unavailable"},
-    RELEASING: {ENDED: "all members have dropped what they had prepared: the client hears why"},
+    HOLDING: {ENDED: "all members hold the value, or deadline"},
+    RELEASING: {ENDED: "all members released it"},
     ENDED: {},
 }
 """The states of a transaction at its home: from where to where, and when. A change of the view ends each: what all that
@@ -173,7 +173,7 @@ class Commit:
             return
         queue = self._queues.setdefault(op.key, deque())
         if len(queue) >= MAX_QUEUE:
-            text = f"{MAX_QUEUE} operations already wait at this key: try again later"
+            text = f"{MAX_QUEUE} operations are already queued for this key: try again later"
             self.context.answer(waiting.token, refused(waiting, text))
             return
         delayed = op.compares and bool(self.context.others())

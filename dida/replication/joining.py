@@ -384,7 +384,7 @@ class Joining:
         if self.ghost is None or not (lost := beyond(had, known)):
             return
         self.losses.discard(lost)
-        self.context.note(f"others have gone on without {lost} updates that this node had: they are given up")
+        self.context.note(f"the group continued without {lost} updates that this node had: they are discarded")
         self.context.out.append(GivenUp(tuple(copy.lacks(self.state))))
 
     def enter(self) -> None:

@@ -168,7 +168,7 @@ class Leaving:
             self.successor = view
         for member in view.members:
             self.state.confirm(member.component, base)
-        self._end(True, f"{', '.join(m.id for m in view.members)} go on with its state (view {view.number})")
+        self._end(True, f"{', '.join(m.id for m in view.members)} took over its state (view {view.number})")
 
     @property
     def _have(self) -> Timestamp:
@@ -198,7 +198,7 @@ class Leaving:
         if not records:
             return "; it had no records"
         if self.context.disk is not None and not self.context.log_corrupt:
-            return "; what it has is on its disk"
+            return "; its state is on disk"
         if not stay:
             return f"; what it has ends with it, unless another node has it: {_count(records, 'record')}"
         lacking = min(beyond(self._have, self.state.table[m.component]) for m in stay)

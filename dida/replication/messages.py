@@ -145,7 +145,7 @@ PROTOCOL = 4
 
 class Peer(Request, frozen=True):
     usage: ClassVar[str] = "peer URL WORD"
-    about: ClassVar[str] = "storage nodes: here speaks the node at URL, which vouches for WORD; {protocol}"
+    about: ClassVar[str] = "storage nodes: introduce the node at URL, which vouches for WORD; {protocol}"
     of_connection: ClassVar[bool] = True
     url: Name
     word: Name
@@ -155,7 +155,7 @@ class Peer(Request, frozen=True):
 
 class Vouch(Request, frozen=True):
     usage: ClassVar[str] = "vouch WORD"
-    about: ClassVar[str] = "storage nodes: is WORD yours"
+    about: ClassVar[str] = "storage nodes: verify an introduction"
     word: Name
     permission: ClassVar[Permission] = Permission.NODE
 
@@ -235,7 +235,7 @@ class PeerMessage(Request, frozen=True, kw_only=True):
 
 class Gossip(PeerMessage, frozen=True):
     usage: ClassVar[str] = "gossip"
-    about: ClassVar[str] = "storage nodes: updates of the log, and what the sender has"
+    about: ClassVar[str] = "storage nodes: replicate updates"
     ranges: tuple[Range, ...] = ()
     have: Timestamp = {}
     hurry: bool = False
@@ -248,13 +248,13 @@ class Gossip(PeerMessage, frozen=True):
 
 class Fetch(PeerMessage, frozen=True):
     usage: ClassVar[str] = "fetch"
-    about: ClassVar[str] = "storage nodes: what I have not, please"
+    about: ClassVar[str] = "storage nodes: request missing updates"
     have: Timestamp = {}
 
 
 class Prepare(PeerMessage, frozen=True):
     usage: ClassVar[str] = "prepare"
-    about: ClassVar[str] = "storage nodes: commits; hold back writes of keys, prepare their records"
+    about: ClassVar[str] = "storage nodes: announce commits, lock keys and prepare records"
     base: Counter = 0
     """The sender's commits after this one are `commits`."""
     commits: tuple[Counter, ...] = ()
@@ -273,7 +273,7 @@ class Prepare(PeerMessage, frozen=True):
 
 class Release(PeerMessage, frozen=True):
     usage: ClassVar[str] = "release"
-    about: ClassVar[str] = "storage nodes: transactions end without an update"
+    about: ClassVar[str] = "storage nodes: unlock without committing"
     keys: tuple[Ended, ...]
 
     @property
@@ -299,14 +299,14 @@ class Forward(PeerMessage, frozen=True):
 
 class FenceRun(PeerMessage, frozen=True):
     usage: ClassVar[str] = "fencing"
-    about: ClassVar[str] = "storage nodes: execute nothing more of a run in lower epochs; say what you know of it"
+    about: ClassVar[str] = "storage nodes: reject a run's lower epochs"
     run: UpdateId
     epoch: Epoch
 
 
 class Heartbeat(PeerMessage, frozen=True):
     usage: ClassVar[str] = "heartbeat"
-    about: ClassVar[str] = "storage nodes: are you there, and what do you have"
+    about: ClassVar[str] = "storage nodes: check liveness and replication progress"
     have: Timestamp = {}
     all: bool = False
     """True if `have` is what every member has, at least, not what the sender has."""
@@ -322,19 +322,19 @@ class Heartbeat(PeerMessage, frozen=True):
 
 class Suspect(PeerMessage, frozen=True):
     usage: ClassVar[str] = "suspect"
-    about: ClassVar[str] = "storage nodes: I don't hear this one; do you"
+    about: ClassVar[str] = "storage nodes: confirm that a member is silent"
     component: Name
 
 
 class Stop(PeerMessage, frozen=True):
     usage: ClassVar[str] = "stop"
-    about: ClassVar[str] = "storage nodes: I leave; go on without me, with what I have"
+    about: ClassVar[str] = "storage nodes: announce a graceful shutdown"
     have: Timestamp = {}
 
 
 class Join(PeerMessage, frozen=True):
     usage: ClassVar[str] = "join"
-    about: ClassVar[str] = "storage nodes: take me into the view"
+    about: ClassVar[str] = "storage nodes: ask to join the view"
     member: Member
     heard: tuple[Member, ...] = ()
     loaded: str = ""
@@ -365,7 +365,7 @@ class Join(PeerMessage, frozen=True):
 
 class Load(PeerMessage, frozen=True):
     usage: ClassVar[str] = "load"
-    about: ClassVar[str] = "storage nodes: a part of the whole state, for a node that joins"
+    about: ClassVar[str] = "storage nodes: send part of a snapshot"
     copy: Counter
     part: Counter
     last: bool
@@ -374,7 +374,7 @@ class Load(PeerMessage, frozen=True):
 
 class Flush(PeerMessage, frozen=True):
     usage: ClassVar[str] = "flush"
-    about: ClassVar[str] = "storage nodes: stop the old view, say what you have"
+    about: ClassVar[str] = "storage nodes: stop the old view and report state"
     number: Counter
     members: tuple[Member, ...]
     leaving: tuple[Member, ...] = ()
@@ -385,7 +385,7 @@ class Flush(PeerMessage, frozen=True):
 
 class Level(PeerMessage, frozen=True):
     usage: ClassVar[str] = "level"
-    about: ClassVar[str] = "storage nodes: what you lack of what survivors have"
+    about: ClassVar[str] = "storage nodes: send missing updates during a view change"
     number: Counter
     ranges: tuple[Range, ...] = ()
     prepared: tuple[Prepared, ...] = ()
@@ -394,7 +394,7 @@ class Level(PeerMessage, frozen=True):
 
 class Install(PeerMessage, frozen=True):
     usage: ClassVar[str] = "install"
-    about: ClassVar[str] = "storage nodes: the new view"
+    about: ClassVar[str] = "storage nodes: enter the new view"
     installs: View
     base: Timestamp
 

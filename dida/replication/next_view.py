@@ -126,7 +126,7 @@ class NextView:
         if self.joining.ghost is not None and self.joining.ghost.view is not None:
             return self._former_members(self.joining.ghost, waited, now)
         if self.joining.hides and not self.joining.loaded:
-            self.context.note_once("restart this node: its disk has records, and nobody else is there")
+            self.context.note_once("restart this node: its disk has records, and no other node is running")
             return None
         if self.joining.damaged:
             if waited >= PATIENCE:
@@ -188,7 +188,11 @@ class NextView:
         if whole:  # others may serve, or have gone on without these: they are heard by then
             wait = 0.0 if self._others_named <= {join.member.replica for join in joins} else LOOK_AROUND
         if waited < wait:
-            why = "they were in the last view" if view in views.values() else "they went on when this node shut down"
+            why = (
+                "they were in the last view"
+                if view in views.values()
+                else "they kept running after this node shut down"
+            )
             then = f"it begins without them after {wait:g} s" if wait < FOREVER else "lost for good: dida data force"
             self._wait_for(_missing(view, joins), f"{why} ({then})", waited)
             return None
@@ -197,7 +201,7 @@ class NextView:
             self.era = view.era if whole else max(view.era, int(self.context.config.day + now)) + 1
             if not whole:
                 missing = ", ".join(m.id for m in view.members if m.vote not in votes)
-                self.context.note_once(f"forced start without {missing}: what only they have is given up")
+                self.context.note_once(f"forced start without {missing}: updates that only they have are discarded")
         there = _those_in(view if view in views.values() else newest, joins)
         first = min(there, key=lambda m: m.replica)
         return tuple(sorted(there, key=lambda m: m.replica)) if first is self.context.me else None

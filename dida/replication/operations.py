@@ -220,7 +220,7 @@ def no_room(waiting: PendingRequest, why: str) -> Error:
 
 def superseded(by: Epoch) -> Error:
     """Return the error of an update of a run that goes on in a higher epoch."""
-    return Error(errors.SUPERSEDED, (str(by), "another execution of the run goes on"), {"epoch": by})
+    return Error(errors.SUPERSEDED, (str(by), "a newer execution has taken over the run"), {"epoch": by})
 
 
 def unknown_outcome() -> Error:

@@ -216,7 +216,7 @@ class Locks:
         if lock is None:
             return False
         if len(lock.queue) >= MAX_QUEUE:
-            text = f"{MAX_QUEUE} writes already wait at this key: try again later"
+            text = f"{MAX_QUEUE} writes are already queued for this key: try again later"
             self.context.answer(waiting.token, refused(waiting, text))
         else:
             lock.queue.append(waiting)

@@ -232,7 +232,7 @@ class Requests:
     def _park(self, waiting: PendingRequest, now: float, stream: str | None = None) -> Reply | None:
         """Let a request wait until there is more of `stream`; None: until anything changes."""
         if len(self.parked) >= self.config.max_waiting and not waiting.passed_on:
-            return refused(waiting, f"{self.config.max_waiting} requests already wait here")
+            return refused(waiting, f"{self.config.max_waiting} requests are already queued here")
         self.parked.add(waiting, now, stream)
         return None
 

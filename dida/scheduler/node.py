@@ -280,8 +280,8 @@ class SchedulerNode(NodeCommands):
         """Return the metrics of the runs."""
         runs = self.runs
         outcomes = [({"outcome": "done"}, runs.done), ({"outcome": "failed"}, runs.failed)]
-        yield Metric("runs_total", "Runs that have ended.", outcomes, counter=True)
-        yield gauge("runs_active", "Runs that go on.", runs.going_on)
+        yield Metric("runs_total", "Finished runs.", outcomes, counter=True)
+        yield gauge("runs_active", "Active runs.", runs.going_on)
         took = [({"outcome": state}, durations) for state, durations in runs.durations.items()]
         yield Metric("run_duration_seconds", "Time from the start of a run to its end.", took)
         yield counter("steps_reassigned_total", "Steps that were given to another worker.", runs.reassigned)
@@ -477,7 +477,7 @@ class SchedulerNode(NodeCommands):
             if not isinstance(problem, DidaError):
                 _log.failure("looking at run {run} ended in a bug", run=run.id)
                 why = "a bug at the scheduler; its log has the details"
-            self._tell(self.runs.on_failed(run.id, f"can't go on: {why}", self._now()))
+            self._tell(self.runs.on_failed(run.id, f"cannot continue: {why}", self._now()))
 
 
 def _goes_on(failure: Failure, started: Reply) -> Any:

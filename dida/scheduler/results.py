@@ -70,7 +70,7 @@ def _still_going_on(run: RunRecord, detail: bool) -> DidaError:
     step = run.current
     at = f", at {step.operator} at position {step.position}" if step is not None else ""
     at += f" on {step.worker}" if step is not None and step.worker else ""  # unknown after a restart
-    text = f"run {run.id} is still going on{at}: ask again, or give it a longer timeout"
+    text = f"run {run.id} is still running{at}: ask again, or use a longer timeout"
     return DidaError(
         errors.TIMED_OUT, text, object={"state": GOING_ON, "phase": run.phase, **outcome(run)} if detail else None
     )

@@ -227,7 +227,7 @@ class Workers:
             return
         other = next((worker for worker in self if worker.address == address), None)
         if other is not None and other.there and other.name != id:
-            raise BadRequest(f"{address} is the address of {other.id}: take another port")
+            raise BadRequest(f"{address} is the address of {other.id}: choose another port")
         if old is None and len(self._all) >= MAX_WORKERS:
             self._forget_one()
         if old is not None:

@@ -94,7 +94,7 @@ def issue(folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] 
         raise UserError(f"no certificate can have the id {shown(identity.id)}: its files would have that name")
     path = folder / f"{identity.id}.pem"
     if path.exists() and (known := look(path).identity) is not None and known.kind != identity.kind:
-        raise UserError(f"{path} is that of the {known.kind} {known.id}: choose another id")
+        raise UserError(f"{path} belongs to the {known.kind} {known.id}: choose another id")
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.id[:64])])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(str(identity))]
@@ -137,7 +137,7 @@ def look(path: Path) -> Issued:
 def cluster_of(folder: Path) -> str:
     """Return the name of the cluster whose authority is in a folder; UserError if there is none."""
     if not (folder / f"{CA}.pem").exists():
-        raise UserError(f"{folder} has no authority: make one by dida ca init, or name its folder by --folder")
+        raise UserError(f"{folder} has no authority: create one with dida ca init, or pass --folder")
     uris = _names(load(folder / f"{CA}.pem")).get_values_for_type(x509.UniformResourceIdentifier)
     return cluster_in(uris[0]) if uris else "dida"
 
@@ -207,7 +207,7 @@ def _authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateK
     try:
         key = load_pem_private_key((folder / f"{CA}.key").read_bytes(), None)
     except OSError:
-        raise UserError(f"{folder} has no {CA}.key: issue where dida ca init was called") from None
+        raise UserError(f"{folder} has no {CA}.key: issue certificates where you ran dida ca init") from None
     except (ValueError, TypeError):
         raise UserError(f"{folder / f'{CA}.key'} has no key in PEM") from None
     assert isinstance(key, ec.EllipticCurvePrivateKey)

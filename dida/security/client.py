@@ -74,7 +74,7 @@ class Access(Struct):
             except UserError:
                 continue
         raise UserError(
-            f"{host} shows the certificate of {', '.join(names) or 'nobody'}, which is not a node of this cluster"
+            f"{host} presented the certificate of {', '.join(names) or 'an unknown identity'}, which is not a node of this cluster"
         )
 
 

@@ -44,7 +44,7 @@ class Credentials:
         certificate = load(self.folder / f"{self.name or CA}.pem")
         if self.name is not None:
             if identity_of(certificate) is None:
-                raise UserError(f"{self.folder / self.name}.pem is of nobody: issue it by dida ca issue")
+                raise UserError(f"{self.folder / self.name}.pem has no DIDA identity: issue it with dida ca issue")
             key = self._read_key()
             if key.public_key() != certificate.public_key():
                 raise UserError(f"{self.folder / self.name}.key is not the key of {self.name}.pem: see dida ca issue")
@@ -145,7 +145,7 @@ def why_not(certificate: x509.Certificate, host: str, cluster: str | None) -> st
     """Return why a server is not a node of the cluster at `host`; empty if it is one."""
     identity = identity_of(certificate)
     if identity is None or not identity.is_node:
-        return f"{host} shows the certificate of {identity or 'nobody'}, which is not a node"
+        return f"{host} presented the certificate of {identity or 'an unknown identity'}, which is not a node"
     if cluster is not None and identity.cluster != cluster:
         return f"{host} belongs to cluster {identity.cluster}, not {cluster}"
     try:

@@ -37,7 +37,7 @@ def check(engines: Mapping[str, str], secured: bool) -> None:
             advice = f"pip install '.[{name}]' in DIDA's source directory"
             raise UserError(f"--engine {name}={address}: its package is missing: {advice}")
         if secured and not address.startswith("tls://"):
-            text = "with TLS its address must begin with tls://, or what allows a step's storage calls could be read"
+            text = "with TLS its address must begin with tls://, or storage tickets would be sent in plain text"
             raise UserError(f"--engine {name}={address}: {text}")
 
 

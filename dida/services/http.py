@@ -32,7 +32,9 @@ class Options(NodeOptions):
     command = "dida-http"
     synopsis = "--id g1 --url http://localhost:8080 --scheduler http://localhost:2000 [options]"
     longdesc = "Runs and records over HTTP; /v1/openapi.json describes them."
-    optParameters = [["files", None, None, "folder of application files (default: pmscripts, here or as installed)"]]
+    optParameters = [
+        ["files", None, None, "directory of application files (default: ./pmscripts, or the bundled ones)"]
+    ]
 
     def __init__(self) -> None:
         super().__init__()

@@ -93,7 +93,7 @@ milliseconds = number(0, 86_400_000, "milliseconds")
 
 def drain_option(what: str) -> list[Any]:
     """The option `--drain` of a node that has something to finish, for optParameters."""
-    about = f"time at shutdown (SIGTERM) to {what}, in s"
+    about = f"seconds to {what} after SIGTERM"
     return ["drain", None, DRAIN, about, number(0, 86_400, "seconds", float)]
 
 
@@ -135,7 +135,7 @@ class Options(usage.Options):
 
     def parseArgs(self, *words: str) -> None:
         if words:
-            raise usage.UsageError(f"unexpected {words[0]!r}: everything is given by options")
+            raise usage.UsageError(f"unexpected {words[0]!r}: this command takes only options")
 
     def postOptions(self) -> None:
         for name in self.required:
@@ -174,26 +174,26 @@ class NodeOptions(Options):
     required: tuple[str, ...] = ("id", "url")
     optParameters = [
         ["id", None, None, "the node's id: any word", coerced(node_id)],
-        ["url", None, None, "where others reach it: http://HOST:PORT", coerced(Address.parse)],
+        ["url", None, None, "advertised address: http://HOST:PORT", coerced(Address.parse)],
         [
             "listen",
             None,
             None,
-            "HOST[:PORT] to listen on, where that is not the URL's (containers, NAT; 0.0.0.0: all)",
+            "HOST[:PORT] to bind, if different from --url (containers, NAT)",
             coerced(host_and_port),
         ],
         [
             "wait",
             None,
             None,
-            "seconds to wait for the node to be ready; status 1: it is not yet (default: the command returns at once)",
+            "seconds to wait until the node is ready; exit status 1 if it is not",
             number(0, 86_400, "seconds", float),
         ],
         [
             "max-line",
             None,
             grammar.MAX_LINE,
-            "longest line taken, in bytes",
+            "maximum line length, in bytes",
             number(1024, grammar.HIGHEST_LIMIT, "bytes"),
         ],
     ]
@@ -202,14 +202,14 @@ class NodeOptions(Options):
             "metrics",
             None,
             None,
-            "[HOST:]PORT for Prometheus (default host 127.0.0.1; port 0: any, which status names)",
+            "[HOST:]PORT for Prometheus (default host 127.0.0.1; port 0 picks a free one)",
             coerced(metrics_address),
         ],
-        ["log-format", None, "text", "text, or json: one object a line", coerced(log_format)],
+        ["log-format", None, "text", "text or json", coerced(log_format)],
         ["project", None, None, "project directory to report in status; set by dida up"],
     ]
     optParameters += security.PARAMETERS
-    optFlags = [["debug", None, "log what goes on, line by line"], *security.FLAGS]
+    optFlags = [["debug", None, "enable debug logging"], *security.FLAGS]
     process: OwnProcess | None = None
     """What twistd was started for; None in a process that is not the node's own."""
 

@@ -52,10 +52,10 @@ class Options(NodeOptions):
     optParameters = [
         ["id", None, "pcs", "id: any word", coerced(node_id)],
         ["url", None, Address("localhost", 10_000), "URL for other nodes: http://HOST:PORT", coerced(Address.parse)],
-        ["logs", None, "logs", "folder of the nodes' output"],
-        ["data", None, None, "folder for the data folders of storage nodes and schedulers, by id; default: none"],
+        ["logs", None, "logs", "directory for node logs"],
+        ["data", None, None, "parent directory for the nodes' persistent data"],
         ["max-nodes", None, 64, "maximum number of running nodes", number(1, 10_000, "nodes")],
-        ["operators", None, None, "operators folder of the workers (default: the workers' default)"],
+        ["operators", None, None, "operators directory for workers"],
         [
             "drain",
             None,
@@ -67,21 +67,21 @@ class Options(NodeOptions):
             "restart",
             None,
             "never",
-            "restart of nodes that fail: never, or on-failure (not those of a puppetmaster)",
+            "restart policy: never or on-failure; a puppetmaster's nodes are never restarted",
         ],
         [
             "max-memory",
             None,
             None,
-            "memory of all storage nodes together, in bytes, or as 512M or 2G; default: half of the memory",
+            "total memory limit for storage nodes, such as 512M or 2G; default: half of the memory",
             coerced(memory_size),
         ],
         ["serves", None, "", "name of the only puppetmaster that this PCS serves"],
     ]
     optFlags = [
         ["keep", None, "leave nodes running at the end"],
-        ["quiet", None, "no output of nodes on the console, only in their files"],
-        ["attached", None, "end with standard input, for a PCS that another program starts"],
+        ["quiet", None, "write node output only to log files"],
+        ["attached", None, "exit when standard input closes"],
     ]
 
     def __init__(self) -> None:

@@ -60,11 +60,11 @@ class PidFile:
             if leaving and not waiting:
                 waiting = True
                 ends = monotonic() + patience
-                say(f"{self._name} (process {other}) is leaving: waiting for its end")
+                say(f"{self._name} (process {other}) is shutting down: waiting for it to exit")
             if monotonic() >= ends:
                 if waiting:
-                    raise UserError(f"{self._name} has not ended within {patience:g} s: end it by kill -9 {other}")
-                raise UserError(f"{self._name} runs already, as process {other} ({self.path}): end it first")
+                    raise UserError(f"{self._name} has not ended within {patience:g} s: stop it with kill -9 {other}")
+                raise UserError(f"{self._name} is already running as process {other} ({self.path}): stop it first")
             sleep(INTERVAL)
 
     def write(self) -> None:
@@ -102,7 +102,7 @@ class PidFile:
             os.unlink(new)
         except OSError as problem:
             reason = os.strerror(problem.errno or 0).lower()
-            raise UserError(f"cannot write the pid file {self.path}: {reason}: name another one by --pidfile") from None
+            raise UserError(f"cannot write the pid file {self.path}: {reason}: choose another with --pidfile") from None
 
     def _opened(self) -> int | None:
         try:

@@ -26,7 +26,7 @@ def bind(command: str, url: Address, listen: tuple[str, int | None] | None = Non
     try:
         found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as problem:
-        reason = problem.strerror if isinstance(problem, OSError) else "no host can have that name"
+        reason = problem.strerror if isinstance(problem, OSError) else "invalid host name"
         fail(command, f"cannot find the host of {option} {address}: {reason}")
     family, kind, protocol, _, where = min(found, key=lambda entry: entry[0] != socket.AF_INET)
     listening = socket.socket(family, kind, protocol)
@@ -51,8 +51,8 @@ def bind(command: str, url: Address, listen: tuple[str, int | None] | None = Non
 
 _LISTEN_HINTS = {
     errno.EADDRINUSE: "choose another port, or stop what listens there",
-    errno.EACCES: "choose a port from 1024 on, or start it as who may have this one",
-    errno.EADDRNOTAVAIL: "this machine has no such address: listen on one that it has, by --listen HOST",
+    errno.EACCES: "choose a port from 1024 up, or run with permission to bind this one",
+    errno.EADDRNOTAVAIL: "this machine has no such address: choose a local one with --listen HOST",
 }
 
 

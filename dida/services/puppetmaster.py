@@ -34,23 +34,23 @@ class Options(CommonOptions):
             "deadline",
             None,
             60.0,
-            "time-out for nodes to start, and for runs to end, in s",
+            "timeout for nodes to start and runs to finish, in s",
             number(0.1, 86_400, "seconds", float),
         ],
         ["debug-port", None, 10_001, "port to which workers report in debug mode", number(1, 65_535, "a port")],
-        ["logs", None, DEFAULT_LOGS, "folder of log files"],
-        ["data", None, None, "folder for the data of the nodes started here, which then survive; default: none"],
-        ["metrics", None, None, "[HOST:]PORT for the metrics of the PCS started here; its nodes have free ports on it"],
-        ["history", None, "~/.dida_history", "file of typed lines"],
-        ["operators", None, None, "operators folder of the workers started here (default: the workers' default)"],
+        ["logs", None, DEFAULT_LOGS, "log directory"],
+        ["data", None, None, "parent directory for the nodes' persistent data"],
+        ["metrics", None, None, "[HOST:]PORT for the local PCS's metrics; its nodes use free ports"],
+        ["history", None, "~/.dida_history", "command history file"],
+        ["operators", None, None, "operators directory for workers"],
     ]
     optParameters += security.PARAMETERS
     optFlags = [
         *security.FLAGS,
         ["step", None, "step mode: play the script one command per key press (Enter)"],
         ["keep", None, "leave nodes running at the end"],
-        ["stay", None, "go on at the end of a script until a signal comes, with all nodes"],
-        ["fresh", None, "with --data: begin without what the nodes had before; their folders get other names"],
+        ["stay", None, "keep running after the script, until a signal arrives"],
+        ["fresh", None, "with --data: start empty, renaming existing data directories"],
         ["check", None, "check mode: report errors in the script and the files that it names; start nothing"],
     ]
 
@@ -140,5 +140,5 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         try:
             session.read_keys(os.open("/dev/tty", os.O_RDONLY))
         except OSError:
-            fail(options.command, "--step waits for a key at each command, and there is no terminal to press it on")
+            fail(options.command, "--step needs a terminal to read key presses from")
     return PuppetMasterService(session, options.parent or {})

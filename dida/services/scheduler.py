@@ -49,8 +49,8 @@ class Options(NodeOptions):
             number(0.1, 86_400, "seconds", float),
         ],
         ["keep-runs", None, 10_000, "number of runs whose outcomes are kept", number(1, 10_000_000, "runs")],
-        ["data", None, None, "folder for the runs, which then survive a restart of everything; default: none"],
-        ["start-deadline", None, 30.0, "time-out for a worker to start, in s", number(0, 86_400, "seconds", float)],
+        ["data", None, None, "directory for persistent runs; default: memory only"],
+        ["start-deadline", None, 30.0, "timeout for a worker to start, in s", number(0, 86_400, "seconds", float)],
     ]
 
     def __init__(self) -> None:

@@ -22,10 +22,10 @@ UNPROTECTED = 78
 TLS = "DIDA_TLS"
 TOKENS = "DIDA_TOKENS"
 PARAMETERS = [
-    ["tls", None, None, "folder with ca.pem, and ID.pem and ID.key of this node (dida ca): TLS on all connections"],
-    ["tokens", None, None, "file of the tokens of people and programs (dida token); needs --tls"],
+    ["tls", None, None, "enable TLS, with ca.pem, ID.pem and ID.key from this directory (dida ca)"],
+    ["tokens", None, None, "token file (dida token); needs --tls"],
 ]
-FLAGS = [["insecure-network", None, "ports may be open to the network without TLS: whoever reaches them may do all"]]
+FLAGS = [["insecure-network", None, "allow network ports without TLS: anyone who can connect has full access"]]
 
 _log = Logger()
 
@@ -50,7 +50,7 @@ def protect(options: Mapping[str, Any], name: str) -> None:
         os.umask(os.umask(0o077) | 0o077)  # logs and data are for nobody else on this machine, either
         tls.use(Credentials(folder, name), Tokens(Path(file)) if file else None)
     elif os.environ.get(TOKENS):
-        raise UserError("--tokens needs --tls: without it a token could be read on its way")
+        raise UserError("--tokens needs --tls: otherwise tokens would be sent in plain text")
 
 
 def status() -> dict[str, object]:

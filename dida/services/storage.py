@@ -77,46 +77,44 @@ class Options(NodeOptions):
             "number of replicas that have logged a write before its reply",
             number(1, 1000, "replicas"),
         ],
-        ["membership", None, "available", "available: each side of a partition goes on; majority: only the larger one"],
+        ["membership", None, "available", "which sides of a partition keep serving: available (all) or majority"],
         [
             "ping-interval",
             None,
             500,
-            "interval between two pings of a member, in ms",
+            "heartbeat interval, in ms",
             number(10, 3_600_000, "milliseconds"),
         ],
         ["ping-timeout", None, 2000, "silence after which a member is suspected, in ms", number(20, 3_600_000, "ms")],
-        ["start-deadline", None, 30, "time-out for named members to start, in s", number(0, 86_400, "seconds", float)],
+        ["start-deadline", None, 30, "timeout for named members to start, in s", number(0, 86_400, "seconds", float)],
         ["session-ttl", None, 3600, "time that update ids are kept, in s", number(1, 10**9, "seconds", float)],
         [
             "max-memory",
             None,
             None,
-            "memory above which growing writes are refused, in bytes, or as 512M or 2G; default: half of the memory",
+            "memory limit, such as 512M or 2G; default: half of the memory",
             coerced(memory_size),
         ],
-        ["data", None, None, "folder for the records, which then survive a restart of everything; default: none"],
+        ["data", None, None, "directory for persistent data; default: memory only"],
         [
             "sync",
             None,
             None,
-            "with --data: always: updates are on disk before their replies; MS: so many ms after them; never: when the "
-            "system writes them; default: always",
+            "with --data: when to fsync: always (before replying; the default), MS milliseconds later, or never",
             _sync_delay,
         ],
         [
             "disk-timeout",
             None,
             10.0,
-            "time for one sync after which the disk has failed, and the node ends, in seconds",
+            "exit if one fsync takes longer than this, in s",
             number(1, 3600, "seconds", float),
         ],
         [
             "older-deadline",
             None,
             None,
-            "with --data: time that stopped nodes wait at a start for those that went on without them, in seconds, or "
-            "never; default: 600",
+            "with --data: seconds that a stale node waits for newer ones at startup, or never; default: 600",
             _seconds_or_never,
         ],
         ["cluster", None, "dida", "name of the cluster; nodes of other clusters are refused"],
@@ -127,7 +125,7 @@ class Options(NodeOptions):
         [
             "begin",
             None,
-            "with --data: begin a group without nodes of --storage that are missing, which may have its state",
+            "with --data: start a group without its missing nodes, even if they have its state",
         ]
     ]
 

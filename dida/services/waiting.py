@@ -46,7 +46,7 @@ def _outcome(hears: int, child: int, name: str, seconds: float, ends: float) -> 
     """The exit status, and what to say."""
     readable, _, _ = select.select([hears], [], [], max(0.0, ends - monotonic()))
     if not readable:
-        return 1, f"{name} is not ready after {seconds:g} s, and goes on"
+        return 1, f"{name} is not ready after {seconds:g} s, and keeps running"
     if os.read(hears, 1) == READY:
         return 0, ""
     status = _status(child)

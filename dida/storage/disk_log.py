@@ -298,11 +298,11 @@ def open_log(
     try:
         return log, log.recover(config, me, reactor.seconds())
     except (OSError, sqlite3.Error) as problem:
-        raise UserError(f"{path} can't be read: {problem}: look at its permissions, and at its disk") from None
+        raise UserError(f"{path} can't be read: {problem}: check its permissions and its disk") from None
     except Rot as problem:
         if shards.replicas(shard) == [me.replica]:
             command = " ".join(["dida restore", *map(str, folder.path.glob("*.backup"))][:2])
-            raise UserError(f"{path} can't be read: {problem}: begin with a backup ({command})") from None
+            raise UserError(f"{path} can't be read: {problem}: restore a backup ({command})") from None
         text = str(problem)
     try:
         aside = put_aside(folder.path, "bad")
@@ -386,4 +386,4 @@ class _Writer(Protocol):
         if self._ended is not None:
             self._ended.callback(None)
         else:
-            self._failed("the process that writes has ended")
+            self._failed("the log writer process has exited")

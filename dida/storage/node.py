@@ -143,11 +143,11 @@ class StorageNode(NodeCommands):
         yield gauge("log_records", "Updates that some member may lack.", status["log"])
         about = "Time from the start of a commit at its home to the reply."
         yield Metric("commit_duration_seconds", about, [({}, replica.commit.durations)])
-        yield gauge("view_number", "Number of the view in force.", status["view"])
+        yield gauge("view_number", "Current view number.", status["view"])
         yield counter("view_changes_total", "Views that this node has entered.", self._views)
         yield gauge("memory_used_bytes", "Memory that counts against --max-memory.", status["memory"])
         yield gauge("memory_limit_bytes", "--max-memory.", status["max_memory"])
-        yield counter("discarded_updates_total", "Updates that others have gone on without.", status["discarded"])
+        yield counter("discarded_updates_total", "Updates discarded on rejoining the group.", status["discarded"])
         yield gauge("ready", "1 if the node serves.", int(status["ready"]))
         if self._disk is not None:
             yield gauge("unsynced_entries", "Entries of the log on disk that are not synced.", self._disk.unsynced)
@@ -399,7 +399,7 @@ class StorageNode(NodeCommands):
         if isinstance(message, Join):
             claimed.add(message.member.id)
         others = sorted(claimed - {id})
-        return f"the certificate of {id} does not speak for {', '.join(others)}" if others else ""
+        return f"the certificate of {id} cannot act for {', '.join(others)}" if others else ""
 
     def _refusal(self, address: Address, protocol: int) -> str:
         """Return why the storage node there and this one cannot work together; empty if they can."""

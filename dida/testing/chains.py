@@ -300,8 +300,8 @@ class LocalRun:
                 news.get(timeout=STOPS_WITHIN)
             except Empty:
                 raise RuntimeError(
-                    f"the paused worker goes on for more than {STOPS_WITHIN} s: let the operator end with the error"
-                    " that its storage raises"
+                    f"the paused worker kept running for more than {STOPS_WITHIN} s: let the operator propagate its "
+                    f"storage error"
                 ) from None
 
         Thread(target=work, daemon=True).start()

@@ -211,7 +211,7 @@ def vocabulary(*kinds: type[Request]) -> dict[str, type[Request]]:
 
 class Help(Request, frozen=True):
     usage: ClassVar[str] = "help"
-    about: ClassVar[str] = "the verbs of this node"
+    about: ClassVar[str] = "list this node's verbs"
     permission: ClassVar[Permission] = Permission.NONE
 
 
@@ -235,7 +235,7 @@ class Crash(Request, frozen=True):
 
 class Debug(Request, frozen=True):
     usage: ClassVar[str] = "debug SWITCH"
-    about: ClassVar[str] = "debug on, debug off: more in the log"
+    about: ClassVar[str] = "debug on, debug off: switch debug logging"
     switch: str
 
     def __post_init__(self) -> None:
@@ -247,20 +247,20 @@ class Debug(Request, frozen=True):
 
 class Slow(Request, frozen=True):
     usage: ClassVar[str] = "slow MS"
-    about: ClassVar[str] = "the gossip delay from now on, in milliseconds"
+    about: ClassVar[str] = "set the gossip delay, in milliseconds"
     ms: Milliseconds
     permission: ClassVar[Permission] = Permission.ADMIN
 
 
 class Quit(Request, frozen=True):
     usage: ClassVar[str] = "quit"
-    about: ClassVar[str] = "ok, then the connection is closed"
+    about: ClassVar[str] = "close the connection"
     permission: ClassVar[Permission] = Permission.NONE
 
 
 class Auth(Request, frozen=True):
     usage: ClassVar[str] = "auth TOKEN"
-    about: ClassVar[str] = "show who you are, where a port has TLS"
+    about: ClassVar[str] = "authenticate with a token, on a TLS port"
     permission: ClassVar[Permission] = Permission.NONE
     token: str
 
@@ -325,7 +325,7 @@ class Update(Dependent, frozen=True, kw_only=True):
 
 class Write(Update, frozen=True):
     usage: ClassVar[str] = "write KEY VALUE"
-    about: ClassVar[str] = "a new version of the record"
+    about: ClassVar[str] = "write a new version"
     key: str
     value: str
     concern: Concern = 1
@@ -359,9 +359,7 @@ class Create(Update, frozen=True):
 
 class Delete(Update, frozen=True):
     usage: ClassVar[str] = "delete KEY"
-    about: ClassVar[str] = (
-        "the record is gone: ok VERSION; {version: V}: only if that is the newest, else no VERSION VALUE"
-    )
+    about: ClassVar[str] = "delete a record: ok VERSION; {version: V}: only if V is the newest"
     key: str
     version: Version | None = None
 
@@ -380,7 +378,7 @@ class Fence(Request, frozen=True):
     """All members promise to execute nothing more of the run in a lower epoch; then the reply has what they know."""
 
     usage: ClassVar[str] = "fence RUN"
-    about: ClassVar[str] = "what the run has changed, and from now on only {epoch: [NUMBER, BY]} may change more"
+    about: ClassVar[str] = "return a run's journal and reject epochs below {epoch: [NUMBER, BY]}"
     run: UpdateId
     epoch: Epoch
     from_: Counter = 0
@@ -420,7 +418,7 @@ class ListRecords(Dependent, frozen=True):
 
 class WatchKey(Request, frozen=True):
     usage: ClassVar[str] = "watch-key KEY"
-    about: ClassVar[str] = "changes of KEY, or of all keys that begin with P if it is P*, as soon as there is one"
+    about: ClassVar[str] = "wait for changes to KEY, or to a prefix written as P*"
     key: str
     after: Timestamp | None = None
     """What the client has seen: it gets the changes after that. None: those from now on."""
@@ -443,7 +441,7 @@ class Versions(Request, frozen=True):
 
 class Forget(Request, frozen=True):
     usage: ClassVar[str] = "forget SESSION…"
-    about: ClassVar[str] = "these sessions of update ids have ended: their updates will not be retried"
+    about: ClassVar[str] = "end these sessions and drop their cached replies"
     session: Annotated[tuple[UpdateId, ...], Meta(min_length=1, max_length=1000)]
     permission: ClassVar[Permission] = Permission.RUNNER
 

@@ -107,7 +107,7 @@ class ListRuns(Request, frozen=True):
 
 class Changes(Request, frozen=True):
     usage: ClassVar[str] = "changes [NUMBER]"
-    about: ClassVar[str] = "runs that have changed after change NUMBER, as soon as there are any; without it the newest"
+    about: ClassVar[str] = "wait for runs that changed after change NUMBER; without it, the newest"
     permission: ClassVar[Permission] = Permission.VIEWER
     number: Annotated[int, msgspec.Meta(ge=0)] | None = None
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 500
@@ -115,7 +115,7 @@ class Changes(Request, frozen=True):
 
 class Cancel(Request, frozen=True):
     usage: ClassVar[str] = "cancel RUN"
-    about: ClassVar[str] = "end a run: it has failed as cancelled; what it has written stays"
+    about: ClassVar[str] = "cancel a run; its writes remain"
     run: Name
     permission: ClassVar[Permission] = Permission.RUNNER
 

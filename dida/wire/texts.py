@@ -26,7 +26,7 @@ def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
     if size > max_line:
         size = ENVELOPE + sum(len(grammar.quote(text).encode()) for text in texts)
     if size > max_line:
-        raise DidaError(errors.LINE_TOO_LONG, f"{size} bytes are more than a line may have ({max_line})")
+        raise DidaError(errors.LINE_TOO_LONG, f"{size} bytes exceed the line length limit ({max_line})")
     return tuple(texts)
 
 

@@ -70,7 +70,7 @@ def test_what_operators_print_is_told() -> None:
     runs.on_failed(run.id, "why", 2.0, 2)
     told = outcome(run)
     assert [step.get("printed") for step in told["steps"]] == ["first", None]  # type: ignore[attr-defined]
-    assert told["printed"] == "x" * (MAX_PRINTED - 5) + "… more than a run may print"
+    assert told["printed"] == "x" * (MAX_PRINTED - 5) + "… truncated at the run's output limit"
     assert run.bytes - before > MAX_PRINTED - 5
     runs.on_printed(run.id, 0, "too late")
     assert run.printed[0] == "first"

@@ -28,7 +28,7 @@ def test_a_run_that_is_done() -> None:
         "run      r1-x  done, 131.2 ms",
         "  input     23",
         '  output    ""',
-        "  went back once, for updates were lost with a storage node",
+        "  went back once, because updates were lost with a storage node",
         "     operator                worker  start ms  took ms  attempt  output",
         "  0  AddOperator             w1          +0.0      7.9        1  12",
         "      why       least-active: w1 0, w2 0",

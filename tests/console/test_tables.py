@@ -148,7 +148,7 @@ def test_status() -> None:
         "  s1    storage    5001  ready  2     1/2     3  12 reads, 1 write",
         "  s2    storage    5002  ended                   crashed by command",
         "  w1    worker     4001  ready        1/2        5 operators",
-        "  sc    scheduler  2000  ready        0/0        serves not yet",
+        "  sc    scheduler  2000  ready        0/0        not serving yet",
         "  s2 is presumed dead by s1 w1",
     ]
 

@@ -26,7 +26,7 @@ def test_a_folder_is_made_and_opened_again(tmp_path: Path) -> None:
 def test_whose_folder_it_is(tmp_path: Path) -> None:
     """Another node is refused in one line that names both; so is a second process."""
     mine = DataFolder(str(tmp_path), "scheduler", "sc1")
-    assert refusal(tmp_path) == "DATA is in use by another process: a node has its data folder for itself"
+    assert refusal(tmp_path) == "DATA is in use by another process: each node needs its own data directory"
     mine.close()
     for role, id in (("scheduler", "sc2"), ("storage", "sc1")):
         text = f"DATA belongs to scheduler sc1, not to {role} {id}: name another folder"

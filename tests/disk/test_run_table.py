@@ -78,7 +78,7 @@ def test_an_end_that_comes_late(table: RunTable) -> None:
 def test_a_file_that_can_not_be_written(table: RunTable) -> None:
     """That is noticed at the start, not at the first run."""
     table._open().execute("PRAGMA query_only = ON")
-    with pytest.raises(UserError, match="readonly database: look at its permissions, and for room on its disk"):
+    with pytest.raises(UserError, match="readonly database: check its permissions and free disk space"):
         list(table.load())
 
 

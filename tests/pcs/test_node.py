@@ -211,7 +211,7 @@ async def test_client_side() -> None:
     again = Port(the_reactor(), PcsNode("pcs", table), port.address.port)
     table.change("w1", state="ended", ended="signal SIGKILL")
     await until(lambda: pcs.table["w1"].state == "ended")
-    assert troubles[1:] == [f"the PCS at {port.address} is back; what runs there: nothing"]
+    assert troubles[1:] == [f"the PCS at {port.address} is back; running there: nothing"]
     await pcs.close()
     table.tell()
     await again.close()

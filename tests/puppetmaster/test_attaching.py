@@ -177,7 +177,7 @@ async def test_one_id_twice(running: Running) -> None:
     other = Peer("s1", "storage", 77, replica=1)
     found = await found_from(running, running.s1.address, other.address)
     assert found.nodes["s1"].address == running.s1.address
-    assert found.notes == [f"s1 is at {running.s1.address} and at {other.address}: only the first of them is taken up"]
+    assert found.notes == [f"s1 is at {running.s1.address} and at {other.address}: attaching only to the first"]
     await other.port.close()
 
 

@@ -71,7 +71,7 @@ async def test_a_record_that_is_refused_holds_up_no_other(storage_client: Storag
         node.answer = refuse
     given = rows(("a", "1"), ("b", "2"), ("c", "3"), ("d", "4"), ("e", "5"))
     assert await problem_of(storage_client, given) == [
-        "2 of 5 records are not known to be at every living replica of their group",
+        "2 of 5 records were not confirmed by every live replica of their group",
         "data line 2: key b: storage-full: no more room",
         "data line 4: key d: storage-full: no more room",
     ]
@@ -85,7 +85,7 @@ async def test_without_storage_it_ends_after_one_deadline(storage_client: Storag
         node.answer = lambda request: Error("unavailable", ("no quorum",))
     told = await problem_of(storage_client, rows(*[(f"k{n}", "v") for n in range(2000)]))
     assert len({request.key for node in cluster.nodes for request in node.requests}) <= AT_ONCE
-    assert told[0] == "2000 of 2000 records are not known to be at every living replica of their group"
+    assert told[0] == "2000 of 2000 records were not confirmed by every live replica of their group"
     assert told[1].startswith("data line 1: key k0: ")
     assert told[-1] == "data: nor lines 21-2000"
 
@@ -96,7 +96,7 @@ async def test_an_unknown_outcome_is_no_success(storage_client: StorageClient, c
     for node in cluster.nodes:
         node.answer = lambda request: Error("unknown-outcome", ("too few members confirmed the write in time",))
     told = await problem_of(storage_client, rows(("a", "1")))
-    assert told[0] == "1 of 1 records are not known to be at every living replica of their group"
+    assert told[0] == "1 of 1 records were not confirmed by every live replica of their group"
     assert told[1].startswith("data line 1: key a: unknown-outcome: ")
 
 

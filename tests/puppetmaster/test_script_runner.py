@@ -328,7 +328,7 @@ async def test_what_is_cut_off(scene: Scene) -> None:
     await until(lambda: "result r1" in scene.scheduler.log)
     await scene.player.close()
     scene.scheduler.time_out("r1")
-    assert scene.said[-1] == "script line 6: client 13 app: cut off by the end of the puppetmaster"
+    assert scene.said[-1] == "script line 6: client 13 app: interrupted by the puppetmaster's shutdown"
     assert scene.player.work.summary().endswith("1 run: 0 done; failed: line 6")
 
 
@@ -541,7 +541,7 @@ async def test_the_story_of_a_run(scene: Scene) -> None:
     for line in scene.lines(NODES + "show r1\nshow r7\n"):
         await scene.player.play(line)
     await until(lambda: any("r7-x" in text for text in scene.said))
-    assert "run r7-x is still going on, at A on w1; its story comes when it has ended" in scene.said
+    assert "run r7-x is still going on, at A on w1; it will be shown when it ends" in scene.said
     told = scene.said.index("  output    24")
     assert scene.said[told + 2].split() == ["0", "AddOperator", "w1", "+0.0", "1.0", "2"]
     del scene.scheduler.outcomes["r7"]
@@ -834,7 +834,7 @@ async def test_endless_run(tmp_path: Path) -> None:
     scene = Scene(tmp_path, deadline=0.3)
     scene.scheduler.end_at_once = False
     await scene.play(NODES + "client 13 app\n")
-    assert scene.said[-1] == "script line 5: client 13 app: not ended within 0.3 s of the script's end"
+    assert scene.said[-1] == "script line 5: client 13 app: not ended within 0.3 s after the script ended"
     assert scene.failed == [5]
     await scene.close()
     scene.scheduler.time_out("r1")

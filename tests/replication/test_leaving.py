@@ -254,7 +254,7 @@ def test_no_word_of_the_new_view_nor_of_the_next(majority: bool) -> None:
     hand.part()
     assert hand.run(2.0, lambda: 2 in hand.left)
     assert hand.left[2].kept
-    assert "go on with its state" in hand.left[2].text
+    assert "took over its state" in hand.left[2].text
 
 
 @pytest.mark.parametrize("heard", [True, False])

@@ -161,7 +161,7 @@ async def test_result_waits_so_long_and_no_longer(system: System) -> None:
     assert isinstance(late, Error)
     assert (late.code, late.words[0]) == (
         "timed-out",
-        f"run {run} is still going on, at A at position 0 on x: ask again, or give it a longer timeout",
+        f"run {run} is still going on, at A at position 0 on x: ask again, or use a longer timeout",
     )
     assert reactor.seconds() - began > 0.15
     assert isinstance(await system.ask(f'result {run} {{"timeout":0}}'), Error)

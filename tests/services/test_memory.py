@@ -41,7 +41,7 @@ def test_sizes(text: str, size: int) -> None:
 @pytest.mark.parametrize("text", ["", "0", "-1", "half", "1X", "1 2", "M", "1e9", "0.1", "9999T", "1" * 400])
 def test_what_is_no_size(text: str) -> None:
     """One line with what may stand there; with the option's name in front when a node is started so."""
-    with pytest.raises(UserError, match=": write bytes, or a number with K, M, G or T behind it"):
+    with pytest.raises(UserError, match=": write bytes, or a number followed by K, M, G or T"):
         memory_size(text)
     with pytest.raises(SystemExit) as caught:
         storage.Options().parseOptions(["--id", "s", "--replica", "1", "--url", "localhost:1", f"--max-memory={text}"])

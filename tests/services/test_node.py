@@ -94,7 +94,7 @@ GOOD = ("--id", "t1", "--url", "localhost:4001")
         ),
         ((*GOOD, "--sugr", "1"), "option --sugr not recognized"),
         ((*GOOD, "--sugar"), "option --sugar requires argument"),
-        ((*GOOD, "surplus"), "unexpected 'surplus': everything is given by options"),
+        ((*GOOD, "surplus"), "unexpected 'surplus': this command takes only options"),
     ],
 )
 def test_bad_options_end_in_one_line(words: tuple[str, ...], line: str) -> None:
@@ -161,7 +161,7 @@ def test_a_host_of_another_machine_ends_in_one_line() -> None:
         bind("dida-tea", Address("192.0.2.1", 5001))
     assert caught.value.code == (
         "twistd dida-tea: cannot listen on 192.0.2.1:5001: cannot assign requested address: "
-        "this machine has no such address: listen on one that it has, by --listen HOST"
+        "this machine has no such address: choose a local one with --listen HOST"
     )
 
 

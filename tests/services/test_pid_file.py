@@ -74,7 +74,7 @@ def test_a_living_node_is_refused(tmp_path: Path) -> None:
     """A node that lives keeps its file, and the second one ends in one line that names it."""
     path = tmp_path / "w1.pid"
     first = claimed(path)
-    with pytest.raises(UserError, match=rf"^w1 runs already, as process {os.getpid()} \({path}\): end it first$"):
+    with pytest.raises(UserError, match=rf"^w1 is already running as process {os.getpid()} \({path}\): stop it first$"):
         PidFile(str(path), "w1", notice=0.1).claim(60, silent)
     assert path.read_text() == f"{os.getpid()}\n"
     first.remove()
@@ -95,7 +95,7 @@ def test_a_leaving_node_is_waited_for(tmp_path: Path) -> None:
     second = PidFile(str(path), "w1")
     ending.start()
     second.claim(20, said.append)
-    assert said == [f"w1 (process {os.getpid()}) is leaving: waiting for its end"]
+    assert said == [f"w1 (process {os.getpid()}) is shutting down: waiting for it to exit"]
     ending.join()
     assert not path.exists()
 
@@ -105,7 +105,7 @@ def test_a_node_that_leaves_for_too_long(tmp_path: Path) -> None:
     path = tmp_path / "w1.pid"
     claimed(path).leaving()
     said: list[str] = []
-    with pytest.raises(UserError, match=rf"^w1 has not ended within 0\.1 s: end it by kill -9 {os.getpid()}$"):
+    with pytest.raises(UserError, match=rf"^w1 has not ended within 0\.1 s: stop it with kill -9 {os.getpid()}$"):
         PidFile(str(path), "w1").claim(0.1, said.append)
     assert len(said) == 1
 

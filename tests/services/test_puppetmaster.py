@@ -49,8 +49,8 @@ def make(*words: str) -> PuppetMasterService:
         (["--logs", "/proc/nothing/there"], "cannot write into the folder of --logs /proc/nothing/there"),
         (["--operators", "/nonexistent"], "twistd puppetmaster: --operators /nonexistent: no such folder"),
         (["--attach", "nowhere"], "--attach: invalid URL 'nowhere': expected http://HOST:PORT"),
-        (["--attach", "localhost:1", "localhost:2"], "unexpected 'localhost:2': everything is given by options"),
-        (["script"], "unexpected 'script': everything is given by options"),
+        (["--attach", "localhost:1", "localhost:2"], "unexpected 'localhost:2': this command takes only options"),
+        (["script"], "unexpected 'script': this command takes only options"),
         (["--frobnicate"], "option --frobnicate not recognized"),
     ],
 )

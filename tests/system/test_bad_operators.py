@@ -108,9 +108,9 @@ REASONS = {
     "LeavesOperator": "raised SystemExit: 3",
     "ExitsOperator": "ended its process with exit status 3",
     "NumberOperator": "returned int, not a string",
-    "LongOperator": "returned 10000000 bytes, more than the 524288 of an output: write it into the storage",
-    "WritesOperator": "failed: line-too-long: 10004099 bytes are more than a line may have (1048576)",
-    "AsyncWritesOperator": "failed: line-too-long: 10004099 bytes are more than a line may have (1048576)",
+    "LongOperator": "returned 10000000 bytes, more than the 524288 of an output: store it and return its key",
+    "WritesOperator": "failed: line-too-long: 10004099 bytes exceed the line length limit (1048576)",
+    "AsyncWritesOperator": "failed: line-too-long: 10004099 bytes exceed the line length limit (1048576)",
     "HalfOperator": "could not be loaded: HalfOperator in ",
 }
 

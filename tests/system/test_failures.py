@@ -186,7 +186,7 @@ def test_two_nodes_with_one_number(start: Callable[..., StorageCluster], tmp_pat
     ]
     other = NodeProcess("dida-storage", *options, folder=tmp_path, port=port)
     try:
-        why = "the certificate of other does not speak for s2" if SECURED else "give this node another number"
+        why = "the certificate of other cannot act for s2" if SECURED else "give this node another number"
         until("it says why it can't join", lambda: why in other.output)
         assert cluster.nodes[2].status()["alive"] == ["s1", "s2"]
         assert other.status()["ready"] is False

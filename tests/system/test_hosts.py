@@ -156,7 +156,7 @@ def test_two_machines(tmp_path: Path) -> None:
         two.wait(10)
         until("it is told", lambda: f"the PCS at {addresses[1]} does not answer" in output.read_text())
         two = pcs(1)
-        until("it is told", lambda: f"{addresses[1]} is back; what runs there: w1" in output.read_text())
+        until("it is told", lambda: f"{addresses[1]} is back; running there: w1" in output.read_text())
         with Netcat(ports[2], "127.0.0.2") as storage:
             storage.ask("write 14 changed")
         assert master.wait(60) == 0, output.read_text()
@@ -229,7 +229,7 @@ def test_a_host_is_cut_off(three: ThreeHosts) -> None:
     three.said("records on s1, s2, s4:")
     assert len(runs(three.output)) == 2
     three.hosts.plug()
-    three.said("the PCS at 10.77.0.3:10000 is back; what runs there: s3 w3")
+    three.said("the PCS at 10.77.0.3:10000 is back; running there: s3 w3")
     assert three.finish() == 0, "\n".join(three.output)
     assert sorted(run[:3:2] for run in runs(three.output)) == [["13", FAILED], ["23", FAILED]]
     assert three.output[-1] == "stopped  8 nodes"
@@ -252,7 +252,7 @@ def test_a_pcs_is_killed(three: ThreeHosts) -> None:
     with three.hosts.connect(3, PORTS["w3"]) as worker:
         worker.send("crash")
     three.start_pcs(3)
-    three.said("the PCS at 10.77.0.3:10000 is back; what runs there: s3")
+    three.said("the PCS at 10.77.0.3:10000 is back; running there: s3")
     three.said("w3 has ended unexpectedly: while there was no PCS")
     assert three.finish() == 1, "\n".join(three.output)
     assert three.output[-1] == "stopped  7 nodes"

@@ -22,14 +22,14 @@ def test_told_to_end(tmp_path: Path) -> None:
         first.ask_to_end()
         assert first.wait_end() == -signal.SIGTERM
         assert second.ask("read key").startswith("ok value 1.1 ")
-        assert "s2, s3 go on with its state" in first.output
+        assert "s2, s3 took over its state" in first.output
         second.ask_to_end()
         assert third.ask("read key").startswith("ok value 1.1 ")
         assert second.status()["leaving"] is True
         assert second.ask("write key no").startswith("error unavailable ")
         second.ask_to_end()
         assert second.wait_end(2) == -signal.SIGTERM
-        assert "go on with its state" not in second.output
+        assert "took over its state" not in second.output
     finally:
         cluster.end()
 

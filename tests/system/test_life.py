@@ -128,7 +128,7 @@ def test_a_daemon_that_is_waited_for(daemon: Daemon) -> None:
     pid = daemon.pid("w1")
     assert (again.returncode, again.stderr) == (
         1,
-        f"twistd dida-worker: w1 runs already, as process {pid} ({daemon.folder}/w1.pid): end it first\n",
+        f"twistd dida-worker: w1 is already running as process {pid} ({daemon.folder}/w1.pid): stop it first\n",
     )
     taken = daemon.run(*worker(port, "w2", "--wait", "20"))
     assert (taken.returncode, taken.stderr.count("\n")) == (1, 1)
@@ -200,7 +200,7 @@ def test_kill_and_start_at_once(daemon: Daemon) -> None:
         with subprocess.Popen(words, cwd=daemon.folder, env=environment(), stderr=subprocess.PIPE, text=True) as again:
             assert again.stderr is not None
             told = again.stderr.readline()
-            assert told == f"twistd dida-worker: w1 (process {old}) is leaving: waiting for its end\n"
+            assert told == f"twistd dida-worker: w1 (process {old}) is shutting down: waiting for it to exit\n"
             assert lives(old)
             (daemon.folder / "go-on").touch()
             assert again.wait(20) == 0

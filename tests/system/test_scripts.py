@@ -230,7 +230,7 @@ def test_signals(console: Console) -> None:
     process.send_signal(signal.SIGTERM)
     assert process.wait(20) == -signal.SIGTERM
     assert console.output[-3:] == [
-        "script line 4: client 13 wait: cut off by the end of the puppetmaster",
+        "script line 4: client 13 wait: interrupted by the puppetmaster's shutdown",
         "played   5 commands, 1 run: 0 done; failed: line 4",
         "stopped  3 nodes",
     ]
@@ -327,9 +327,7 @@ def test_step_without_terminal(console: Console) -> None:
     """--step where no key can be pressed says so at once."""
     status, lines = console.play(STORAGE, "--step")
     assert status == 1
-    assert lines == [
-        "twistd puppetmaster: --step waits for a key at each command, and there is no terminal to press it on"
-    ]
+    assert lines == ["twistd puppetmaster: --step needs a terminal to read key presses from"]
 
 
 def test_data_folders(console: Console) -> None:

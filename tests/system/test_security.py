@@ -137,7 +137,7 @@ def test_nobody_speaks_for_a_named_node(protected: Protected) -> None:
     with connection.socket:
         connection.ask(f'peer http://localhost:1 x {{"protocol":{PROTOCOL}}}')
         flush = '{"cluster":"dida","sender":"2:new","view":"","number":9,"members":[]}'
-        assert connection.ask(f"flush {flush}") == 'error forbidden "the certificate of s3 does not speak for s2"'
+        assert connection.ask(f"flush {flush}") == 'error forbidden "the certificate of s3 cannot act for s2"'
 
 
 @pytest.mark.parametrize("who", [None, *PEOPLE, "w1"])
@@ -157,7 +157,7 @@ def test_a_member_speaks_for_itself_alone(protected: Protected) -> None:
             f'peer http://localhost:{protected.nodes["s2"].port} x {{"protocol":{PROTOCOL}}}'
         ).startswith("ok")
         reply = connection.ask(f'heartbeat {{"cluster":"dida","sender":"{sender}","view":"1@x"}}')
-    assert reply == 'error forbidden "the certificate of s3 does not speak for s2"'
+    assert reply == 'error forbidden "the certificate of s3 cannot act for s2"'
 
 
 def test_a_token_is_as_good_as_a_certificate(protected: Protected) -> None:
@@ -238,10 +238,10 @@ def test_strangers_send_little_and_stay_briefly(protected: Protected) -> None:
     connection = protected.connect()
     with connection.socket:
         connection.socket.sendall(b"#" * (MAX_BYTES + 1))
-        assert "no certificate and no token has come in time" in connection.line()
+        assert "authentication timed out" in connection.line()
     silent = protected.connect()
     with silent.socket, socket.create_connection(("localhost", protected.port), 10) as half_open:
-        assert "no certificate and no token has come in time" in silent.line()
+        assert "authentication timed out" in silent.line()
         with suppress(ConnectionResetError):
             assert half_open.recv(1) == b""
 

@@ -36,11 +36,11 @@ def test_one_system_in_a_folder(tmp_path: Path) -> None:
     words = [*DIDA, "up", "--detach", "--data", "data", "--storage-nodes", "1", "--ports", str(free_port())]
     with subprocess.Popen(words, cwd=tmp_path, env=environment(), stdout=subprocess.DEVNULL) as first:
         until("it has claimed the folder", lock.exists)
-        refusal = "dida: a system is running here already: dida down ends it\n"
+        refusal = "dida: a system is already running here: stop it with dida down\n"
         assert dida(tmp_path, "up", "--detach") == (2, refusal)
         assert dida(tmp_path, "down") == (0, "stopped\n")
         first.wait(10)
-    assert dida(tmp_path, "down") == (2, "dida: no system of dida up runs in this folder\n")
+    assert dida(tmp_path, "down") == (2, "dida: no system is running in this directory: start one with dida up\n")
 
 
 def test_a_port_that_is_taken(tmp_path: Path) -> None:
@@ -48,7 +48,7 @@ def test_a_port_that_is_taken(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         status, text = dida(tmp_path, "up", "--http", str(port))
-    assert (status, text) == (2, f"dida: port {port} is in use, or may not be used: choose another --http\n")
+    assert (status, text) == (2, f"dida: port {port} is in use or not permitted: choose another --http\n")
 
 
 def test_a_system_goes_on(tmp_path: Path) -> None:

@@ -101,7 +101,7 @@ def test_the_own_pcs_is_killed(console: Console) -> None:  # noqa: F811
     until("the data is there", lambda: any(line.startswith("populate") for line in console.output), 60)
     with Netcat(console.pcs) as pcs:
         pcs.send("crash")
-    until("it is back", lambda: any("is back; what runs there: s1 w1 sc" in line for line in console.output), 30)
+    until("it is back", lambda: any("is back; running there: s1 w1 sc" in line for line in console.output), 30)
     with Netcat(console.ports["5001"]) as storage:
         storage.ask("write 14 changed")
     assert process.wait(60) == 0, "\n".join(console.output)

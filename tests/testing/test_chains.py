@@ -179,7 +179,7 @@ def test_a_paused_worker_that_does_not_stop(monkeypatch: pytest.MonkeyPatch) -> 
                         raise
 
     try:
-        with pytest.raises(RuntimeError, match=r"the paused worker goes on for more than 0\.2 s"):
+        with pytest.raises(RuntimeError, match=r"the paused worker kept running for more than 0\.2 s"):
             run_chain(Endless, crash=Crash(0, 1), zombie=True)
     finally:
         over.set()

@@ -128,12 +128,12 @@ async def test_a_process_that_dies(stage: Stage, engine: LocalEngine) -> None:
     (((process,),)) = engine.running.values()
     process.kill()
     await until(lambda: bool(stage.told.failed))
-    assert stage.told.failed[0].reason == "Op at position 0 on w1 lost its dask worker, which had begun it"
+    assert stage.told.failed[0].reason == "Op at position 0 on w1 lost its dask worker while it was running"
     stage.storage.group.put("n", "0")
     put(stage, "import os\n        " + COUNT.replace("return old", "os._exit(1)"), "retries = 3")
     ended = await stage.outcome(stage.request("Op@w1", left=55.0))
     assert isinstance(ended, Failed), "its calls are answered as before, so it dies again"
-    assert ended.reason.endswith("lost its dask worker, which had begun it (tried 4 times)")
+    assert ended.reason.endswith("lost its dask worker while it was running (tried 4 times)")
     assert [value for _, value in stage.storage.group.records["n"]] == ["1", "0"], "counted once"
 
 
@@ -143,7 +143,7 @@ async def test_a_process_that_has_forked(stage: Stage) -> None:
     """Its children do not keep the connection to the worker open."""
     body = "import os; os.fork() or (time.sleep(3), os._exit(0)); os.kill(os.getpid(), 9)"
     put(stage, body, "timeout = 30.0")
-    assert await stage.reason(left=40.0) == "Op at position 0 on w1 lost its dask worker, which had begun it"
+    assert await stage.reason(left=40.0) == "Op at position 0 on w1 lost its dask worker while it was running"
 
 
 @pytest.mark.system
@@ -182,7 +182,7 @@ async def test_an_engine_that_is_away(stage: Stage, engine: LocalEngine) -> None
     put(stage, "return 'out'", "timeout = 1.0")
     stage.put(PLAIN.format(name="Other", body="return 'other'"), "other.py")
     reason = await stage.reason()
-    assert reason == "Op at position 0 on w1 failed: unavailable: dask has not begun it in time (nobody there)"
+    assert reason == "Op at position 0 on w1 failed: unavailable: dask did not start it in time (nobody there)"
     assert isinstance(await stage.outcome(stage.request("Other@w1")), Ended)
     put(stage, "return 'out'", "timeout = 20.0")
     await stage.send(stage.request("Op@w1"))
@@ -298,5 +298,5 @@ async def test_a_step_waits_while_the_engine_is_busy_with_others(stage, engine, 
     put(stage, "return ''", "timeout = 0.05")
     waiting = stage.request("Op@w1", left=1.0)
     began = stage.workers["w1"].state.now()
-    assert "has not begun it in time" in (await stage.outcome(waiting)).reason
+    assert "did not start it in time" in (await stage.outcome(waiting)).reason
     assert stage.workers["w1"].state.now() - began >= 1.0

@@ -242,7 +242,7 @@ async def test_a_run_that_outgrows_the_line(stage: Stage) -> None:
     stage.put(LONG)
     failed = await stage.outcome(stage.request("Big@w1", "Big@w1", "Reader@w1", "Big@w1"))
     assert isinstance(failed, Failed)
-    assert "longer than a line may be (20000): return less, or raise --max-line" in failed.reason
+    assert "over the line length limit (20000): return less, or raise --max-line" in failed.reason
     stage.operator("return input")
     assert isinstance(await stage.outcome(stage.request("Op@w1")), Ended)
 
@@ -674,7 +674,7 @@ async def test_outputs_too_long_for_a_line(stage: Stage) -> None:
     stage.operator("return 'x' * 500_000")
     reason = await stage.reason("Op@w1", "Op@w2", "Op@w1")
     assert reason.startswith("Op at position 2 on w1 was executed, but the outcome of its run has 1500")
-    assert "longer than a line may be (1048576)" in reason
+    assert "over the line length limit (1048576)" in reason
     assert stage.told.failed[0].position == 2
 
 
@@ -1186,8 +1186,8 @@ async def test_operators_in_a_process(stage: Stage) -> None:
         "Missing": "failed: no-such-record: nowhere",
         "Sleeps": "did not return within 1.5 s, the limit is its class's timeout",
         "Wrong": "returned int, not a string",
-        "Long": "returned 10000000 bytes, more than the 524288 of an output: write it into the storage",
-        "Wordy": "returned 600000 bytes, more than the 524288 of an output: write it into the storage",
+        "Long": "returned 10000000 bytes, more than the 524288 of an output: store it and return its key",
+        "Wordy": "returned 600000 bytes, more than the 524288 of an output: store it and return its key",
     }.items():
         assert await stage.reason(f"{name}@w1") == f"{name} at position 0 on w1 {reason}"
     stage.put(PLAIN.format(name="Plain", body="import os; os._exit(3)"))

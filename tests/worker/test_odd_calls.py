@@ -239,7 +239,7 @@ raise LookupError("not yet")
     failed = await stage.outcome(stage.request("Op@w1"))
     assert isinstance(failed, Failed)
     assert "LookupError: not yet" in failed.reason
-    assert failed.reason.endswith("can't be tried again: it has read too much for its journal")
+    assert failed.reason.endswith("can't be tried again: it read more than its journal can hold")
     assert len(updates(stage)) == 1
 
 

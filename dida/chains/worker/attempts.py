@@ -28,7 +28,7 @@ class StepMoved(Exception):
     """The journal says that the run goes on at another step."""
 
     def __init__(self, request: Execute) -> None:
-        super().__init__(f"goes on at position {request.next}")
+        super().__init__(f"resumes at position {request.next}")
         self.request = request
 
 

@@ -124,7 +124,7 @@ class Outcomes:
             return
         size = len(grammar.encode(request)) + SPARE
         if size > self._max_line:
-            too_long = f"{size} bytes, longer than a line may be ({self._max_line})"
+            too_long = f"{size} bytes, over the line length limit ({self._max_line})"
             raise LineTooLong(f"{too_long}: return less, or raise --max-line")
 
     def _fitting(self, printed: str, chain: tuple[Assignment, ...], more: int = 0) -> str:

@@ -75,7 +75,7 @@ class ExpectRun(Action[ExpectRunCommand]):
         right = run.text == text or not text if state == "done" else text in run.text
         if run.state != state or not right:
             expected, found = f"{state} {text}".strip(), f"{run.state} {run.text}"
-            raise UserError(difference(f"the run of {run.line} ended otherwise", expected, found))
+            raise UserError(difference(f"the run of {run.line} had a different outcome", expected, found))
         context.work.forgive(run.line)
         context.say(printable(f"expected {run.run or 'no run'} {run.state} {run.text}"))
 

@@ -98,7 +98,7 @@ class ListGlobal(Action[ListGlobalCommand]):
         context.say(context.output.page.paint(STRONG, f"records on {', '.join(found)}:"))
         _say_records(context, global_rows(held, len(set(groups.values())) > 1))
         for id, problem in silent.items():
-            context.say(context.output.page.paint(ODD, printable(f"  not of {id}: {problem}")))
+            context.say(context.output.page.paint(ODD, printable(f"  missing {id}: {problem}")))
 
 
 class ListRuns(Action[ListRunsCommand]):

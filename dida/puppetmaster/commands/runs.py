@@ -183,7 +183,7 @@ class Show(Action[ShowCommand]):
         except DidaError as problem:
             if problem.code != TIMED_OUT:
                 raise
-            context.say(f"{problem.words[0].partition(':')[0]}; its story comes when it has ended")
+            context.say(f"{problem.words[0].partition(':')[0]}; it will be shown when it ends")
             context.work.begin(self.line, self._show_later(context))
         else:
             self._say_report(context, result)
@@ -203,7 +203,7 @@ class Cancel(Action[CancelCommand]):
     async def run(self, context: Context) -> None:
         run = self.command.run
         cancelled = await context.cluster.scheduler.cancel(run)
-        context.say(f"run {run} is cancelled" if cancelled else f"run {run} had ended before")
+        context.say(f"run {run} is cancelled" if cancelled else f"run {run} had already ended")
 
 
 def _application(file: str, folders: Sequence[str]) -> Application:

@@ -78,7 +78,7 @@ def check(sandbox: str, operators: str, secrets: str | None) -> None:
     if not (LINUX and hasattr(os, "O_PATH")):
         raise UserError(f"--operator-sandbox {sandbox} needs Linux: omit the option, or run the worker in a Linux VM")
     if sandbox == "landlock" and (landlock_version() < _CONNECTIONS or not can_forbid()):
-        raise UserError("--operator-sandbox landlock: this machine can't do that: it takes Linux 6.7 with Landlock")
+        raise UserError("--operator-sandbox landlock: not supported here: it needs Linux 6.7 with Landlock")
     if sandbox == "bwrap":
         _try(entrance(sandbox, operators, "/tmp"))  # noqa: S108 - nothing is written there
     for path in readable(operators) if secrets else ():
@@ -93,7 +93,7 @@ def _try(command: list[str]) -> None:
     except (OSError, subprocess.TimeoutExpired) as failed:
         problem = str(failed)
     if problem:
-        raise UserError(f"--operator-sandbox bwrap: this machine can't do that (install bubblewrap): {problem}")
+        raise UserError(f"--operator-sandbox bwrap: not supported here (install bubblewrap): {problem}")
 
 
 def entrance(sandbox: str, operators: str, write: str) -> list[str]:

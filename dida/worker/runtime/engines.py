@@ -143,7 +143,7 @@ class EngineSteps:
             step.timer = self._reactor.callLater(min(step.limit, left), self._late, step)
         else:
             step.end(
-                {"failed": f"failed: {UNAVAILABLE}: {step.link.name} has not begun it in time ({step.link.state})"}
+                {"failed": f"failed: {UNAVAILABLE}: {step.link.name} did not start it in time ({step.link.state})"}
             )
 
     # --- from the processes of the engines ------------------------------------------------------
@@ -178,7 +178,7 @@ class EngineSteps:
         step.link.busy_until = max(step.link.busy_until, now + step.limit)
         step.timer.reset(step.limit if step.budget.exempt else min(step.limit, step.budget.granted))
         connection.admit(MAX_LINE)
-        lost = f"lost its {step.link.name} worker, which had begun it"
+        lost = f"lost its {step.link.name} worker while it was running"
         connection.on_gone = partial(step.end, {"failed": lost})
         return ok()
 
@@ -190,7 +190,7 @@ class EngineSteps:
 
 async def _answer(step: _Step, call: str, arguments: list[Any]) -> Reply:
     if call not in CALLS or step.calls >= MAX_CALLS:
-        return Error(UNAVAILABLE, (f"no call of the storage, or more than {MAX_CALLS} at a time",))
+        return Error(UNAVAILABLE, (f"invalid storage call, or more than {MAX_CALLS} at a time",))
     step.calls += 1
     try:
         reply = await answered(step.storage, call, arguments)

@@ -335,9 +335,9 @@ class Operators:
         try:
             loop = self.loops.current()
         except (OSError, MemoryError, RuntimeError) as problem:
-            raise _lacking(lack_of(problem) or "what it takes to start an asyncio loop") from None
+            raise _lacking(lack_of(problem) or "the resources to start an asyncio loop") from None
         if loop is None:
-            raise StepFailed(f"found {self.loops.blocked} asyncio loops blocked: let no operator block its loop")
+            raise StepFailed(f"found {self.loops.blocked} asyncio loops blocked: operators must not block their loop")
         return loop
 
     def _known(self, name: str) -> KnownOperator | None:
@@ -364,9 +364,9 @@ class Operators:
         except DidaError as problem:
             raise StepFailed(f"could not be loaded: {problem}") from None
         except (OSError, MemoryError) as problem:
-            raise _lacking(lack_of(problem) or "what it takes to read a file") from None
+            raise _lacking(lack_of(problem) or "the resources to read a file") from None
         if isinstance(kind, TimedOut):
-            text = "its file, or another one, takes too long to import; once it is mended, restart this worker"
+            text = "its file, or another one, takes too long to import; fix it and restart this worker"
             raise StepFailed(f"could not be loaded in time: {text}")
         found: type[Any] = kind
         return found
@@ -417,7 +417,7 @@ class Operators:
             try:
                 process.start(self._reactor, self.folder.path, self._forks)
             except (OSError, MemoryError, RuntimeError) as problem:
-                raise _lacking(lack_of(problem) or "what it takes to start a process") from None
+                raise _lacking(lack_of(problem) or "the resources to start a process") from None
             late = self._reactor.callLater(limit, process.give_up)
             try:
                 outcome = await process.outcome
@@ -428,7 +428,7 @@ class Operators:
         finally:
             self._processes.release()
         if "lacking" in outcome:
-            raise _lacking(lack_of(OSError(outcome["lacking"], "")) or "what it takes to start a process")
+            raise _lacking(lack_of(OSError(outcome["lacking"], "")) or "the resources to start a process")
         return _output_in(outcome) if outcome else TimedOut(True)
 
     async def _on_engine(
@@ -450,7 +450,7 @@ class Operators:
             return f"found no free thread within {left:.1f} s ({self.threads.size} threads; raise --threads)"
         own = "the limit is its class's timeout" if policy.own else "the limit is --operator-timeout"
         why = own if limit == policy.timeout else "the run's deadline"
-        rest = "" if not thread else "; its thread can't be stopped and goes on"
+        rest = "" if not thread else "; its thread can't be stopped and keeps running"
         return f"did not return within {limit:.1f} s, {why}{rest}"
 
 

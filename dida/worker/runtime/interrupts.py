@@ -76,7 +76,7 @@ class Interrupts:
         if self._seen != self._running:
             self._seen = self._running
         elif self._may_end(frame):
-            raise Blocked("the whole worker waited for it: await what takes long, or write def, which has a thread")
+            raise Blocked("blocked the event loop: await slow calls, or use a plain `def`")
         else:
             signal.setitimer(signal.ITIMER_REAL, SOON)
 

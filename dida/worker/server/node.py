@@ -309,8 +309,8 @@ class WorkerNode(NodeCommands):
     def metrics(self) -> Iterator[Metric]:
         """Return the metrics of the steps."""
         took = [({"operator": name, "outcome": how}, found) for (name, how), found in self.state.durations.items()]
-        yield Metric("step_duration_seconds", "Time that a step takes, with its tries.", took)
-        yield gauge("steps_active", "Steps that are executed, or wait here.", self.steps.in_hand)
+        yield Metric("step_duration_seconds", "Step duration, including retries.", took)
+        yield gauge("steps_active", "Running and queued steps.", self.steps.in_hand)
         again = [({"why": "raised"}, self.counts["retried"]), ({"why": "lost-update"}, self.counts["went_back"])]
         yield Metric("step_retries_total", "Executions beyond the first one.", again, counter=True)
-        yield gauge("stuck_threads", "Threads whose operators have outlived their time.", self.operators.threads.stuck)
+        yield gauge("stuck_threads", "Threads whose operators timed out.", self.operators.threads.stuck)
