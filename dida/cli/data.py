@@ -54,7 +54,7 @@ def data() -> None:
 @data.command()
 @_FOLDER
 def check(folder: Path) -> None:
-    """Read all of a data FOLDER: exit status 1 if something is damaged."""
+    """Verify a data FOLDER; exit status 1 if it is corrupt."""
     from dida.disk import archive
 
     found = archive.show(folder)
@@ -64,7 +64,7 @@ def check(folder: Path) -> None:
 @data.command()
 @_FOLDER
 def show(folder: Path) -> None:
-    """Show whose a data FOLDER is, and what is in it."""
+    """Show which node owns a data FOLDER, and its contents."""
     from dida.disk import archive
 
     for what, value in archive.show(folder).items():

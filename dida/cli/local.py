@@ -227,7 +227,7 @@ def _go_on_in_background(folder: Path) -> None:
         if ended:
             break
         sleep(0.05)  # a file can't be awaited
-    for line in log.read_text().replace("Ctrl-C stops the system.", "dida down ends the system.").splitlines():
+    for line in log.read_text().replace("Ctrl-C stops the system.", "dida down stops the system.").splitlines():
         click.echo(line, err=line.startswith("dida: "))
     sys.exit(os.waitstatus_to_exitcode(status))
 

@@ -31,6 +31,14 @@ COMMANDS = {
     "protect": ("ca", "token", "shell"),
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
+SECTIONS = {
+    "Project": ("start", "local", "down"),
+    "Runs": ("runs",),
+    "Records": ("records",),
+    "Nodes": ("nodes",),
+    "Administration": ("data", "protect"),
+}
+"""The headings of `--help`, and the modules whose commands they list."""
 
 
 class _Main(click.Group):
@@ -48,6 +56,19 @@ class _Main(click.Group):
                 command: click.Command = found.get(f"{name}_") or found[name]
                 return command
         return None
+
+    def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by section, each with its whole summary."""
+        width = max(map(len, self.list_commands(context)))
+        for title, modules in SECTIONS.items():
+            rows = [
+                (name.ljust(width), command.get_short_help_str(sys.maxsize))
+                for module in modules
+                for name in COMMANDS[module]
+                if (command := self.get_command(context, name))
+            ]
+            with formatter.section(title):
+                formatter.write_dl(rows)
 
     def main(self, *arguments: Any, **named: Any) -> NoReturn:
         """Run the command of this process, and end with its status."""

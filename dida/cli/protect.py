@@ -64,7 +64,7 @@ def init_(cluster: str, folder: Path) -> None:
 @click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="validity period")
 @folder
 def issue(kind: str, id: str, hosts: tuple[str, ...], days: int, folder: Path) -> None:
-    """Issue a certificate for a node, or for a person or program (admin, runner, viewer)."""
+    """Issue a certificate for a node, person or program."""
     from dida.security.authority import cluster_of
     from dida.security.authority import issue as issued
     from dida.security.identity import Identity
@@ -78,9 +78,9 @@ def issue(kind: str, id: str, hosts: tuple[str, ...], days: int, folder: Path) -
 @click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="validity period")
 @folder
 def renew(ids: tuple[str, ...], days: int, folder: Path) -> None:
-    """Renew certificates with new keys; by default, those that expire within 30 days.
+    """Renew certificates, with new keys.
 
-    Nodes use the new files for new connections.
+    The default is those that expire within 30 days. Nodes use the new files for new connections.
     """
     from dida.security.authority import issued_in
     from dida.security.authority import renew as renewed
@@ -145,7 +145,7 @@ def new_(permission: str, name: str, days: int | None, file: Path) -> None:
 @file
 @form
 def list_(file: Path, form: str) -> None:
-    """List the tokens, without what is secret."""
+    """List tokens, without their secrets."""
     from dida.security import tokens
 
     found = tokens.entries(file)
@@ -164,7 +164,10 @@ def list_(file: Path, form: str) -> None:
 @click.argument("name")
 @file
 def revoke(name: str, file: Path) -> None:
-    """Revoke a token: nodes refuse it within seconds, once they have the new file."""
+    """Revoke a token.
+
+    Nodes refuse it within seconds of getting the new file.
+    """
     from dida.security import tokens
 
     tokens.revoke(file, name)

@@ -75,7 +75,7 @@ def _report(outcome: Outcome, page: Page) -> list[str]:
 @click.argument("input")
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
-@click.option("--key", help="idempotency key: repeating the command starts no second run")
+@click.option("--key", "--idempotency-key", "key", help="idempotency key: repeating the command starts no second run")
 @click.option("--detach", is_flag=True, help="print the run's id without waiting")
 @click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues")
 @with_deadline
@@ -134,7 +134,14 @@ def _wait(run: Run) -> Outcome:
 @click.argument("inputs")
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
-@click.option("--at-once", type=click.IntRange(1, 1000), default=50, help="maximum concurrent runs (default 50)")
+@click.option(
+    "--concurrency",
+    "--at-once",
+    "at_once",
+    type=click.IntRange(1, 1000),
+    default=50,
+    help="maximum concurrent runs (default 50)",
+)
 @with_deadline
 @asks
 def map_(
@@ -291,7 +298,7 @@ def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
                 if problem.code != NO_SUCH_RUN:
                     raise
                 unknown.append(problem)
-    lines = [f"run {run} {'is cancelled' if ended else 'had ended before'}" for run, ended in done.items()]
+    lines = [f"run {run} {'is cancelled' if ended else 'had already ended'}" for run, ended in done.items()]
     emit(form, {"cancelled": done}, lambda page: lines, [run for run, ended in done.items() if ended])
     if unknown:
         raise DidaError(NO_SUCH_RUN, ", ".join(problem.words[0] for problem in unknown), *unknown[0].words[1:])

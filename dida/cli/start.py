@@ -78,7 +78,7 @@ if __name__ == "__main__":
 @click.command()
 @click.argument("folder", default=".", type=click.Path(file_okay=False, path_type=Path))
 def init(folder: Path) -> None:
-    """Make a FOLDER to begin with: settings, two operators, an application, inputs, a script, a test."""
+    """Create a project with sample operators and a test."""
     there = [name for name in FILES if (folder / name).exists()]
     if there:
         raise UserError(f"{folder / there[0]} exists already: choose another folder")
@@ -92,10 +92,10 @@ def init(folder: Path) -> None:
         click.echo(f"  cd {folder}")
     for command, what in (
         ("pytest", "test the operators"),
-        ("dida up --detach", "start a system that has them"),
+        ("dida up --detach", "start a local system"),
         ("dida run Ada --app greeting", "run them"),
         ("dida map names --app greeting", "run them for each line of a file"),
-        ("dida down", "end the system"),
+        ("dida down", "stop the system"),
     ):
         click.echo(f"  {command:32}  {what}")
 

@@ -119,7 +119,7 @@ class Conversation:
         self.seen = CausalContext()
         self.nodes = Nodes(tuple(map(Address.parse, urls or ())))
         if urls is not None and not self.nodes.urls:
-            raise UserError("missing URL: write that of any node, as in localhost:2000")
+            raise UserError("missing URL: give any node's address, such as localhost:2000")
         self._ids = RequestIds(session)
         self._numbers = count(1)
         self._now = now
@@ -175,7 +175,7 @@ class Conversation:
             urls = " ".join(map(str, self.nodes.urls))
             if isinstance(problem, DidaError) and problem.code in (FORBIDDEN, TLS_REQUIRED):
                 raise problem  # somebody is there
-            raise Unavailable(f"no node of a system replies at {urls} ({problem}): is it running? try dida up")
+            raise Unavailable(f"cannot reach a DIDA node at {urls} ({problem}): is it running? try dida up")
 
     def status(self) -> Call[list[NodeInfo]]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
@@ -340,7 +340,7 @@ class Conversation:
                     raise
                 elif self._now() >= ends:
                     if "state" not in problem.object:
-                        raise Unavailable(f"no scheduler replies about run {run.id}: ask for it later") from None
+                        raise Unavailable(f"no reply from the scheduler about run {run.id}: try again later") from None
                     text = f"run {run.id} has not ended after {timeout:g} s: ask for it again, or cancel it"
                     raise DidaError(errors.TIMED_OUT, text, object=problem.object) from None
                 else:

@@ -140,7 +140,7 @@ class ConsoleStorage:
     def _say_lost(self, lost: Timestamp) -> None:
         named = {str(node.replica): node.id for node in self._cluster.nodes.named() if node.replica}
         ids = dict.fromkeys(named.get(number := stream.partition(":")[0], number) for stream in sorted(lost))
-        text = f"lost     updates of {', '.join(ids)} that no living storage node has: commands go on without them"
+        text = f"lost     updates of {', '.join(ids)} that no live storage node has: continuing without them"
         self._output.say(self._output.page.paint.word(ODD, text))
 
     def close(self) -> None:

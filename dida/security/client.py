@@ -74,7 +74,7 @@ class Access(Struct):
             except UserError:
                 continue
         raise UserError(
-            f"{host} presented the certificate of {', '.join(names) or 'an unknown identity'}, which is not a node of this cluster"
+            f"{host} sent the certificate of {', '.join(names) or 'no identity'}, which is not a node of this cluster"
         )
 
 

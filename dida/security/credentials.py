@@ -145,7 +145,7 @@ def why_not(certificate: x509.Certificate, host: str, cluster: str | None) -> st
     """Return why a server is not a node of the cluster at `host`; empty if it is one."""
     identity = identity_of(certificate)
     if identity is None or not identity.is_node:
-        return f"{host} presented the certificate of {identity or 'an unknown identity'}, which is not a node"
+        return f"{host} sent the certificate of {identity or 'no identity'}, which is not a node"
     if cluster is not None and identity.cluster != cluster:
         return f"{host} belongs to cluster {identity.cluster}, not {cluster}"
     try:

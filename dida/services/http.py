@@ -42,7 +42,7 @@ class Options(NodeOptions):
         self["host"] = []
 
     def opt_host(self, name: str) -> None:
-        """name by which clients call the gateway, beside that of --url; repeatable"""
+        """allowed host name, in addition to that of --url; repeatable"""
         self["host"].append(name)
 
     def opt_scheduler(self, text: str) -> None:

@@ -70,7 +70,7 @@ class _Scrape(Protocol):
             elif self._may_read():
                 head, body = b"200 OK", self._metrics.text()
             else:
-                head, body = b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"show a token, or a certificate\n"
+                head, body = b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"a token or certificate is required\n"
             head += b"\r\nContent-Type: %b\r\nContent-Length: %d" % (TEXT.encode(), len(body))
             self.transport.write(b"HTTP/1.0 %b\r\n\r\n%b" % (head, body))
             self._answered = True

@@ -144,7 +144,7 @@ class Options(usage.Options):
         self._own_files()
 
     def opt_version(self) -> None:
-        """Show the version and end."""
+        """Show the version and exit."""
         sys.stdout.write(f"DIDA {__version__}\n")
         raise SystemExit(0)
 

@@ -538,7 +538,7 @@ def test_only_the_newest_are_kept() -> None:
     with pytest.raises(DidaError, match="no-such-run"):
         runs[ended[0].id]
     start(runs)
-    with pytest.raises(Unavailable, match="3 runs are going on"):
+    with pytest.raises(Unavailable, match="3 runs are already running"):
         start(runs)
     assert active(runs) == 9
 

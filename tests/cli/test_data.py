@@ -124,4 +124,4 @@ def test_a_backup_of_a_folder_that_is_known_to_be_old(folder: Path, tmp_path: Pa
     write(old, [Noted(View(99, ME.component, (ME,)))])
     result = dida("backup", old, tmp_path / "backup")
     assert result.exit_code == 0
-    assert "may be out of date: it has shut down, and s1 went on without it" in result.stderr
+    assert "may be out of date: it has shut down, and s1 continued without it" in result.stderr

@@ -30,4 +30,4 @@ def test_a_file_of_operators_is_checked(text: str, status: int, said: str, tmp_p
 def test_a_value_with_a_minus_sign() -> None:
     """It is a value, not an option."""
     done = CliRunner().invoke(main, ["put", "key", "-5", "--url", f"localhost:{free_port()}"])
-    assert "nobody replies" in done.output
+    assert "cannot connect to" in done.output

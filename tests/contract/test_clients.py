@@ -260,7 +260,7 @@ async def test_promise(client, promise, way, whole, gateway) -> None:
 def test_nobody_there() -> None:
     """One line says what to do; nothing hangs."""
     port = free_port()
-    with pytest.raises(DidaError, match=rf"no node of a system replies at localhost:{port} .*is it running\?"):
+    with pytest.raises(DidaError, match=rf"cannot reach a DIDA node at localhost:{port} .*is it running\?"):
         dida.connect(f"localhost:{port}")
     with pytest.raises(DidaError, match="invalid URL"):
         dida.connect("localhost")

@@ -164,7 +164,7 @@ def test_a_folder_that_is_moved_away(tmp_path: Path) -> None:
     (folder := tmp_path / "data").mkdir()
     log = Log(folder, Found())
     folder.rename(tmp_path / "away")
-    with pytest.raises(FileNotFoundError, match="somebody has removed"):
+    with pytest.raises(FileNotFoundError, match="was removed"):
         log.sync()
     log.close()
 

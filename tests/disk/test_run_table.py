@@ -93,7 +93,7 @@ def test_a_file_that_somebody_removes(table: RunTable) -> None:
     """What is saved in it would be gone with the process."""
     table.save([Row("r1", False, "a")])
     table.path.unlink()
-    with pytest.raises(sqlite3.Error, match="somebody has removed"):
+    with pytest.raises(sqlite3.Error, match="was removed"):
         table.save([Row("r2", False, "b")])
 
 

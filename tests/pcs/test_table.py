@@ -510,7 +510,7 @@ async def test_taken_up(processes: Processes, tmp_path: Path) -> None:
         with pytest.raises(BadRequest):
             again.start(a_start("w1"))
         await again.stop("w1")
-        assert again.entries()[0].ended.startswith("how is not known")
+        assert again.entries()[0].ended.startswith("exit status unknown")
         assert process_is_gone(pid_of(processes, "w1"))
     finally:
         await again.end()

@@ -260,7 +260,7 @@ async def test_a_pcs_of_another_puppetmaster(scene: Scene) -> None:
     directory = PcsDirectory(scene.reactor, [other.address], cluster, name=name, owner=name)
     with pytest.raises(UserError) as caught:
         await directory.pcs_of(node)
-    assert "serves another puppetmaster: start one for all there with twistd dida-pcs" in str(caught.value)
+    assert "serves another puppetmaster: start a shared one there with twistd dida-pcs" in str(caught.value)
     await directory.close()
     scene.table.tell()
     await other.close()
@@ -388,7 +388,7 @@ async def test_what_is_lost_is_told_once_and_runs_go_on(scene: Scene) -> None:
     await scene.play("crash s1\ncrash s2\nstorage s1 {s1} 5\nstorage s2 {s2} 5\nclient 14 app\nclient 15 app\n")
     assert [run.after for run in scene.scheduler.runs[1:]] == [{}, {}]
     assert [line for line in scene.said if line.startswith("lost ")] == [
-        "lost     updates of s1, s2 that no living storage node has: commands go on without them"
+        "lost     updates of s1, s2 that no live storage node has: continuing without them"
     ]
     assert scene.failed == []
 
@@ -537,11 +537,11 @@ async def test_a_map_that_goes_wrong(scene: Scene, tmp_path: Path) -> None:
 @pytest_twisted.ensureDeferred
 async def test_the_story_of_a_run(scene: Scene) -> None:
     """`show` tells the steps of a run that has ended; of one that goes on it says so, and tells them later."""
-    scene.scheduler.outcomes["r7"] = Error("timed-out", ("run r7-x is still going on, at A on w1: ask again",))
+    scene.scheduler.outcomes["r7"] = Error("timed-out", ("run r7-x is still running, at A on w1: ask again",))
     for line in scene.lines(NODES + "show r1\nshow r7\n"):
         await scene.player.play(line)
     await until(lambda: any("r7-x" in text for text in scene.said))
-    assert "run r7-x is still going on, at A on w1; it will be shown when it ends" in scene.said
+    assert "run r7-x is still running, at A on w1; it will be shown when it ends" in scene.said
     told = scene.said.index("  output    24")
     assert scene.said[told + 2].split() == ["0", "AddOperator", "w1", "+0.0", "1.0", "2"]
     del scene.scheduler.outcomes["r7"]
@@ -665,7 +665,7 @@ async def test_pause_slow_and_restart(scene: Scene) -> None:
     assert said[:5] == [["paused", "s1"], ["script", "line"], ["resumed", "s1"], ["slowed", "w1"], ["slowed", "s2"]]
     assert sorted(said[5:-1]) == [["crashed", "s2"], ["ready", "s1"], ["ready", "s2"]]
     assert said[-1] == ["populate", "data:"]
-    assert "listServer s1: paused: resume s1 lets it go on" in scene.said[5]
+    assert "listServer s1: paused: use resume s1" in scene.said[5]
     assert [(id, request) for id, request in scene.table.told if isinstance(request, Slow)] == [
         ("w1", Slow(300)),
         ("s2", Slow(5)),
@@ -834,7 +834,7 @@ async def test_endless_run(tmp_path: Path) -> None:
     scene = Scene(tmp_path, deadline=0.3)
     scene.scheduler.end_at_once = False
     await scene.play(NODES + "client 13 app\n")
-    assert scene.said[-1] == "script line 5: client 13 app: not ended within 0.3 s after the script ended"
+    assert scene.said[-1] == "script line 5: client 13 app: still running 0.3 s after the script ended"
     assert scene.failed == [5]
     await scene.close()
     scene.scheduler.time_out("r1")
@@ -919,7 +919,7 @@ async def test_a_storage_node_does_not_answer(scene: Scene) -> None:
     await scene.play(NODES + "listGlobal\nlistGlobal --json\n")
     shown, as_json = scene.said[4:-1], json.loads(scene.said[-1])
     assert shown[0] == "records on s2:"
-    assert shown[-1] == "  not of s1: timed-out: no reply in time"
+    assert shown[-1] == "  missing s1: timed-out: no reply in time"
     assert len(shown) == 6
     assert as_json["silent"] == {"s1": "timed-out: no reply in time"}
     assert {each["key"] for each in as_json["records"]} == {"13", "9"}

@@ -623,7 +623,7 @@ def test_what_is_given_up_is_counted() -> None:
     assert disks.serve(one, two, within=5.0)
     assert two.replica is not None
     assert two.replica.status(disks.cluster.now)["discarded"] == 1
-    assert any("given up" in line for line in disks.lines)
+    assert any("they are discarded" in line for line in disks.lines)
 
 
 def test_the_only_member_executes_a_retry() -> None:

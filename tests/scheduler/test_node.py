@@ -161,7 +161,7 @@ async def test_result_waits_so_long_and_no_longer(system: System) -> None:
     assert isinstance(late, Error)
     assert (late.code, late.words[0]) == (
         "timed-out",
-        f"run {run} is still going on, at A at position 0 on x: ask again, or use a longer timeout",
+        f"run {run} is still running, at A at position 0 on x: ask again, or use a longer timeout",
     )
     assert reactor.seconds() - began > 0.15
     assert isinstance(await system.ask(f'result {run} {{"timeout":0}}'), Error)
@@ -236,7 +236,7 @@ async def test_a_run_that_can_not_go_on(
     results = [await system.ask(f"result {run}") for run in runs]
     bug = isinstance(problem, ZeroDivisionError)
     why = "a bug at the scheduler; its log has the details" if bug else "superseded: it has ended"
-    assert [result.words for result in results] == [("failed", f"can't go on: {why}"), ("done", "1")]
+    assert [result.words for result in results] == [("failed", f"cannot continue: {why}"), ("done", "1")]
     assert len(logged_errors) == bug
     logged_errors.clear()
 
@@ -356,7 +356,7 @@ async def test_two_workers_at_one_address(system: System) -> None:
     scheduler = system.start(1)
     await until(lambda: scheduler.workers["w1"].name)
     address = scheduler.workers["w1"].address
-    problem = f"{address} is the address of w1: take another port"
+    problem = f"{address} is the address of w1: choose another port"
     assert await system.ask(f"worker w2 {address}") == Error("bad-request", (problem,))
     await system.ports.pop("w1").close()
     system.worker("w2", address.port)

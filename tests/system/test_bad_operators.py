@@ -102,7 +102,7 @@ class AsyncWritesOperator(Base):
 """
 REASONS = {
     "SleepsOperator": "did not return within 1.0 s, the limit is its class's timeout;"
-    " its thread can't be stopped and goes on",
+    " its thread can't be stopped and keeps running",
     "AwaitsOperator": "did not return within 1.0 s, the limit is its class's timeout",
     "RaisesOperator": "raised ValueError: no good at all",
     "LeavesOperator": "raised SystemExit: 3",

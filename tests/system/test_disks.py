@@ -131,7 +131,7 @@ def test_a_folder_that_somebody_removes(cluster: StorageCluster) -> None:
     with pytest.raises(EOFError):
         cluster.nodes[1].ask("write lost value")
     assert cluster.nodes[1].wait_end() == FAILED
-    assert f" was removed{cluster.data(1)}" in cluster.nodes[1].output
+    assert any(str(cluster.data(1)) in line and "was removed" in line for line in cluster.nodes[1].output.splitlines())
     assert "Traceback" not in cluster.nodes[1].output
 
 

@@ -137,7 +137,7 @@ def test_a_daemon_that_is_waited_for(daemon: Daemon) -> None:
         "--storage", f"2=s2@127.0.0.1:{free_port()}", "--wait", "0.3")  # fmt: skip
     assert (never.returncode, never.stderr) == (
         1,
-        f"twistd dida-storage: s1 is not ready after 0.3 s, and goes on; its log is {daemon.folder}/s1.log\n",
+        f"twistd dida-storage: s1 is not ready after 0.3 s, and keeps running; its log is {daemon.folder}/s1.log\n",
     )
     assert lives(daemon.pid("s1"))
     foreground = daemon.run("-n", *worker(free_port(), "w3", "--wait", "1"))

@@ -528,7 +528,7 @@ async def test_time_outs(stage: Stage) -> None:
     worker = stage.start("w1", threads=1, timeout=0.2)
     assert await stage.reason("Sleeper@w1") == (
         "Sleeper at position 0 on w1 did not return within 0.2 s,"
-        " the limit is --operator-timeout; its thread can't be stopped and goes on"
+        " the limit is --operator-timeout; its thread can't be stopped and keeps running"
     )
     status = await stage.ask("w1", Status())
     assert status.object["stuck_threads"] == 1

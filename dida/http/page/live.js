@@ -13,7 +13,7 @@ export default function live(main) {
   const workers = h("div");
   const stores = h("div");
   main.append(figures, h("div", { className: "sheet" }, canvas), legend,
-    h("h2", {}, "Failed lately"), failures, h("h2", {}, "Workers"), workers, h("h2", {}, "Storage"), stores);
+    h("h2", {}, "Recent failures"), failures, h("h2", {}, "Workers"), workers, h("h2", {}, "Storage"), stores);
   const runs = new Map();
   let nodes = [];
   const ends = []; // how many runs had ended, and when
@@ -49,7 +49,7 @@ export default function live(main) {
     const newest = ends.at(-1) ?? first;
     const rate = (which) => ((newest[which] - first[which]) / Math.max(1, Date.now() / 1000 - first[0])).toFixed(1);
     const numbers = [["runs/s", rate(1)], ["failed/s", rate(2)],
-      ["half end within", at(0.5)], ["99 of 100 within", at(0.99)], ["going on", goingOn]];
+      ["p50 latency", at(0.5)], ["p99 latency", at(0.99)], ["running", goingOn]];
     fill(figures, numbers, () => numbers.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, String(value)))));
     paint(canvas, lanes, runs.values(), now);
     canvas.setAttribute("aria-label", `Steps of the last ${WINDOW} seconds on ${lanes.length} workers`);
@@ -60,7 +60,7 @@ export default function live(main) {
     const some = (role, about) => nodes.filter((node) => node.role === role).map((node) => [node.id, node.state, ...about(node).map((each) => String(each ?? ""))]);
     const rowsOf = (found) => found.map(([id, name, ...numbers]) => [id, state(name), ...numbers]);
     fill(workers, some("worker", (node) => [node.active, node.executed]), (found) =>
-      table([{ name: "worker" }, { name: "state" }, { name: "steps in hand", className: "number" }, { name: "executed", className: "number" }], rowsOf(found), "No worker is known."));
+      table([{ name: "worker" }, { name: "state" }, { name: "active steps", className: "number" }, { name: "executed", className: "number" }], rowsOf(found), "No worker is known."));
     fill(stores, some("storage", (node) => [node.view, node.records, Object.values(node.lag ?? {}).reduce((sum, each) => sum + each, 0)]), (found) =>
       table([{ name: "node" }, { name: "state" }, { name: "view", className: "number" }, { name: "records", className: "number" }, { name: "updates behind", className: "number" }],
         rowsOf(found), "No storage node is known."));

@@ -24,7 +24,7 @@ export default function runs(main, words, query) {
   const field = (name, input) => { input.value = query.get(name) ?? input.value; input.name = name; return input; };
   const choice = (name, ...values) => field(name, h("select", {}, values.map(([value, text]) => h("option", { value }, text))));
   const filter = h("form", { onsubmit: (event) => event.preventDefault(), oninput: () => { remember(); arrange(); } },
-    h("label", {}, "State", choice("state", ["", "all"], ["going on", "going on"], ["done", "done"], ["failed", "failed"])),
+    h("label", {}, "State", choice("state", ["", "all"], ["going on", "running"], ["done", "done"], ["failed", "failed"])),
     h("label", {}, "Operator", field("operator", h("input", { size: 18 }))),
     h("label", {}, "Text", field("text", h("input", { size: 18, type: "search" }))),
     h("label", {}, "Since", choice("since", ["", "any time"], ["300", "5 minutes"], ["3600", "an hour"], ["86400", "a day"])),

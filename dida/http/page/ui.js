@@ -125,7 +125,7 @@ function keep(runs) {
 export const time = (seconds) => new Date(1000 * seconds).toLocaleTimeString([], { hour12: false });
 export const took = (ms) => (ms < 1 ? "< 1 ms" : ms < 1000 ? `${Math.round(ms)} ms` : `${(ms / 1000).toFixed(ms < 1e4 ? 2 : 1)} s`);
 const SHAPES = { done: "✓", failed: "✕", "going on": "●", ready: "✓", starting: "●", silent: "✕" };
-export const state = (name) => h("span", { className: `state ${name.split(" ")[0]}` }, `${SHAPES[name] ?? "○"} ${name}`);
+export const state = (name) => h("span", { className: `state ${name.split(" ")[0]}` }, `${SHAPES[name] ?? "○"} ${name === "going on" ? "running" : name}`);
 export const runPath = (run) => `/runs/${encodeURIComponent(run)}`;
 export const runLink = (run, text) => h("a", { href: runPath(run), className: "code" }, text ?? run);
 export const keyLink = (key) => h("a", { href: `/records/${encodeURIComponent(key)}`, className: "code" }, key);
