@@ -20,6 +20,7 @@ from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
 from benchmarks.report import Beside, Figure, Row, Target
 from benchmarks.secured import tls
+from benchmarks.steps import steps
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
 
@@ -358,6 +359,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "durable": durable,
     "chains": stateless,
     "chains-state": stateful,
+    "steps": steps,
     "http": http,
     "metrics": metrics,
     "pages": pages,
