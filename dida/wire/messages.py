@@ -59,7 +59,7 @@ FIRST = Epoch()
 """The epoch of what is executed once."""
 
 
-JournalVerb = Literal["w", "c", "v", "a", "d", "n"]
+JournalVerb = Literal["w", "c", "v", "a", "d", "t", "n"]
 
 
 class Journal(Struct, frozen=True, array_like=True, gc=False):
@@ -76,7 +76,7 @@ class Journal(Struct, frozen=True, array_like=True, gc=False):
     digest: Digest
     """A hash chain over the input, the calls so far and the outputs."""
     verb: JournalVerb
-    """`w`: write, `c`: updateif, `v`: replace, `a`: create, `d`: delete, `n`: a note, which changes no record."""
+    """`w`: write, `c`: updateif, `v`: replace, `a`: create, `d`: delete, `t`: commit, `n`: a note."""
     entries: str = ""
     """What the run got since its last update of the same shard: JSON, or empty."""
 
@@ -364,6 +364,15 @@ class Delete(Update, frozen=True):
     version: Version | None = None
 
 
+class Commit(Update, frozen=True):
+    usage: ClassVar[str] = "commit"
+    about: ClassVar[str] = "all of {writes: {KEY: VALUE or null}} if all {checks: {KEY: VERSION or null}} hold"
+    checks: dict[str, Version | None] = {}
+    """The version that each key must have; None: it must be absent."""
+    writes: dict[str, str | None] = {}
+    """The new value of each key; None deletes it."""
+
+
 class Note(Dependent, frozen=True):
     usage: ClassVar[str] = "note KEY"
     about: ClassVar[str] = "from a worker: a part of a run's journal, where KEY is held; changes no record"
@@ -393,6 +402,8 @@ class KnownUpdate(Struct, frozen=True, array_like=True, gc=False):
     version: Version | None
     key: str
     journal: Journal
+    versions: dict[str, Version | None] | None = None
+    """Of a commit."""
 
 
 class Fenced(Struct, frozen=True):
