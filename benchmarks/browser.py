@@ -22,6 +22,7 @@ from benchmarks.entry import gateway
 from benchmarks.nodes import Chains, chains, resident
 from benchmarks.report import Beside, Figure, Row, Target
 from tools.harness.netcat import ask, object_of
+from tools.harness.nodes import until
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
@@ -139,6 +140,7 @@ def watched(bench: Bench) -> Iterator[Row]:
         system.at_once(11 * KEPT, CHAIN, window=KEPT // 2)
         assert node.port is not None
         shown = [windows.enter_context(_window(f"http://localhost:{node.port}{path}")) for path in ("/", "/runs")]
+        until("both browsers have started rendering", lambda: all(map(_renderers, shown)))
         for _ in _paced(system, node.port, min(WINDOW, bench.seconds)):
             pass
         watched = {

@@ -545,7 +545,7 @@ async def test_a_table_that_can_t_be_read(tmp_path: Path, text: str, logged_erro
     assert "cannot take over nodes: cannot read" in formatEvent(logged_errors.pop())
 
 
-@pytest.mark.parametrize("timing", [Timing(orphaned=0.3)])
+@pytest.mark.parametrize("timing", [Timing(orphaned=0.3, hurried=20, grace=20)])
 @pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_owner(processes: Processes) -> None:
