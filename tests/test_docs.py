@@ -23,8 +23,10 @@ from urllib.request import urlopen
 
 import pytest
 from attrs import evolve, field, frozen
+from click.testing import CliRunner
 
 import dida.errors
+from dida.cli.main import main
 from dida.console.commands import COMMANDS as CONSOLE_COMMANDS
 from dida.placement import Ring
 from dida.replication.outputs import CHANGING, OTHER_VIEW
@@ -32,10 +34,13 @@ from tests.support.traces import collecting
 from tools.doc_tables import (
     _TABLE,
     ARCHITECTURE,
+    CLI,
     COMMANDS,
     DOCS,
     DOCUMENTS,
+    ENVIRONMENT,
     ERRORS,
+    HTTP,
     NODES,
     OPTIONS,
     PROTOCOL,
@@ -95,6 +100,25 @@ def test_every_command_of_the_console_is_explained() -> None:
     text = CONSOLE.read_text().partition("## Commands")[2].partition("\n## ")[0]
     listed = [cells(line)[0].strip("`") for line in text.splitlines() if line.startswith("| `")]
     assert sorted(listed) == sorted(kind.usage for kind in CONSOLE_COMMANDS)
+
+
+@pytest.mark.parametrize("page", [CLI, HTTP, ENVIRONMENT], ids=lambda path: path.name)
+def test_the_generated_references_are_current(page):
+    """Every command, route and environment variable is listed and described."""
+    text = page.read_text()
+    assert with_tables(text) == text, "run: python -m tools.doc_tables"
+    rows = [cells(line) for line in text.splitlines() if line.startswith("| `")]
+    assert rows
+    assert [row[0] for row in rows if not row[1]] == []
+
+
+@pytest.mark.parametrize("group", [[], ["data"], ["ca"], ["token"]])
+def test_help_lists_every_command_in_full(group):
+    """No command is missing from `--help`, and no summary is truncated."""
+    listing = CliRunner().invoke(main, [*group, "--help"]).output.partition("Options:")[2]
+    names = re.findall(rf"^\| `{' '.join([*group, ''])}([\w-]+)", CLI.read_text(), re.MULTILINE)
+    assert set(re.findall(r"^  (\w[\w-]*)", listing, re.MULTILINE)) == set(names)
+    assert "..." not in listing
 
 
 def test_every_verb_has_a_reply() -> None:
@@ -170,6 +194,7 @@ def test_links_lead_somewhere(document: Path) -> None:
 CONSOLE = DOCS / "reference" / "console.md"
 FIRST_RUN = DOCS / "tutorial" / "first-run.md"
 FIRST_OPERATOR = DOCS / "tutorial" / "first-operator.md"
+SCRIPTS = DOCS / "tutorial" / "puppetmaster.md"
 BY_HAND = DOCS / "howto" / "start-by-hand.md"
 FROM_PYTHON = DOCS / "howto" / "use-from-python.md"
 
@@ -363,8 +388,8 @@ def by_hand(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
 
 @pytest.mark.system
 def test_the_demo(place: Place) -> None:
-    """`make demo` prints what README.md shows."""
-    shown = next(block for block in blocks(README, "# DIDA") if "make demo" in block.text)
+    """`make demo` prints what the tutorial shows."""
+    shown = next(block for block in blocks(SCRIPTS, "# Scripts and crashes") if "make demo" in block.text)
     _, output = commands_of(shown.text)
     (place.folder / "demo").write_text(place.here((ROOT / "pmscripts" / "demo").read_text()))
     played = place.shell(f"twistd -n puppetmaster --pcs localhost:10000 --files {ROOT}/pmscripts < demo")
@@ -380,10 +405,9 @@ def test_the_demo(place: Place) -> None:
 
 
 @pytest.mark.system
-def test_the_first_run(place: Place) -> None:
+def test_the_baseline(place: Place) -> None:
     """The baseline prints what the tutorial shows."""
-    demo, baseline = blocks(FIRST_RUN, "# The first run")
-    assert demo.text == "$ make demo\n"
+    _, baseline = blocks(SCRIPTS, "# Scripts and crashes")
     command, output = commands_of(baseline.text)
     assert command == ".venv/bin/twistd -n puppetmaster < pmscripts/baseline"
     (place.folder / "baseline").write_text(place.here((ROOT / "pmscripts" / "baseline").read_text()))
@@ -392,22 +416,40 @@ def test_the_first_run(place: Place) -> None:
 
 
 @pytest.mark.system
-def test_the_first_operator(place: Place) -> None:
-    """The operators, application and script of the tutorial are all that it takes, and print what it shows."""
-    for block in blocks(FIRST_OPERATOR, "# The first operator"):
-        place.run(evolve(block, text=block.text.replace("puppetmaster <", "puppetmaster --pcs localhost:10000 <")))
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    "pages",
+    [[(README, "## Use it")], [(FIRST_RUN, "# The first run"), (FIRST_OPERATOR, "# The first operator")]],
+    ids=["readme", "tutorials"],
+)
+def test_getting_started(place, pages):
+    """The README and the tutorials work in the order printed."""
+    # Any node's address is enough for a client, and the gateway's port can be chosen.
+    gateway = place.ports["2000"] = free_port()
+    inside = evolve(place, folder=place.folder / "hello")
+    first, *rest = (block for page in pages for block in blocks(*page))
+    try:
+        output = place.shell(first.text.replace("dida up", f"dida up --ports 21000 --http {gateway}"))
+        assert rest or "Hello Eve, visit 1\nHello Eve, visit 2\n" in output
+        for block in rest:
+            if block.language == "sh":
+                inside.shell(block.text)
+            else:
+                inside.run(block)
+    finally:
+        if (inside.folder / ".dida" / "system.json").exists():
+            inside.shell("dida down")
 
 
 @pytest.mark.parametrize(
     ("page", "heading"),
     [
         (BY_HAND, "## Talk to the nodes"),
-        (README, "## Use it"),
         (FROM_PYTHON, "## Run operators, and use records"),
         (FROM_PYTHON, "## Use the storage alone"),
         (FROM_PYTHON, "## Run a chain with Twisted"),
     ],
-    ids=["by hand", "readme", "system", "storage", "chain"],
+    ids=["by hand", "system", "storage", "chain"],
 )
 @pytest.mark.system
 def test_the_system_by_hand(by_hand: Place, page: Path, heading: str) -> None:

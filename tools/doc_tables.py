@@ -11,12 +11,15 @@ from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import attrs
+import click
 import msgspec
 from twisted.python import usage
 from zope.interface.interface import Method
 
 from dida import interfaces
 from dida.chains import records
+from dida.cli.main import main
+from dida.http.api import ROUTES
 from dida.pcs import messages as control_messages
 from dida.pcs.node import PcsNode
 from dida.puppetmaster.debug_port import DebugCommands
@@ -32,9 +35,7 @@ from dida.wire.messages import NODE, Request, form_of
 from dida.worker.server.node import WorkerNode
 from tools.harness.nodes import ROOT
 
-_TABLE = re.compile(
-    r"(<!-- table: (verbs|shapes|types|transitions|options|interface) ?([\w ]*) -->\n)(.*?)(<!-- end -->)", re.DOTALL
-)
+_TABLE = re.compile(r"(<!-- table: (\w+) ?([\w ]*) -->\n)(.*?)(<!-- end -->)", re.DOTALL)
 
 README = ROOT / "README.md"
 DOCS = ROOT / "docs"
@@ -46,7 +47,10 @@ ERRORS = DOCS / "reference" / "errors.md"
 STATUS = DOCS / "reference" / "status.md"
 OPTIONS = DOCS / "reference" / "options.md"
 PYTHON = DOCS / "reference" / "python.md"
-GENERATED = (PROTOCOL, RELIABILITY, OPTIONS, PYTHON)
+CLI = DOCS / "reference" / "cli.md"
+HTTP = DOCS / "reference" / "http.md"
+ENVIRONMENT = DOCS / "reference" / "environment.md"
+GENERATED = (PROTOCOL, RELIABILITY, OPTIONS, PYTHON, CLI, HTTP, ENVIRONMENT)
 """The pages that have such tables."""
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/**/*.md"), *DOCS.rglob("*.md")])
 TYPES: dict[str, Any] = {
@@ -58,7 +62,7 @@ TYPES: dict[str, Any] = {
     "version": Version,
 }
 """Types that have a separate name in the document."""
-VERSION = "string `NUMBER.REPLICA`, as in `4.1`"
+VERSION = '"NUMBER.REPLICA"'
 NODES: dict[str, Mapping[str, type[Request]]] = {
     "storage": StorageNode.vocabulary,
     "scheduler": SchedulerNode.vocabulary,
@@ -120,28 +124,26 @@ def spelled(hint: Any) -> str:
     if origin is Literal:
         return " or ".join(f'"{each}"' for each in arguments)
     if origin is dict:
-        return "object" if arguments[1] is Any else f"object of {said(arguments[0])} to {said(arguments[1])}"
+        return "object" if arguments[1] is Any else f"{{{said(arguments[0])}:{said(arguments[1])}}}"
     if origin is tuple and Ellipsis not in arguments:
         return f"[{', '.join(map(said, arguments))}]"
     if origin in (tuple, list):
-        return f"array of {said(arguments[0])}"
+        return f"array<{said(arguments[0])}>"
     if hint is Version:
         return VERSION
     plain = {str: "string", int: "integer", float: "number", bool: "boolean", msgspec.Raw: "object"}
-    return plain.get(hint) or f"*{hint.__name__}*"
+    return plain.get(hint) or str(hint.__name__)
 
 
 def bounded(base: Any, limits: msgspec.Meta) -> str:
     """A type with its limits."""
     text = spelled(base)
     if limits.description is not None:
-        return f"{text}: {limits.description}"
+        return f"{text} ({limits.description})"
     low, high = limits.ge, limits.le if limits.lt is None else limits.lt - 1
     if limits.min_length is not None or limits.max_length is not None:
-        what = "characters" if base is str else "elements"
-        least = f"{limits.min_length} to " if limits.min_length else "at most "
-        return f"{text} of {least}{limits.max_length} {what}" if base is str else f"{text}, {least}{limits.max_length}"
-    return f"{text} from {low}" if high is None else f"{text} {low} … {high}"
+        low, high = limits.min_length or 0, limits.max_length
+    return f"{text}({low}..{'' if high is None else high})"
 
 
 def value(default: Any) -> str:
@@ -152,12 +154,12 @@ def value(default: Any) -> str:
 def member(name: str, hint: Any, default: Any) -> str:
     """A member of an object: name, type, and its default (or that it may not be left out)."""
     if default is msgspec.NODEFAULT:
-        return f"`{name}`: {said(hint)}, required"
+        return f"`{name}:{said(hint)}`"
     optional = get_origin(hint) in (Union, types.UnionType)
     if optional and default is None:
         hint = next(each for each in get_args(hint) if each is not type(None))
-        return f"`{name}`: {said(hint)}, may be left out"
-    return f"`{name}`: {said(hint)}, `{value(default)}`"
+        return f"`{name}?:{said(hint)}`"
+    return f"`{name}:{said(hint)}={value(default)}`"
 
 
 def in_row(kind: type[Request], inherited: Iterable[str]) -> str:
@@ -170,9 +172,9 @@ def in_row(kind: type[Request], inherited: Iterable[str]) -> str:
         if get_origin(hint) in (Union, types.UnionType):
             hint = next(each for each in get_args(hint) if each is not type(None))
         default = next(each.default for each in msgspec.structs.fields(kind) if each.encode_name == word)
-        given = "" if default in (None, msgspec.NODEFAULT) else f", `{value(default)}`"
+        given = "" if default in (None, msgspec.NODEFAULT) else f"={value(default)}"
         if hint is not str:
-            parts.append(f"`{word.upper()}`: {said(hint)}{given}")
+            parts.append(f"`{word.upper()}:{said(hint)}{given}`")
     parts += [
         member(name, hints[attribute], default) for name, attribute, default in form.members if name not in inherited
     ]
@@ -193,14 +195,16 @@ def verb_table(name: str, old: Iterable[str]) -> list[str]:
     """A table of verbs. The replies, the last column, are written by people, and kept."""
     replies = {found[0]: found[-1].replace("\\|", "|") for found in map(cells, old) if len(found) > 2}
     inherited = {"deadline"}
-    lines = [row("line", "what it does", "permission", "words and members", "reply"), "| --- " * 5 + "|"]
+    lines = [row("line", "what it does", "permission", "arguments", "reply"), "| --- " * 5 + "|"]
     if name == "peers":
         of_all = peer_messages.PeerMessage.__struct_fields__
         form = form_of(peer_messages.Heartbeat)
         hints = get_type_hints(peer_messages.Heartbeat, include_extras=True)
         common = [(n, attribute, default) for n, attribute, default in form.members if attribute in of_all]
         parts = "; ".join(member(n, hints[a], default) for n, a, default in common if n != "deadline")
-        common_row = row("all of the following", "who says it", "node", parts, replies.get("all of the following", ""))
+        common_row = row(
+            "all of the following", "identify the sender", "node", parts, replies.get("all of the following", "")
+        )
         inherited |= {n for n, _, _ in common}
     for kind in verbs(name):
         line = f"`{form_of(kind).usage}`"
@@ -213,7 +217,7 @@ def verb_table(name: str, old: Iterable[str]) -> list[str]:
 
 def shape_table(name: str) -> list[str]:
     """Objects (or arrays) that are members of requests and replies."""
-    lines = [row("shape", "its members"), "| --- | --- |"]
+    lines = [row("shape", "fields"), "| --- | --- |"]
     for kind in SHAPES[name]:
         hints = get_type_hints(kind, include_extras=True)
         if issubclass(kind, msgspec.Struct):
@@ -229,14 +233,14 @@ def shape_table(name: str) -> list[str]:
             fields = [(name, msgspec.NODEFAULT if default is attrs.NOTHING else default) for name, default in fields]
         ordered = bool(getattr(getattr(kind, "__struct_config__", None), "array_like", False))
         parts = "; ".join(member(n, hints[n], d) for n, d in fields)
-        lines.append(row(f"*{kind.__name__}*", f"an array, in this order: {parts}" if ordered else parts))
+        lines.append(row(f"*{kind.__name__}*", f"array: {parts}" if ordered else parts))
     return lines
 
 
 def type_table() -> list[str]:
     """The types that have a name."""
     lines = [row("type", "in JSON"), "| --- | --- |"]
-    return lines + [row(name, spelled(hint)) for name, hint in sorted(TYPES.items())]
+    return lines + [row(name, f"`{spelled(hint)}`") for name, hint in sorted(TYPES.items())]
 
 
 def transition_table() -> list[str]:
@@ -270,6 +274,47 @@ def interface_table(name: str) -> list[str]:
     return lines
 
 
+def command_rows(group: click.Group, prefix: str = "") -> list[str]:
+    """A row for each command of a group and its subgroups."""
+    context = click.Context(group)
+    lines = []
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        assert command is not None
+        if isinstance(command, click.Group):
+            lines += command_rows(command, f"{prefix}{name} ")
+            continue
+        form = " ".join([prefix + name, *command.collect_usage_pieces(context)[1:]])
+        declared = [each for each in command.params if isinstance(each, click.Option)]
+        records = [each.get_help_record(context) for each in declared if not {"--url", "-o"} & {*each.opts}]
+        options = "<br>".join(f"`{flags.removesuffix(' RANGE')}` {about}" for flags, about in filter(None, records))
+        lines.append(row(f"`{form}`", " ".join((command.help or "").split()), options))
+    return lines
+
+
+def route_table() -> list[str]:
+    """The routes of the gateway."""
+    lines = [row("route", "what it does", "permission", "parameters"), "| --- " * 4 + "|"]
+    for route in ROUTES:
+        names = {
+            where: [field.encode_name for field in msgspec.structs.fields(kind)]
+            for where, kind in (("query", route.query), ("body", route.body))
+            if kind is not None
+        } | {"headers": list(route.headers)}
+        parameters = "; ".join(f"{where}: `{'`, `'.join(each)}`" for where, each in names.items() if each)
+        path = route.path.replace("*", "{run}" if "/runs/" in route.path else "{key}")
+        lines.append(row(f"`{route.method} {path}`", route.about, route.permission, parameters))
+    return lines
+
+
+def variable_table(old: Iterable[str]) -> list[str]:
+    """The environment variables that the source names. Their meanings are written in the page, and kept."""
+    meanings = {found[0].strip("`"): found[1] for found in map(cells, old)}
+    source = "".join(path.read_text() for path in ROOT.glob("dida/**/*.py"))
+    names = sorted(set(re.findall(r'"((?:DIDA|OTEL)_[A-Z_]+)"', source)))
+    return [row("variable", "meaning"), "| --- | --- |", *(row(f"`{name}`", meanings.get(name, "")) for name in names)]
+
+
 def about_of(method: Any) -> str:
     """The first paragraph of a docstring, in one line."""
     return " ".join((method.__doc__ or "").split("\n\n")[0].split())
@@ -284,6 +329,9 @@ def with_tables(text: str) -> str:
             "verbs": lambda: verb_table(match[3], old),
             "shapes": lambda: shape_table(match[3]),
             "types": type_table,
+            "commands": lambda: [row("command", "what it does", "options"), "| --- " * 3 + "|", *command_rows(main)],
+            "routes": route_table,
+            "variables": lambda: variable_table(old),
             "transitions": transition_table,
             "options": lambda: option_table(match[3]),
             "interface": lambda: interface_table(match[3]),

@@ -559,7 +559,7 @@ async def test_a_run_is_cancelled(scene: Scene) -> None:
     await until(lambda: "result r1" in scene.scheduler.log)
     for line in scene.lines("cancel r1\ncancel r7\n"):
         await scene.player.play(line)
-    await until(lambda: "run r7 had ended before" in scene.said)
+    await until(lambda: "run r7 had already ended" in scene.said)
     assert "run r1 is cancelled" in scene.said
     scene.scheduler.time_out("r1")
     await scene.player.finish()
@@ -590,7 +590,7 @@ async def test_expect(scene: Scene) -> None:
         (
             "expect-run LAST done twenty-five",
             [
-                "the run of script line 6: client 13 app ended otherwise",
+                "the run of script line 6: client 13 app had a different outcome",
                 "  expected done twenty-five",
                 "  found    done 24",
             ],
@@ -598,7 +598,7 @@ async def test_expect(scene: Scene) -> None:
         (
             "expect-run 1 failed because",
             [
-                "the run of script line 6: client 13 app ended otherwise",
+                "the run of script line 6: client 13 app had a different outcome",
                 "  expected failed because",
                 "  found    done 24",
             ],
@@ -786,7 +786,58 @@ def documented_errors() -> list[tuple[str, str]]:
     return [(line.strip(" `"), problem.strip()) for line, problem in rows]
 
 
-@pytest.mark.parametrize(("line", "problem"), documented_errors())
+MORE_ERRORS = [
+    ("frobnicate", "unknown command 'frobnicate': help lists the commands"),
+    ("wait soon", "invalid number of milliseconds 'soon': write one from 0 to 86400000"),
+    ("storage s3 localhost 0", "invalid URL 'localhost': expected http://HOST:PORT, as in http://localhost:5001"),
+    ("worker w=2 localhost:4002 0", "invalid node id 'w=2': write one word of up to 100 characters, without '='"),
+    ("scheduler sc2 localhost:2002 soon", "unexpected 'soon' after the scheduler's URL: only a number may follow"),
+    ("storage s1 localhost:5999 0", "already in use: the id s1, by a storage at …: choose another id"),
+    ("scheduler sc2 localhost:2999", "already started: the scheduler sc at …, one is enough"),
+    (
+        "worker w9 otherhost:4001 0",
+        "missing PCS for otherhost: start twistd dida-pcs there, and name it with --pcs URL",
+    ),
+    ("client 13 nofile", "cannot find file 'nofile' in the current folder or below …: check the name"),
+    ("client 13 ap", "cannot find file 'ap' in the current folder or below …: did you mean app (in …)?"),
+    ("populate bad_data", "…bad_data line 2: missing comma in '14': write key,value"),
+    ("populate .", "cannot read '.': it is a folder, name a file in it"),
+    ("populate bad_dat", "cannot find file 'bad_dat' in the current folder or below …: did you mean bad_data (in …)?"),
+    ("exit", "unknown command 'exit': did you mean quit?"),
+    ("res", "unknown command 'res': did you mean resume or restart?"),
+    ("storage s3 localhost:99999 0", "invalid port in 'localhost:99999': choose one from 1 to 65535"),
+    ("storage s3", "expected storage ID URL [GOSSIP_DELAY], got 1 word after storage"),
+    ('client "hello world app', "missing double quote: the string that begins at column 8 does not end with one"),
+    (
+        'client "a\\b c" "my\\app"',
+        "the string that begins at column 16 is not a JSON string: "
+        "invalid escape character in string: write \\\\ for a backslash",
+    ),
+    ("storage s3 localhost:5003 1.5", "invalid number of milliseconds '1.5': write one from 0 to 86400000"),
+    ("crash s1 s2", "expected crash ID, got 2 words after crash"),
+    ("listGlobal all", "unexpected 'all': only --json may follow"),
+    ("crash nobody", "unknown node nobody: there are s1, s2, w1, sc"),
+    ("listServer w1", "w1 is a worker: only storage nodes have records"),
+    ("slow sc 5", "sc is a scheduler: only storage nodes and workers have a gossip delay"),
+    ("slow w1 soon", "invalid number of milliseconds 'soon': write one from 0 to 86400000"),
+    ("stop s7", "unknown node s7: there are s1, s2, w1, sc"),
+    ("read", "expected read KEY [VERSION], got 0 words after read"),
+    ("read 13 new", "invalid version 'new': write number.replica, as in 4.1"),
+    ("write 13", "expected write KEY VALUE, got 1 word after write"),
+    ("updateif 13 1 2 3", "expected updateif KEY OLD NEW, got 4 words after updateif"),
+    ("run 13", "expected run INPUT OPERATOR…, got 1 word after run"),
+    ("run 13 Add-Operator", "invalid class name 'Add-Operator': write it as in the operator's file"),
+    ("pause", "expected pause ID, got 0 words after pause"),
+    ("resume s7", "unknown node s7: there are s1, s2, w1, sc"),
+    ("restart s7", "unknown node s7: there are s1, s2, w1, sc"),
+    ("expect 13", "expected expect KEY VALUE…, got 1 word after expect"),
+    ("expect-run first done 4", "invalid run 'first': write LAST, or the number of the client command, from 1"),
+    ("expect-run LAST good 4", "invalid outcome of a run 'good': write done or failed"),
+    ("expect-run 7 done 4", "unknown run 7: fewer client commands come before it, count them from 1 or write LAST"),
+]
+
+
+@pytest.mark.parametrize(("line", "problem"), documented_errors() + MORE_ERRORS)
 @pytest_twisted.ensureDeferred
 async def test_mistakes(scene: Scene, line: str, problem: str) -> None:
     """Every documented error is told as documented, with its line; the others are played."""
