@@ -27,7 +27,7 @@ from dida.engines.engine import Engine
 from dida.errors import DidaError
 from dida.interfaces import ENGINES, Record
 from dida.testing import run_chain
-from dida.testing.chains import _driven
+from dida.testing.chains import driven
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.versions import Version
 from dida.wire.messages import Epoch
@@ -243,7 +243,7 @@ def test_in_memory(promise: Callable[[Place], None], key: str) -> None:
         request = step_request(meta, position)
         known: Mapping[int, Kept] = {}
         if again:
-            request, known = resume(request, _driven(MemoryClient(storage).fence(meta.run, Epoch(1, "test"), 10.0)))
+            request, known = resume(request, driven(MemoryClient(storage).fence(meta.run, Epoch(1, "test"), 10.0)))
             request = replace(request, epoch=Epoch(1, "test"))
         return StepView(storage, request.meta, History(request, known))
 

@@ -149,7 +149,7 @@ def test_completion_of_words_with_blanks(typist: Typist) -> None:
 
 def test_completion(typist: Typist) -> None:
     """Tab puts what is certain; what is not is listed above the line."""
-    typist.type("cr\t")
+    typist.type("cra\t")
     assert typist.screen.last == "dida> crash"
     typist.type("\t")
     assert typist.screen.last == "dida> crash s"
