@@ -52,5 +52,4 @@ class IStorage(Interface):
         """Write the first version of a record and return its `Version`, or None if there is a record."""
 
     def delete(key, version=None):  # type: ignore[no-untyped-def] # noqa: N805
-        """Delete a record: return the `Version` that says so, or None if there is none, or the newest one is not
-        `version`."""
+        """Delete a record and return the deletion's `Version`; None if it is missing or `version` is not the newest."""

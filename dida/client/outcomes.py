@@ -15,7 +15,7 @@ from dida.wire.runs import Run, final_phase
 
 
 class Outcome(Struct, frozen=True, weakref=True):
-    """The end of a run."""
+    """The result of a finished run."""
 
     id: str
     state: Literal["done", "failed"]
@@ -33,19 +33,19 @@ class Outcome(Struct, frozen=True, weakref=True):
 
     @property
     def ms(self) -> float:
-        """Milliseconds from the beginning to the end."""
+        """The run's duration in milliseconds."""
         return float(self.members.get("ms", 0.0))
 
     @property
     def shown(self) -> dict[str, Any]:
-        """All of it in one object, as programs get it."""
+        """The outcome as a JSON-compatible dictionary."""
         text = {"output": self.output} if not self.reason else {"reason": self.reason}
         rest = {name: value for name, value in self.members.items() if name not in ("run", "after")}
         return {"run": self.id, "state": self.state, **text, **rest, "phase": final_phase(self.state, self.reason)}
 
 
 class RunFailed(errors.Error):
-    """A run has failed: `operator` at `position` on `worker`, for that `reason`."""
+    """A run failed. `operator`, `position` and `worker` identify the step, and `reason` says why."""
 
     def __init__(self, outcome: Outcome) -> None:
         super().__init__(f"{outcome.id} failed: {outcome.reason}")

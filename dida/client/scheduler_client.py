@@ -72,10 +72,9 @@ class _OneLink(Connections):
 
 
 class SchedulerClient:
-    """A client of one scheduler. `deadline`: time-out for starting a run, in seconds.
+    """A Twisted client of one scheduler. `deadline` is the timeout for starting a run, in seconds.
 
-    `find` returns the scheduler's address before each request: a scheduler may move. It raises Unreachable when there
-    is not a scheduler.
+    `find` is called before each request. It returns the scheduler's current address, or raises `Unreachable`.
     """
 
     def __init__(self, reactor: Any, find: Callable[[], Address], deadline: float = DEFAULT_DEADLINE) -> None:
@@ -128,13 +127,13 @@ class SchedulerClient:
         return (await self.ask(request)).words[0]
 
     async def result(self, run: str, wait: float = 0.0) -> RunResult:
-        """Wait at most `wait` seconds for the end of a run and return its result; raise timed-out if it goes on."""
+        """Return a run's result. Raises `TimedOut` if it is still running after `wait` seconds."""
         reply = await self.ask(Result(run, timeout=wait))
         state, text = reply.words[:2]
         return RunResult(state, text, reply.object)
 
     async def cancel(self, run: str) -> bool:
-        """Cancel a run; return False if it had ended before."""
+        """Cancel a run; return False if it had already ended."""
         return await self._driver.result(self._talk.cancel(run))
 
     async def runs(self, request: ListRuns | None = None) -> list[dict[str, Any]]:
@@ -144,7 +143,7 @@ class SchedulerClient:
     # --- the connection -------------------------------------------------------------------------
 
     def ask(self, request: Request) -> Deferred[Ok]:
-        """Return the scheduler's `ok`; Unreachable when there is not a scheduler."""
+        """Send a request and return its `ok` reply. Raises `Unreachable` if there is no scheduler."""
         return self._driver.link(self._find()).ask_ok(request, request.deadline + 2 * GRACE)
 
     def stop(self) -> Deferred[None]:
