@@ -74,4 +74,4 @@ def check_exposed(command: str, host: str, what: str) -> None:
 def warn_if_insecure() -> None:
     """Repeat --insecure-network in the log."""
     if "insecure_network" in status():
-        _log.warn("--insecure-network: whoever reaches a port of this node may do all")
+        _log.warn("--insecure-network: anyone who can connect to this node has full access")

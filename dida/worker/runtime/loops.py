@@ -116,7 +116,7 @@ class Loop:
             try:
                 self.asyncio.run_forever()
             except BaseException:  # noqa: BLE001 - raised in a task that an operator has made
-                _log.failure("an operator's task has stopped the asyncio loop, which goes on")
+                _log.failure("an operator's task has stopped the asyncio loop, which keeps running")
         self.asyncio.close()
 
 
