@@ -346,7 +346,7 @@ def test_open_to_the_network_on_purpose(tmp_path: Path) -> None:
     node = NodeProcess("dida-pcs", *words, folder=tmp_path, port=port)
     try:
         assert node.wait_ready().status()["insecure_network"] is True
-        assert "--insecure-network: whoever reaches" in node.output
+        assert "--insecure-network: anyone who can connect" in node.output
     finally:
         node.end()
 
