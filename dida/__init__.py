@@ -25,15 +25,18 @@ if TYPE_CHECKING:
     from dida.functions.context import AsyncContext, Context
     from dida.functions.definition import Stop, operator
     from dida.functions.resources import resource
+    from dida.functions.state import AsyncState, State
     from dida.functions.storage import AsyncStorage, Storage
-    from dida.records import Change, Page, Record
+    from dida.records import Change, Committed, Page, Record
     from dida.versions import Version
 
 __all__ = [
     "AsyncContext",
+    "AsyncState",
     "AsyncStorage",
     "Change",
     "Client",
+    "Committed",
     "Context",
     "DidaError",
     "Error",
@@ -44,6 +47,7 @@ __all__ = [
     "Record",
     "Run",
     "RunFailed",
+    "State",
     "StepMeta",
     "Stop",
     "Storage",
@@ -57,6 +61,7 @@ __all__ = [
 __version__ = "0.1.0"
 
 _EXPORTS = {
+    "functions.state": ("AsyncState", "State"),
     "client.outcomes": ("Outcome", "RunFailed"),
     "functions.storage": ("AsyncStorage", "Storage"),
     "client.sync": ("Client", "Run", "connect"),
@@ -65,7 +70,7 @@ _EXPORTS = {
     "functions.context": ("AsyncContext", "Context"),
     "functions.definition": ("Stop", "operator"),
     "functions.resources": ("resource",),
-    "records": ("Change", "Page", "Record"),
+    "records": ("Change", "Committed", "Page", "Record"),
     "versions": ("Version",),
 }
 """Imported on first use, so that `import dida` stays fast."""

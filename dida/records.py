@@ -42,9 +42,21 @@ class Access(Struct, frozen=True):
 
     how: str
     """`read`, `written`, `updated` (by `update_if_value_is`, `replace` or `create`), `deleted`, or `refused` (one of
-    these found another version). `absent`: one of these found that this version's record has been deleted."""
+    these found another version). `stale`: a refused update found this version deleted or replaced."""
     key: str
     version: Version
+
+
+class Committed(Struct, frozen=True):
+    """The result of a `commit`. It is true if the commit was applied."""
+
+    versions: dict[str, Version | None] = {}
+    """The new version of each written key."""
+    stale: dict[str, Version | None] = {}
+    """The current version of each key whose check failed; None if it is absent."""
+
+    def __bool__(self) -> bool:
+        return not self.stale
 
 
 class Page(Struct, frozen=True):

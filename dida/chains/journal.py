@@ -13,7 +13,9 @@ An entry is a list; its second part is the number of the call, which contains th
     ["n", call, key, version, value]            a compare and swap that was refused; without a record: version null,
                                                 and as the value the version that was unpinned, if any
     ["x", call, key, verb, code, words]         an error
-    ["u", call, key, verb, version, digest]     an update
+    ["u", call, key, verb, version, digest]     an update; of a commit, the versions as a JSON object
+    ["s", call, "", stale, unpinned]            a commit that was refused, or only checked; both are JSON objects
+    ["o", call, output, stop]                   the output of an atomic step, which travels with its commit
     ["e", call, output, digest]                 the end of a step
 
 A long value is left out (null), and its hash follows. Pure: no clock, no connection.
@@ -37,7 +39,7 @@ from dida.errors import NOT_DETERMINISTIC, BadRequest, DidaError
 from dida.records import Access
 from dida.timestamps import merged
 from dida.versions import Version
-from dida.wire.messages import Epoch, Fenced, Journal, JournalVerb, KnownUpdate
+from dida.wire.messages import Commit, Epoch, Fenced, Journal, JournalVerb, KnownUpdate
 
 MAX_CALLS = 1_000_000
 """The most storage calls of one step of a run."""
@@ -52,7 +54,15 @@ MAX_VALUES = 4 * 2**20
 MAX_JOURNAL = 8 * 2**20
 """Length of the entries of a run, in bytes, from which on there are no more."""
 TOO_MUCH = "it read more than its journal can hold"
-CALLS = {"r": "read", "w": "write", "c": "update_if_value_is", "v": "replace", "a": "create", "d": "delete"}
+CALLS = {
+    "r": "read",
+    "w": "write",
+    "c": "update_if_value_is",
+    "v": "replace",
+    "a": "create",
+    "d": "delete",
+    "t": "commit",
+}
 """The storage call of each verb."""
 SWAPS = "cvad"
 """Those that may be refused."""
@@ -60,7 +70,7 @@ HOW = {"w": "written", "d": "deleted"}
 """How an update accesses its record (`Access.how`), if it is not `updated`."""
 
 Entry = Sequence[Any]
-PARTS = {"r": 5, "n": 5, "x": 6, "u": 6, "e": 4, "!": 2}
+PARTS = {"r": 5, "n": 5, "x": 6, "u": 6, "s": 5, "o": 4, "e": 4, "!": 2}
 """The least number of parts of each kind of entry."""
 _ENTRIES = msgspec.json.Decoder(list[tuple[Any, ...]])
 
@@ -107,6 +117,21 @@ def _is_entry(entry: Entry) -> bool:
     return of_kind and len(entry) >= PARTS[entry[0]] and type(entry[1]) is int
 
 
+def commit_text(commit: Commit) -> str:
+    """Return what must be equal when a commit is made again."""
+    return msgspec.json.encode((commit.checks, commit.writes), enc_hook=str, order="sorted").decode()
+
+
+def versions_text(versions: Mapping[str, Version | None]) -> str:
+    """Return the versions of several keys as an entry has them."""
+    return msgspec.json.encode(versions, enc_hook=str, order="sorted").decode()
+
+
+def versions_in(text: str) -> dict[str, Version | None]:
+    """Reverse `versions_text`."""
+    return {key: version and Version.parse(version) for key, version in msgspec.json.decode(text).items()}
+
+
 def start_of(input: str) -> Mark:
     """Return the mark of a run before its first step."""
     return Mark(fold(0, input))
@@ -131,6 +156,8 @@ class Call:
     """The entries that its update carries."""
     value: str = ""
     """What an update writes."""
+    outcome: tuple[Any, ...] = ()
+    """Of an atomic step's commit: its output, and whether it stops the chain."""
 
     @property
     def answered(self) -> bool:
@@ -154,6 +181,8 @@ class History:
         """About the length of the run's entries."""
         self.unsure = False
         """True if the outcome of an update is not known: whatever goes on from here is a new execution."""
+        self.committing = False
+        """True once an atomic step has sent a commit: it may have succeeded, whatever happens to the attempt."""
         self._request = request
         self._start = mark_before(request)
         self._digest, self._updates, self._last = self._start.digest, self._start.updates, self._start.last
@@ -239,7 +268,7 @@ class History:
             call.number,
             call.digest,
             cast(JournalVerb, call.verb),
-            encoded(call.carries),
+            encoded([*call.carries, Kept(("o", call.number, *call.outcome))] if call.outcome else call.carries),
         )
 
     def note(self, shard: int, room: int = MAX_NOTED, most: int = MAX_NOTED) -> tuple[Journal, list[Kept]] | None:
@@ -293,6 +322,10 @@ class History:
         else:
             self._add([*entry, str(found[0])], found[1])
 
+    def checked(self, call: Call, stale: Mapping[str, Version | None], unpinned: Mapping[str, Version | None]) -> None:
+        """Note that a commit was refused, or had nothing to write."""
+        self._add(["s", call.number, "", versions_text(stale), versions_text(unpinned)], None)
+
     def failed(self, call: Call, problem: DidaError) -> None:
         """Note the error that a call has raised."""
         self._add(
@@ -300,7 +333,7 @@ class History:
             None,
         )
 
-    def updated(self, call: Call, version: Version, shard: int, shards: int) -> None:
+    def updated(self, call: Call, version: Version | str, shard: int, shards: int) -> None:
         """Note that an update was acknowledged: its shard has what it carried."""
         self.carried(call.carries, shard)
         kept = Kept(("u", call.number, _named(call.key), call.verb, str(version), call.digest), {shard})
@@ -340,6 +373,16 @@ class History:
         self.kept.append(kept)
 
     # --- the end of the step --------------------------------------------------------------------
+
+    def skip_committed(self) -> tuple[str, bool, tuple[Access, ...]] | None:
+        """If this is an atomic step that has committed, pass over its calls; return its output, stop and accesses."""
+        mine = [kept for number, kept in self._known.items() if self._first < number < self._first + MAX_CALLS]
+        if not mine or len(last := mine[-1].entry) != PARTS["u"] + 2:
+            return None
+        self.kept.extend([*mine[:-1], Kept(last[:6], mine[-1].carried)])
+        self._made, self._updates = last[1] - self._first, self._updates + 1
+        self._digest = self._last = last[5]
+        return last[6], last[7], tuple(access for kept in mine for access in _access(kept.entry))
 
     def end(self, output: str) -> Mark:
         """End the step and return the run's mark; raise not-deterministic if it had made more calls before."""
@@ -414,10 +457,20 @@ def resume(request: Execute, shards: Sequence[Fenced]) -> tuple[Execute, dict[in
 
 
 def _as_made(entry: Entry, update: KnownUpdate | None) -> Entry:
-    """Return the entry of an update with its version: a lost write may have been made again since."""
+    """Return the entry of an update with its version: a lost write may have been made again since.
+
+    That of an atomic step's commit is followed by its output and stop.
+    """
+    if entry[0] == "u" and update is not None and update.versions is not None:
+        return (*entry[:4], versions_text(update.versions), entry[5], *outcome_of(update))
     if entry[0] != "u" or update is None or entry[4] == str(update.version):
         return entry
     return (*entry[:4], str(update.version), *entry[5:])
+
+
+def outcome_of(update: KnownUpdate) -> tuple[Any, ...]:
+    """Return the output and stop that were committed with an update, if it is an atomic step's."""
+    return next((entry[2:] for entry in decoded(update.journal.entries) if entry[0] == "o"), ())
 
 
 def _joined(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
@@ -427,7 +480,7 @@ def _joined(updates: Sequence[KnownUpdate]) -> dict[int, Entry]:
         journal = update.journal
         if journal.verb != "n":  # what a note has said of a try that came to nothing
             found = {number: entry for number, entry in found.items() if number <= journal.call}
-        found.update((entry[1], entry) for entry in decoded(journal.entries))
+        found.update((entry[1], entry) for entry in decoded(journal.entries) if entry[0] != "o")
         if journal.verb != "n" and journal.call not in found:
             found[journal.call] = (
                 "u",
@@ -476,7 +529,7 @@ def _rewound(
         for number, entry in entries.items()
         if number > first
     }
-    kept = [Kept(entry, {shard}) for number, entry in entries.items() if number <= first] if shards > 1 else []
+    kept = [Kept(entry[:6], {shard}) for number, entry in entries.items() if number <= first] if shards > 1 else []
     meta = replace(request.meta, versions=versions_after(chain[:position]))
     again = replace(request, meta=meta, chain=tuple(chain), next=position, kept=_travelling(kept))
     return again, known
@@ -513,7 +566,10 @@ def _access(entry: Entry) -> list[Access]:
     if kind in ("r", "n") and entry[3] is not None:
         return [Access("read" if kind == "r" else "refused", entry[2], Version.parse(entry[3]))]
     if kind == "n" and entry[4]:
-        return [Access("absent", entry[2], Version.parse(entry[4]))]
+        return [Access("stale", entry[2], Version.parse(entry[4]))]
+    if kind == "s" or (kind == "u" and entry[3] == "t"):
+        how = "stale" if kind == "s" else "updated"
+        return [Access(how, key, version) for key, version in versions_in(entry[4]).items() if version]
     if kind == "u":
         return [Access(HOW.get(entry[3], "updated"), entry[2], Version.parse(entry[4]))]
     return []
@@ -525,7 +581,7 @@ def _named(key: str) -> str:
 
 
 def _verb_of(entry: Entry) -> str:
-    return {"r": "r", "n": "c"}.get(entry[0]) or str(entry[3])
+    return {"r": "r", "n": "c", "s": "t"}.get(entry[0]) or str(entry[3])
 
 
 def _shown(verb: str, key: str) -> str:

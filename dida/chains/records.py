@@ -157,7 +157,7 @@ def versions_after(steps: Iterable[Assignment]) -> dict[str, Version]:
     versions: dict[str, Version] = {}
     for step in steps:
         for touch in step.records:
-            if touch.how == "absent":
+            if touch.how == "stale":
                 versions.pop(touch.key, None)
             elif touch.how != "read" or touch.key not in versions:
                 versions[touch.key] = touch.version

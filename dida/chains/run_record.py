@@ -154,7 +154,7 @@ class RunRecord:
     def wrote(self, key: str) -> list[Version]:
         """Return the versions of a record that it has made, as far as that is known here."""
         touches = (touch for step in self.steps for touch in step.records if touch.key == key)
-        return [touch.version for touch in touches if touch.how not in ("read", "refused", "absent")]
+        return [touch.version for touch in touches if touch.how not in ("read", "refused", "stale")]
 
     def keep_values(self, known: Iterable[KnownValue]) -> None:
         """Keep the beginnings of some values, for people."""

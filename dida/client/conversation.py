@@ -35,6 +35,7 @@ from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.results import NodeInfo, OperatorInfo, RunInfo, RunPage, WorkerInfo
 from dida.client.sessions import CausalContext, RequestIds
 from dida.errors import FORBIDDEN, TLS_REQUIRED, BadRequest, DidaError, Unavailable, Unreachable, UserError
+from dida.functions.transactions import Backoff
 from dida.placement import Shards
 from dida.records import Change, Page
 from dida.timestamps import Timestamp
@@ -425,9 +426,15 @@ class Conversation:
 
     def call(self, request: Request) -> Call[Any]:
         """Execute a storage request; the result is that of its method in `dida.functions.storage`."""
+        if isinstance(request, Backoff):
+            return self._wait(request.seconds)
         if isinstance(request, ListRecords):
             return self._list(request.from_, request.limit, request.prefix)
         return self._storage(lambda ends: operation_of(request, self.nodes.replicas, self.seen, ends, self._ids))
+
+    def _wait(self, seconds: float) -> Call[float]:
+        yield Pause(seconds)
+        return self._now()
 
     def _list(self, start: str, limit: int, prefix: str) -> Call[Page]:
         if self.nodes.replicas.unknown:

@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dida import errors
 from dida.addresses import StorageAddress
@@ -23,11 +24,12 @@ from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds, RunUpdate
 from dida.client.verbs import arguments_of
 from dida.errors import DidaError, Unavailable
-from dida.records import Change, Page, Record
+from dida.records import Change, Committed, Page, Record
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.grammar import MAX_LINE, epoch_in, structure
 from dida.wire.messages import (
+    Commit,
     Concern,
     Create,
     Delete,
@@ -83,7 +85,7 @@ class Done(Struct, Generic[_T], frozen=True):
 class ClientOperation(ABC, Generic[_T]):
     """One operation on one key. Subclasses define what is sent and what the replies mean."""
 
-    changes: ClassVar[bool] = True
+    changes = True
     """False if it may be repeated: then its outcome is never uncertain."""
 
     def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float) -> None:
@@ -368,6 +370,34 @@ class SwapOperation(_Update["Version | None"]):
         return version
 
 
+class CommitOperation(_Update[Committed]):
+    """`commit`. One without writes only validates, so it has no id and is simply repeated."""
+
+    def __init__(
+        self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, commit: Commit, ids: RequestIds | RunUpdate
+    ) -> None:
+        super().__init__(replicas, seen, route_of(commit), ends, ids)
+        self.commit = commit
+        self.changes = bool(commit.writes)
+
+    def _patience(self, left: float) -> float:
+        return max(3.0, left / 2)
+
+    def _request(self, deadline: float) -> Request:
+        return replace(self.commit, after=self.seen.after, deadline=deadline, **(self._id() if self.changes else {}))
+
+    def _result(self, reply: Ok | No) -> Committed:
+        result = structure(reply.object, Committed)
+        if isinstance(reply, No) and result:
+            raise ValueError("a refusal without stale keys")
+        return result
+
+
+def route_of(commit: Commit) -> str:
+    """Return a key by which to find the group of a commit."""
+    return next(iter(commit.writes or commit.checks), "")
+
+
 class WatchOperation(ClientOperation[tuple[list[Change], Timestamp, bool]]):
     """`watch-key KEY`: the changes after `after`, the timestamp for the next request, and whether there was a gap."""
 
@@ -492,6 +522,8 @@ def operation_of(
     if type(request) is Versions:
         return VersionsOperation(replicas, seen, request.key, ends)
     words = arguments_of(request, max_line)
+    if isinstance(request, Commit):
+        return CommitOperation(replicas, seen, ends, Commit(*words[:2]), ids)
     if kind is Read:
         return ReadOperation(replicas, seen, words[0], ends, words[1])
     if kind is Write:

@@ -145,14 +145,14 @@ class CausalContext(Struct):
                 self._size -= self._kept.pop(record.key)
             self.found[record.key] = record
 
-    def on_absent(self, key: str) -> Version | None:
-        """Unpin a record that a refused update found deleted. Return the version that was pinned, if any."""
+    def unpin(self, key: str) -> Version | None:
+        """Unpin a record that a refused update found stale. Return the version that was pinned, if any."""
         pinned = self.versions.pop(key, None) if self.versions is not None else None
         if pinned is not None:
             self.drop(key)
             self.records.pop(Access("read", key, pinned), None)  # a lagging replica may return it once more
             if len(self.records) < MAX_RECORDS:
-                self.records[Access("absent", key, pinned)] = None
+                self.records[Access("stale", key, pinned)] = None
         return pinned
 
     def keep(self, key: str, value: str, version: Version) -> None:

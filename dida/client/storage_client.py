@@ -41,6 +41,7 @@ from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds, RunUpdate
 from dida.errors import BadRequest, DidaError, Unreachable, UserError
 from dida.functions.storage import AsyncListableStorage
+from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
 from dida.protocols.clock import steady
 from dida.protocols.links import LinkListener, ReconnectingClient
@@ -152,6 +153,8 @@ class StorageClient(AsyncListableStorage):
         self, seen: CausalContext, request: Request, seconds: float, ids: RunUpdate | None = None
     ) -> Deferred[Any]:
         """Execute a request for a client that has seen `seen`; raise at once if no storage node would accept it."""
+        if type(request) is Backoff:
+            return deferLater(self.reactor, request.seconds, self.reactor.seconds)
         ends = self._ends(seconds)
         return self._carry_out(operation_of(request, self.replicas, seen, ends, ids or self.ids, self.max_line))
 

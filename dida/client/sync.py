@@ -30,7 +30,7 @@ from dida.client.results import NodeInfo, OperatorInfo, RunPage, RunStatus, Work
 from dida.client.sockets import Connection, Connections
 from dida.client.streams import Map, Mapped, Watch
 from dida.errors import DidaError
-from dida.functions.state import State, finish
+from dida.functions.state import AsyncState, State, awaitable, finish
 from dida.functions.storage import ListableStorage
 from dida.protocols.clock import monotonic, sleep
 from dida.records import Change
@@ -137,7 +137,7 @@ class Client:
         self._talk = talk
         self._drive = drive or Driver(talk.nodes.urls, access or Access())
         self.storage = Storage(talk, self._drive)
-        self.state = State(self.storage.call)
+        self.state = State(AsyncState(awaitable(self.storage.call)))
 
     @overload
     def call(

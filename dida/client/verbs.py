@@ -6,10 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dida.errors import BadRequest
-from dida.records import Record
+from dida.functions.transactions import Backoff, StepCommit
+from dida.records import Committed, Record
 from dida.versions import Version
 from dida.wire.grammar import MAX_LINE, structure, unstructure
-from dida.wire.messages import Create, Delete, Read, Replace, Request, UpdateIf, Write
+from dida.wire.messages import Commit, Create, Delete, Read, Replace, Request, UpdateIf, Write
 from dida.wire.texts import plain, plain_version
 
 VERBS: dict[type[Request], tuple[str, Any]] = {
@@ -19,6 +20,9 @@ VERBS: dict[type[Request], tuple[str, Any]] = {
     Replace: ("replace", Version | None),
     Create: ("create", Version | None),
     Delete: ("delete", Version | None),
+    Commit: ("commit", Committed),
+    StepCommit: ("step_commit", Committed),
+    Backoff: ("backoff", float | None),
 }
 """Each request's method name and result type."""
 CALLS = {name: kind for kind, (name, _) in VERBS.items()}
@@ -42,6 +46,14 @@ def arguments_of(
             raise BadRequest("a version must be a Version, not NoneType: use Version.parse")
         key, new = texts(request.key, request.new, max_line=max_line)
         return key, request.version, new
+    if isinstance(request, Commit):
+        values = [value for value in request.writes.values() if value is not None]
+        plain(*request.checks, *request.writes, *values, max_line=max_line)
+        checks = {str.__str__(key): plain_version(version) for key, version in request.checks.items()}
+        writes = {str.__str__(key): value and str.__str__(value) for key, value in request.writes.items()}
+        return (checks, writes, request.output, request.stop) if isinstance(request, StepCommit) else (checks, writes)
+    if type(request) is Backoff:
+        return (request.seconds,)
     raise BadRequest(f"this storage does not support {type(request).__name__} requests")
 
 

@@ -10,7 +10,7 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 
 from dida.errors import InvalidValue
 from dida.functions.link import StepLink
-from dida.functions.state import AsyncState, State
+from dida.functions.state import AsyncState, State, awaitable
 from dida.functions.storage import AsyncStorage, Storage
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -19,7 +19,10 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 class BaseContext:
     """What `Context` and `AsyncContext` share."""
 
-    def __init__(self, run: str, position: int, input: str, storage: Any, link: StepLink) -> None:
+    def __init__(
+        self, run: str, position: int, input: str, storage: Any, link: StepLink, transaction: AsyncState | None = None
+    ) -> None:
+        self._transaction = transaction
         self.run = run
         """The run's id."""
         self.position = position
@@ -80,7 +83,7 @@ class Context(BaseContext):
     @property
     def state(self) -> State:
         """The records as typed values."""
-        return State(self.storage.call)
+        return State(self._transaction or AsyncState(awaitable(self.storage.call)))
 
 
 class AsyncContext(BaseContext):
@@ -91,4 +94,4 @@ class AsyncContext(BaseContext):
     @property
     def state(self) -> AsyncState:
         """The records as typed values."""
-        return AsyncState(self.storage.call)
+        return self._transaction or AsyncState(self.storage.call)

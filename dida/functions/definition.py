@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cached_property, partial
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from dida.errors import InvalidValue, NonRetryable, UserError
@@ -12,10 +12,15 @@ from dida.functions.context import AsyncContext, Context
 from dida.functions.encoding import Codec, codec, encode, to_json
 from dida.functions.link import StepLink
 from dida.functions.signature import Signature
+from dida.functions.state import awaitable, finish
+from dida.functions.storage import Storage
+from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 from dida.records import is_class_name
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+MAX_ATOMIC_OUTPUT = 128 * 1024
+"""The most bytes of an atomic step's output, which shares a line with its writes."""
 BACKOFF = 0.1
 """A function's default pause before its first retry, in seconds."""
 MAX_BACKOFF = 60.0
@@ -26,6 +31,7 @@ class Options(TypedDict, total=False):
     """The options of `operator`."""
 
     name: str
+    atomic: bool
     timeout: float
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
@@ -45,6 +51,7 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     """Make a function an operator. It remains an ordinary function that you can call and test.
 
     :param name: the operator's name; by default the function's.
+    :param atomic: run the step as one transaction over ``ctx.state``. The body may run several times.
     :param timeout: seconds for one attempt; by default the worker's ``--operator-timeout``.
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
@@ -112,23 +119,57 @@ class FunctionOperator:
     link: StepLink
     retry_on: tuple[type[BaseException], ...]
     max_backoff: float
+    atomic = False
 
     def configure_storage(self, storage: Any) -> None:
         self._storage = storage
 
     def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
-        return self.signature.result.encode(self._call(Context, meta, input, previous_output), "result")
+        call = partial(self._call, Context, meta, input, previous_output)
+        if self.atomic:
+            return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
+        return self.signature.result.encode(call(None), "result")
 
-    def _call(self, context: type[Context | AsyncContext], meta: Any, input: str, previous_output: str) -> Any:
-        text = previous_output if meta.position else input
-        if self.signature.has_context:
-            return self.signature.call(text, context(meta.run, meta.position, input, self._storage, self.link))
-        return self.signature.call(text)
+    def _call(
+        self, context: type[Context | AsyncContext], meta: Any, input: str, previous: str, tx: AsyncTransaction | None
+    ) -> Any:
+        text = previous if meta.position else input
+        if not self.signature.has_context:
+            return self.signature.call(text)
+        storage = self._storage if tx is None else _NoStorage()
+        return self.signature.call(text, context(meta.run, meta.position, input, storage, self.link, tx))
+
+    async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
+        async def body(tx: AsyncTransaction) -> tuple[str, bool]:
+            try:
+                output, stop = self.signature.result.encode(await call(tx), "result"), False
+            except Stop as end:
+                output, stop = end.output, True
+            if len(output.encode()) > MAX_ATOMIC_OUTPUT:
+                raise InvalidValue(
+                    f"the result is longer than the {MAX_ATOMIC_OUTPUT} bytes of an atomic step: store it"
+                )
+            return output, stop
+
+        output, stop = await transact(storage, body, 0.0, lambda tx, end: StepCommit(tx.checks, tx.writes, *end))
+        if stop:
+            raise Stop(output)
+        return output
 
 
 class _AsyncOperator(FunctionOperator):
     async def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
-        return self.signature.result.encode(await self._call(AsyncContext, meta, input, previous_output), "result")
+        call = partial(self._call, AsyncContext, meta, input, previous_output)
+        if self.atomic:
+            return await self._atomically(self._storage.call, call)
+        return self.signature.result.encode(await call(None), "result")
+
+
+class _NoStorage(Storage):
+    deadline = 0.0
+
+    def call(self, request: object) -> Any:
+        raise InvalidValue("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
 
 
 def instantiate(kind: type[Any], storage: object, link: StepLink) -> Any:

@@ -29,6 +29,15 @@ def finish(work: Coroutine[Any, Any, T]) -> T:
     return result
 
 
+def awaitable(call: Callable[[D], T]) -> Callable[[D], Awaitable[T]]:
+    """Return a blocking function as a coroutine function, so that blocking and asynchronous callers share code."""
+
+    async def awaited(argument: D) -> T:
+        return call(argument)
+
+    return awaited
+
+
 class AsyncState:
     """`State` for coroutines: the same methods, awaited."""
 
@@ -43,13 +52,13 @@ class AsyncState:
     async def get(self, key: str, type: Any = ..., default: Any = ...) -> Any: ...
     async def get(self, key: str, type: Any = Any, default: Any = REQUIRED) -> Any:
         """See `State.get`."""
-        record = await self._read(key, default)
-        return default if record is None else codec(type).decode(record.value, f"value of {key!r}")
+        text = await self._value(key, default)
+        return default if text is None else codec(type).decode(text, f"value of {key!r}")
 
     async def set(self, key: str, value: object) -> None:
         """See `State.set`."""
         text = encode(value, f"the value for {key!r}")
-        await self._change(key, None, lambda record: (text, None))
+        await self._change(key, None, lambda old: (text, None))
 
     async def delete(self, key: str) -> bool:
         """See `State.delete`."""
@@ -60,19 +69,23 @@ class AsyncState:
         annotation: Any = type
         values, what = codec(annotation), f"value of {key!r}"
 
-        def change(record: Record | None) -> tuple[str, T]:
-            new = fn(deepcopy(default) if record is None else values.decode(record.value, what))
+        def change(old: str | None) -> tuple[str, T]:
+            new = fn(deepcopy(default) if old is None else values.decode(old, what))
             return values.encode(new, f"new {what}"), new
 
         return await self._change(key, default, change)
 
-    async def _change(self, key: str, default: object, change: Callable[[Record | None], tuple[str, T]]) -> T:
+    async def _change(self, key: str, default: object, change: Callable[[str | None], tuple[str, T]]) -> T:
         for _ in range(MAX_CONFLICTS):
             record = await self._read(key, default)
-            text, result = change(record)
+            text, result = change(record.value if record else None)
             if await self._call(Create(key, text) if record is None else Replace(key, record.version, text)):
                 return result
         raise Unavailable(f"others changed {key!r} first {MAX_CONFLICTS} times: spread the updates over more keys")
+
+    async def _value(self, key: str, default: object) -> str | None:
+        record = await self._read(key, default)
+        return record.value if record else None
 
     async def _read(self, key: str, default: object) -> Record | None:
         try:
@@ -90,11 +103,9 @@ class State:
     A `str` is stored as it is, anything else as JSON. A value that does not fit its type raises `InvalidValue`.
     """
 
-    def __init__(self, call: Callable[[Request], Any]) -> None:
-        async def awaitable(request: Request) -> Any:
-            return call(request)
-
-        self._state = AsyncState(awaitable)
+    def __init__(self, state: AsyncState) -> None:
+        """`state` must never suspend: see `awaitable`."""
+        self._state = state
 
     @overload
     def get(self, key: str, type: type[T]) -> T: ...

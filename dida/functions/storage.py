@@ -5,12 +5,29 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import Any, TypeVar
 
-from dida.records import Page, Record
+from dida.errors import InvalidValue
+from dida.functions.state import State, awaitable, finish
+from dida.functions.transactions import AsyncTransaction, transact
+from dida.records import Committed, Page, Record
 from dida.versions import Version
-from dida.wire.messages import Concern, Create, Delete, ListRecords, Read, Replace, Request, UpdateIf, Versions, Write
+from dida.wire.messages import (
+    Commit,
+    Concern,
+    Create,
+    Delete,
+    ListRecords,
+    Read,
+    Replace,
+    Request,
+    UpdateIf,
+    Versions,
+    Write,
+)
+
+T = TypeVar("T")
 
 
 class Storage(ABC):
@@ -46,6 +63,25 @@ class Storage(ABC):
     def delete(self, key: str, version: Version | None = None) -> Version | None:
         """Delete a record; return None if there is none, or if `version` is given and is not the newest one."""
         return self.call(Delete(key, version))
+
+    def commit(self, checks: Mapping[str, Version | None], writes: Mapping[str, str | None]) -> Committed:
+        """Apply all `writes` (None deletes) if every key of `checks` has that version (None: is absent)."""
+        return self.call(Commit(dict(checks), dict(writes)))
+
+    def transact(self, fn: Callable[[State], T]) -> T:
+        """Call `fn(tx)` as a serializable transaction and return its result. `tx` has the methods of `state`.
+
+        After a conflict `fn` runs again, so it must have no other effects. Raises timed-out if conflicts last until the
+        deadline, and unknown-outcome if the storage could not say whether it committed.
+        """
+
+        async def body(tx: AsyncTransaction) -> T:
+            if isinstance(result := fn(State(tx)), Coroutine):
+                result.close()
+                raise InvalidValue("this storage blocks: give transact a plain def, or use dida.aio")
+            return result
+
+        return finish(transact(awaitable(self.call), body, self.deadline))
 
 
 class ListableStorage(Storage):
@@ -93,6 +129,20 @@ class AsyncStorage(ABC):
     def delete(self, key: str, version: Version | None = None) -> Awaitable[Version | None]:
         """Delete a record; return None if there is none, or if `version` is given and is not the newest one."""
         return self.call(Delete(key, version))
+
+    def commit(self, checks: Mapping[str, Version | None], writes: Mapping[str, str | None]) -> Awaitable[Committed]:
+        """Apply all `writes` (None deletes) if every key of `checks` has that version (None: is absent)."""
+        return self.call(Commit(dict(checks), dict(writes)))
+
+    async def transact(self, fn: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+        """Like `Storage.transact`, for an `async def` that awaits the calls of `tx`."""
+
+        async def body(tx: AsyncTransaction) -> T:
+            if not isinstance(work := fn(tx), Awaitable):
+                raise InvalidValue("this storage is asynchronous: give transact an async def, and await tx's calls")
+            return await work
+
+        return await transact(self.call, body, self.deadline)
 
 
 class AsyncListableStorage(AsyncStorage):

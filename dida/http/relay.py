@@ -26,7 +26,7 @@ VERBS = vocabulary(
     *(messages.System, messages.Status, messages.Read, messages.Write, messages.UpdateIf, messages.Replace),
     *(messages.Create, messages.Delete, messages.ListRecords, messages.Versions, messages.WatchKey),
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
-    *(messages.Watch, messages.Crash, Output),
+    *(messages.Commit, messages.Watch, messages.Crash, Output),
 )
 
 

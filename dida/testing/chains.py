@@ -30,6 +30,8 @@ from dida.chains.journal import History, Kept, resume
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, Step, steps
 from dida.chains.texts import NotAnOutput, output_of, raised
+from dida.chains.worker.attempts import committed
+from dida.chains.worker.effects import Outcome
 from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.functions.definition import Stop, definition_in, definition_of, instantiate, is_final
 from dida.functions.encoding import encode
@@ -38,7 +40,7 @@ from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
-from dida.wire.messages import Epoch, Read, Request
+from dida.wire.messages import Epoch, Read, Request, Update
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.loaded import PREFIX
 
@@ -171,7 +173,8 @@ class _Mortal(Storage):
         try:
             return self._storage.call(request)
         finally:
-            if self._left is not None and (self._reads_count or not isinstance(request, Read)):
+            counts = isinstance(request, Update) or (self._reads_count and isinstance(request, Read))
+            if self._left is not None and counts:
                 self._left -= 1
                 if not self._left:
                     self._die()
@@ -225,6 +228,8 @@ class LocalRun:
         while True:
             kind = self._kinds[request.next]
             self.request = request
+            if (outcome := committed(history, request)) is not None:
+                return self._done(request, history, outcome)
             before = replace(request, meta=request.meta.copy())
             view = StepView(self._storage, request.meta, history, request.known)
             dies = self._crash if self._crash is not None and self._crash.position == request.next else None
@@ -263,13 +268,13 @@ class LocalRun:
                 request = replace(before, meta=meta).with_step(attempt=request.assignment.attempt + 1)
                 history.begin()
             else:
-                self._calls[request.next] = history.calls
-                after = dict(request.meta.after)
-                done = request.with_step(output=output, records=view.run.records, after=after, mark=mark)
-                done = replace(done, number=history.number, bytes=history.bytes, kept=history.travelling())
-                if stop:
-                    done = replace(done, size=done.next + 1, chain=done.chain[: done.next + 1])
-                return replace(done, known=view.run.known)
+                return self._done(request, history, Outcome(output, view.run.records, mark, view.run.known, stop))
+
+    def _done(self, request: Execute, history: History, it: Outcome) -> Execute:
+        self._calls[request.next] = history.calls
+        done = request.with_step(output=it.output, records=it.records, after=dict(request.meta.after), mark=it.mark)
+        done = replace(done, number=history.number, bytes=history.bytes, kept=history.travelling(), known=it.known)
+        return replace(done, size=done.next + 1, chain=done.chain[: done.next + 1]) if it.stop else done
 
     async def _again(self, request: Execute, worker: str) -> tuple[Execute, Mapping[int, Kept]]:
         """Return the request of a new execution, and what is known of the older ones, which are fenced."""

@@ -28,6 +28,7 @@ from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds
 from dida.client.storage_client import StorageClient
 from dida.functions.storage import Storage
+from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
 from dida.replication.config import Config
 from dida.replication.messages import Member
@@ -58,6 +59,9 @@ class View(Storage):
 
     def call(self, request: Request) -> Any:
         node = self.node
+        if isinstance(request, Backoff):
+            node.tick(request.seconds)
+            return node.now
         return node.carry_out(operation_of(request, node.replicas, self._seen, node.now + self.deadline, self._ids))
 
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from dida import errors
 from dida.chains.journal import History, Hole, resume
 from dida.chains.messages import Execute
+from dida.chains.records import versions_after
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import (
     Attempt,
@@ -22,6 +23,18 @@ from dida.chains.worker.effects import (
 from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError
 from dida.wire.grammar import epoch_in
+
+SETTLE_SECONDS = 15.0
+"""The least time for finding out whether an atomic step has committed."""
+
+
+def committed(history: History, request: Execute) -> Outcome | None:
+    """Return the outcome of an atomic step that has committed in an earlier execution: its body does not run again."""
+    if (found := history.skip_committed()) is None:
+        return None
+    output, stop, records = found
+    request.meta.versions = versions_after(request.chain_with(records=records)[: request.next + 1])
+    return Outcome(output, records, history.end(output), request.known, stop)
 
 
 class StepMoved(Exception):
@@ -42,7 +55,10 @@ class Attempts:
 
     def execute(self) -> Work[tuple[Outcome, History]]:
         """Call the operator until it succeeds. Raises StepFailed, StepLost, StepSuperseded and StepMoved."""
-        history = (yield from self._fence()) if self.request.ask else History(self.request)
+        fenced = self.request.ask
+        history = (yield from self._fence()) if fenced else History(self.request)
+        if fenced and (outcome := committed(history, self.request)):
+            return outcome, history
         tries = 0
         failed: StepFailed | None = None
         while True:
@@ -57,6 +73,13 @@ class Attempts:
                 if isinstance(problem, StepLost | NotDeterministic) or problem.lack:
                     raise
                 failed = problem
+            if history.committing:
+                self.request = self._worker.anew(
+                    replace(self.request, meta=replace(self.request.meta, versions=dict(versions)))
+                )
+                history, failed.unsure = (yield from self._fence(SETTLE_SECONDS)), False
+                if outcome := committed(history, self.request):
+                    return outcome, history
             pause = min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
             in_time = self._budget.exempt or pause < self._budget.left(self._worker.now())
             if tries >= failed.retries or failed.final or not in_time:
@@ -77,10 +100,10 @@ class Attempts:
                     failed.args = (f"{failed}, and can't be tried again: {hole}",)
                     raise failed from None
 
-    def _fence(self) -> Work[History]:
+    def _fence(self, least: float = 0.0) -> Work[History]:
         """Fence older executions, and return the step's calls as the journal has them."""
         try:
-            shards = yield Fence(self._budget.stamp(self.request, self._worker.now()))
+            shards = yield Fence(replace(self.request, left=max(least, self._budget.left(self._worker.now()))))
             request, known = resume(replace(self.request, chain_bytes=0), shards)
         except DidaError as problem:
             if problem.code == errors.SUPERSEDED:

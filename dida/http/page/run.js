@@ -87,7 +87,7 @@ function line(step, before, began, span, outcome = "") {
 function touched(touch, at, versions) {
   const place = versions.findIndex((each) => each.version === touch.version);
   const value = place < 0 ? h("span", { className: "quiet" }, "not kept any more") : versions[place].value ?? h("span", { className: "quiet" }, "deleted");
-  const changed = !["read", "refused", "absent"].includes(touch.how);
+  const changed = !["read", "refused", "stale"].includes(touch.how);
   return [String(at), keyLink(touch.key), touch.how, h("span", { className: "code" }, touch.version), changed && place >= 0 ? versions[place + 1]?.value ?? "" : "", value];
 }
 

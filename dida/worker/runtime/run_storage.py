@@ -13,24 +13,26 @@ from typing import Any, TypeVar
 
 from attrs import define, field
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida import errors
-from dida.chains.journal import HOW, MAX_NOTED, Call, History, fold
+from dida.chains.journal import HOW, MAX_NOTED, Call, History, commit_text, fold, versions_in, versions_text
 from dida.chains.records import KnownValue, Meta
-from dida.client.operations import epoch_of
+from dida.client.operations import epoch_of, route_of
 from dida.client.sessions import KNOWN_VALUES, CausalContext, KnownValues, RunUpdate
 from dida.client.storage_client import StorageClient
 from dida.client.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.functions.storage import AsyncStorage
+from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
-from dida.records import Access, Record
+from dida.records import Access, Committed, Record
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Create, Delete, Epoch, Read, Replace, Request, UpdateIf, Write
+from dida.wire.messages import Commit, Create, Delete, Epoch, Read, Replace, Request, UpdateIf, Write
 from dida.wire.texts import ENVELOPE, plain
 
 AT_ONCE = 100
@@ -145,13 +147,18 @@ class RunStorage(AsyncStorage):
             words = arguments_of(request, texts=_texts)
             if type(request) is Read:
                 return self._read(request, *words)
+            if isinstance(request, Commit):
+                return self._commit(Commit(*words[:2]), words[2:])
+            if type(request) is Backoff:
+                self._check()
+                return self._in_order(deferLater(self._storage_client.reactor, request.seconds), lambda result: None)
             return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
             return self._refused(problem)
 
     def _read(self, request: Read, key: str, version: Version | None) -> Deferred[Record]:
         """Return the record: that version, or the one that the run has seen, or the newest."""
-        first = version is None and key not in self._versions
+        first = key not in self._versions or version not in (None, self._versions[key])
         call = self._made("r", key, *(() if version is None else (str(version),)))
         if call.answered:
             return self._again(call, self._read_again, self._has_read_again)
@@ -163,8 +170,7 @@ class RunStorage(AsyncStorage):
 
     def _has_read_first(self, call: Call, record: Record) -> None:
         self._history.read(call, record.value, record.version)
-        self._has_read(call, record)
-        self._seen.keep(call.key, record.value, record.version)
+        self._has_read_again(call, record)
 
     def _has_read(self, call: Call, record: Record) -> None:
         """Note nothing in the journal: the result follows from the versions that the run has seen."""
@@ -188,7 +194,8 @@ class RunStorage(AsyncStorage):
     def _has_read_again(self, call: Call, record: Record) -> None:
         self._seen.on_known(record)
         # a later read of it finds it, even if it is discarded by then
-        self._seen.keep(call.key, record.value, record.version)
+        if self._versions.get(call.key) == record.version:
+            self._seen.keep(call.key, record.value, record.version)
 
     def _change(self, request: Request, key: str, *words: str | Version | None) -> Deferred[Version | None]:
         texts = tuple(map(str, words))
@@ -200,18 +207,54 @@ class RunStorage(AsyncStorage):
         seen = self._in_flight()
 
         def work() -> Deferred[Version | None]:
-            return self._storage_client.call_as(seen, request, self.deadline, self._update(call))
+            return self._storage_client.call_as(seen, request, self.deadline, self._update(call, key))
 
         fits = self._fits(key, *texts)
         asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, key, *texts))
         return self._really(call, asked, partial(self._updated, seen))
 
-    def _update(self, call: Call) -> RunUpdate:
+    def _commit(self, commit: Commit, outcome: tuple[Any, ...]) -> Deferred[Committed]:
+        """`outcome`: the output of an atomic step, and whether it stops its chain."""
+        text, key = commit_text(commit), route_of(commit)
+        call = self._made("t", "", text)
+        if call.answered:
+            return self._again(call, self._commit_again, partial(self._has_committed, commit))
+        call.outcome = outcome
+        self._history.committing |= bool(outcome)
+
+        def work() -> Deferred[Committed]:
+            return self._storage_client.call_as(self._in_flight(), commit, self.deadline, self._update(call, key))
+
+        def note(call: Call, result: Committed) -> None:
+            unpinned = self._has_committed(commit, call, result)
+            if result and commit.writes:
+                shards = len(self._storage_client.replicas.groups)
+                self._history.updated(call, versions_text(result.versions), self._shard(key), shards)
+            else:
+                self._history.checked(call, result.stale, unpinned)
+
+        texts = (key, text, *outcome[:1])
+        fits = not commit.writes or self._fits(*texts)
+        asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, *texts))
+        return self._really(call, asked, note)
+
+    async def _commit_again(self, call: Call, entry: Any) -> Committed:
+        return Committed(versions_in(entry[4])) if entry[0] == "u" else Committed(stale=versions_in(entry[3]))
+
+    def _has_committed(self, commit: Commit, call: Call, result: Committed) -> dict[str, Version | None]:
+        """Pin what was written and unpin what is stale, so that it is read afresh. Return the latter's old versions."""
+        for key, version in result.versions.items():
+            if version is not None:
+                value = commit.writes[key]
+                self._has_updated(Call(0, "d" if value is None else "t", key, 0, None, (), value or ""), version)
+        return {key: self._seen.unpin(key) for key in result.stale}
+
+    def _update(self, call: Call, key: str) -> RunUpdate:
         """Return the id and the journal of an update."""
         return RunUpdate(
             self._history.run,
             self._history.next_number,
-            self._history.journal(call, self._shard(call.key)),
+            self._history.journal(call, self._shard(key)),
             self._history.last,
         )
 
@@ -251,7 +294,7 @@ class RunStorage(AsyncStorage):
             self._seen.on_found(found)
             self._history.refused(call, (found.version, found.value))
         else:
-            self._history.refused(call, None, self._seen.on_absent(call.key))
+            self._history.refused(call, None, self._seen.unpin(call.key))
 
     def _has_updated(self, call: Call, version: Version) -> None:
         self._seen.on_version(HOW.get(call.verb, "updated"), call.key, version)
@@ -274,7 +317,7 @@ class RunStorage(AsyncStorage):
             if entry[4] is not None:
                 self._seen.on_found(Record(call.key, entry[4], found))
         elif entry[4]:
-            self._seen.on_absent(call.key)
+            self._seen.unpin(call.key)
 
     def _in_flight(self) -> _InFlight:
         return _InFlight(self._seen.after, self._versions, self._seen.found, lost=self._seen.lost)
@@ -353,7 +396,7 @@ class RunStorage(AsyncStorage):
         self,
         call: Call,
         answered: Callable[[Call, Any], Coroutine[Any, Any, _T]],
-        note: Callable[[Call, _T], None],
+        note: Callable[[Call, _T], object],
     ) -> Deferred[_T]:
         """Answer a call from the journal; `note` takes note of what the run has seen, when that is delivered."""
         assert call.entry is not None

@@ -1,0 +1,134 @@
+"""Optimistic transactions: the body reads and buffers its writes, then one `commit` checks the reads and applies them.
+
+A refused commit names the versions that all checked keys had at one instant. A read-only body is run again on that
+snapshot and then needs no further check, so writers cannot starve it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from random import SystemRandom
+from typing import Any, ClassVar, TypeVar
+
+from dida.errors import NO_SUCH_RECORD, NO_SUCH_VERSION, TIMED_OUT, DidaError, InvalidValue
+from dida.functions.encoding import encode
+from dida.functions.state import MAX_CONFLICTS, REQUIRED, AsyncState
+from dida.records import Committed, Record
+from dida.versions import Version
+from dida.wire.messages import Commit, Read, Request, Seconds
+
+T = TypeVar("T")
+Caller = Callable[[Request], Awaitable[Any]]
+
+BACKOFF, MAX_BACKOFF = 0.004, 0.1
+"""The limits of the first and of the longest random pause after a conflict, in seconds."""
+
+
+class Backoff(Request, frozen=True):
+    """Never sent: the storage waits, and returns its clock. In a run it returns None: the step's timeout applies."""
+
+    seconds: Seconds
+
+
+class StepCommit(Commit, frozen=True):
+    """The commit of an atomic step, whose output goes into the run's journal with it."""
+
+    usage: ClassVar[str] = ""
+    output: str = ""
+    stop: bool = False
+
+
+class _Discarded(BaseException):
+    """A version that the transaction needs is gone, which is a conflict. The body cannot catch this."""
+
+
+class AsyncTransaction(AsyncState):
+    """One try of a transaction: the methods of `state`, which see its own writes."""
+
+    def __init__(self, call: Caller, snapshot: Mapping[str, Version | None]) -> None:
+        super().__init__(call)
+        self.checks: dict[str, Version | None] = {}
+        self.writes: dict[str, str | None] = {}
+        self.open = True
+        self._snapshot = snapshot
+        self._values: dict[str, str | None] = {}
+
+    async def set(self, key: str, value: object) -> None:
+        self._write(key, encode(value, f"the value for {key!r}"))
+
+    async def delete(self, key: str) -> bool:
+        existed = await self._value(key, None) is not None
+        self._write(key, None)
+        return existed
+
+    async def _change(self, key: str, default: object, change: Callable[[str | None], tuple[str, T]]) -> T:
+        text, result = change(await self._value(key, default))
+        self._write(key, text)
+        return result
+
+    def _write(self, key: str, text: str | None) -> None:
+        if not self.open:
+            raise InvalidValue(f"the transaction has ended, so {key!r} is not changed: use it inside its function only")
+        self.writes[key] = self._values[key] = text
+
+    async def _value(self, key: str, default: object) -> str | None:
+        if key not in self._values:
+            record = await self._fetch(key)
+            if key not in self._values:  # else a concurrent call was first
+                self._values[key], self.checks[key] = (record.value, record.version) if record else (None, None)
+        if self._values[key] is None and default is REQUIRED:
+            raise DidaError(NO_SUCH_RECORD, key)
+        return self._values[key]
+
+    async def _fetch(self, key: str) -> Record | None:
+        version = self._snapshot.get(key)
+        if version is None and key in self._snapshot:
+            return None
+        try:
+            record: Record = await self._call(Read(key, version))
+        except DidaError as problem:
+            if problem.code == NO_SUCH_RECORD and version is None:
+                return None
+            if problem.code not in (NO_SUCH_RECORD, NO_SUCH_VERSION):
+                raise
+            self.checks = {**self._snapshot, **self.checks, key: version or Version.parse(problem.words[1])}
+            raise _Discarded from None
+        return record
+
+
+async def transact(
+    call: Caller,
+    body: Callable[[AsyncTransaction], Awaitable[T]],
+    seconds: float,
+    commit: Callable[[AsyncTransaction, T], Commit] = lambda tx, result: Commit(tx.checks, tx.writes),
+) -> T:
+    """Run `body` until it commits, for at most `seconds`. Its exception is raised only if what it read was current."""
+    snapshot: dict[str, Version | None] = {}
+    ends = None
+    for tries in range(MAX_CONFLICTS):
+        tx = AsyncTransaction(call, snapshot)
+        failure: BaseException | None = None
+        try:
+            result = await body(tx)
+        except (Exception, _Discarded) as problem:  # noqa: BLE001 - it is raised below
+            failure, tx.writes = problem, {}
+        finally:
+            tx.open = False
+        discarded = isinstance(failure, _Discarded)
+        reply = Committed()
+        if tx.writes:
+            reply = await call(commit(tx, result))
+        elif discarded or not tx.checks.items() <= snapshot.items():
+            reply = await call(Commit(tx.checks))
+        if reply and not discarded:
+            if failure is not None:
+                raise failure
+            return result
+        snapshot = {} if tx.writes else tx.checks | reply.stale
+        pause = SystemRandom().uniform(0, min(BACKOFF * 2 ** min(tries, 10), MAX_BACKOFF)) if tx.writes else 0.0
+        if (now := await call(Backoff(pause))) is not None and now >= (ends := ends or now + seconds):
+            break
+    keys = ", ".join(map(repr, list(reply.stale)[:5]))
+    raise DidaError(
+        TIMED_OUT, f"the transaction had {tries + 1} conflicts, last on {keys}, and changed nothing: retry it"
+    )
