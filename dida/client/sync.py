@@ -81,9 +81,9 @@ class Storage(ListableStorage):
         return self._drive(self._talk.call(request))
 
     def watch(self, key: str, on_disconnect: Callable[[DidaError], object] | None = None) -> Iterator[Change]:
-        """Return an iterator over the changes of a record, or with `P*` of all whose keys begin with P, from now on.
+        """Iterate forever over changes to a record, or with `P*` to all keys with the prefix P.
 
-        It never ends. Versions that are discarded before they are asked for are left out.
+        Versions that are discarded before they are fetched are skipped.
         `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
         """
         watch = Watch(self._talk, key, on_disconnect)
@@ -105,15 +105,15 @@ class Run(Generic[R]):
 
     @property
     def id(self) -> str:
-        """The run's id, for `Client.find`, and for people."""
+        """The run's id, as accepted by `Client.find` and `dida show`."""
         return self._started.id
 
     def outcome(self, timeout: float | None = 60.0) -> Outcome:
-        """Wait for the end, whichever it is; timed-out after `timeout` seconds (None: never)."""
+        """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit)."""
         return self._drive(self._talk.result(self._started, timeout))
 
     def result(self, timeout: float | None = 60.0) -> Outcome:
-        """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds (None: never)."""
+        """Wait for the run to succeed. Raises `RunFailed`, or `TimedOut` after `timeout` seconds (None: no limit)."""
         return self._drive(self._talk.success(self._started, timeout))
 
     def value(self, timeout: float | None = None) -> R:
@@ -126,7 +126,7 @@ class Run(Generic[R]):
         return self._drive(calls.status(self._talk, self._started))
 
     def cancel(self) -> bool:
-        """Cancel the run; return False if it had ended before."""
+        """Cancel the run; return False if it had already ended."""
         return self._drive(self._talk.cancel(self.id))
 
 
@@ -188,9 +188,10 @@ class Client:
         application: str = "",
         deadline: float | None = None,
     ) -> Run:
-        """Start a run. `key`: the same one starts nothing again, and gives the same run.
+        """Start a run without waiting for it.
 
-        `deadline`: seconds in which the run must end, waiting included; by default the scheduler's applies.
+        `key` is an idempotency key: repeating it returns the same run. `deadline` limits the run in seconds,
+        queueing included; the default is the scheduler's.
         """
         return Run(self._talk, self._drive, self._drive(self._talk.run(input, operators, key, application, deadline)))
 
@@ -202,9 +203,9 @@ class Client:
         application: str = "",
         deadline: float | None = None,
     ) -> Iterator[Outcome]:
-        """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
+        """Run a chain on each input, at most `at_once` concurrently, and yield the outcomes in input order.
 
-        Failed ones, too: they have a `reason`. `application` is a name by which `runs` finds them.
+        A failed run yields an outcome with a `reason`. `application` labels the runs in listings.
         """
         from concurrent.futures import Future  # a tenth of the time that a short command takes
         from queue import Empty, SimpleQueue
@@ -267,7 +268,7 @@ class Client:
         return self._drive(self._talk.operators())
 
     def ask(self, url: str, request: Request) -> Ok:
-        """Send one node any request of the line protocol, and return its `ok`; raise its error."""
+        """Send a protocol request to one node and return its `ok` reply. Raises `DidaError` for an error reply."""
         return self._drive(self._talk.ask(url, request))
 
     def close(self) -> None:
@@ -284,10 +285,12 @@ class Client:
 
 
 def connect(*urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None) -> Client:
-    """Connect to a system; the URL of any of its nodes is enough. `deadline`: time-out for one call, in seconds.
+    """Connect to a system through any of its nodes.
 
-    `tls`: the folder with the cluster's `ca.pem`, or a certificate in it, as tls/alice.pem (default: DIDA_TLS);
-    `token`: shown where there is TLS (default: DIDA_TOKEN). Raises unavailable if no node replies.
+    :param deadline: timeout for each call, in seconds.
+    :param tls: directory with the cluster's `ca.pem`, or a certificate in it (default: `DIDA_TLS`).
+    :param token: access token, sent only over TLS (default: `DIDA_TOKEN`).
+    :raises Unavailable: if no node replies.
     """
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, deadline)
     client = Client(talk, Access.given(tls, token))

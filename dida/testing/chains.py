@@ -103,11 +103,10 @@ def run_chain(
     meanwhile: Meanwhile = None,
     zombie: bool = False,
 ) -> Execution:
-    """Execute a chain to its end. Raises the exception of an operator whose retries have all failed.
+    """Run a chain in this process. An operator's exception propagates once its retries are exhausted.
 
-    `meanwhile(storage)` is called after the crash, before the step is executed again: what it changes is the work of
-    other clients. With `zombie` the worker was only paused: it goes on when the step is executed again, and what it
-    does then counts for nothing.
+    `meanwhile(storage)` is called between the crash and the recovery, to simulate other clients. With `zombie`, the
+    worker pauses instead of dying and resumes during the recovery; its later calls have no effect.
     """
     return driven(execute_chain(operators, input, storage, crash, folder, meanwhile, zombie))
 
@@ -121,7 +120,7 @@ async def execute_chain(
     meanwhile: Meanwhile = None,
     zombie: bool = False,
 ) -> Execution:
-    """Do the same on a running reactor, for `async` operators that await more than the storage."""
+    """Like `run_chain`, on a running reactor, for `async` operators that await more than the storage."""
     listed = [operators] if callable(operators) or isinstance(operators, str) else operators
     kinds = [kind_of(each, folder) for each in listed]
     kept = storage if isinstance(storage, MemoryStorage) else MemoryStorage(storage)
@@ -151,7 +150,7 @@ def every_crash(
 
 
 class NotDeterministic(Exception):
-    """An operator, executed again, makes other calls when it sees the same."""
+    """A replayed operator made a different storage call than in its first execution."""
 
 
 class _Died(BaseException):
