@@ -20,7 +20,18 @@ from typing import Any
 from attrs import frozen
 
 from dida.disk.checkpoint import FILE, Checkpoint, loaded, recover
-from dida.disk.folder import FIRST, IDENTITY, OF_THE_DISK, DataFolder, put_aside, size_of, sync_folder
+from dida.disk.folder import (
+    FIRST,
+    FORMAT,
+    IDENTITY,
+    OF_THE_DISK,
+    TRANSACTIONS_FORMAT,
+    DataFolder,
+    check_format,
+    put_aside,
+    size_of,
+    sync_folder,
+)
 from dida.disk.log import ALIGNMENT, Rot, path_of
 from dida.errors import Damaged, UserError
 from dida.replication.config import Config
@@ -64,6 +75,7 @@ def _identity(folder: Path) -> dict[str, Any]:
     try:
         found = json.loads((folder / IDENTITY).read_bytes())
         if found["role"] == "storage":
+            check_format(folder, found["format"])
             shard = {"shard": found["shard"]} if "shard" in found else {}
             return {what: found[what] for what in ("id", "replica", "cluster")} | shard
     except (OSError, ValueError, LookupError, TypeError):
@@ -92,11 +104,13 @@ def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: fl
         snapshot.take(part, part.get("held", ()), 0.0)
     ghost = Recovery(Config(), NOBODY, 0.0).ghost
     snapshot.install(ghost.state, 0.0)
-    ghost.state.prepared = dict(state.prepared)
+    ghost.state.set_prepared(state.prepared.values())
     _save(ghost, owner, file)
 
 
 def _save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
+    if ghost.state.transactions:  # `restore` copies this into the identity; so do older releases, which then refuse it
+        owner = owner | {"format": TRANSACTIONS_FORMAT}
     new = file.with_name(f"{file.name}.new")
     with _explained(file):
         new.unlink(missing_ok=True)
@@ -132,6 +146,7 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
         except (sqlite3.DatabaseError, TypeError, ValueError):
             raise UserError(f"{file} is not a backup") from None
     connection.close()
+    check_format(file, owner.get("format", FORMAT))
     with _explained(file), loaded(file, Config(), NOBODY, 0.0) as whole:
         records = len(whole.recovery.ghost.state.store)
     id, replica = id or owner["id"], owner["replica"] if replica is None else replica

@@ -76,6 +76,8 @@ class _Rest(Struct):
     highest_deleted: int = 0
     ascii: bool = False
     """False in older files, whose sums are of `repr`: that differs between releases of Python."""
+    highest_deleted_row: int = 0
+    transactions: bool = False
 
 
 def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
@@ -159,7 +161,8 @@ class Checkpoint:
         state.value_ts, state.final_counts = rest.value_ts, rest.cuts
         state.highest_deleted = rest.highest_deleted
         state.held = {(record.stream, record.seq): record for record in rest.held}
-        state.prepared = {each.record.key: each for each in rest.prepared}
+        state.highest_deleted_row, state.transactions = rest.highest_deleted_row, rest.transactions
+        state.set_prepared(rest.prepared)
 
     def load_all(self) -> None:
         """Load all records and replies, as for a start. Raises Rot if they are not those that were saved."""
@@ -253,7 +256,7 @@ class Checkpoint:
                 case Forgotten():
                     names.update(entry.sessions)
         names.update(split(record.id)[0] for record in records if record.id is not None)
-        keys.update(record.key for record in records)
+        keys.update(key for record in records for key in record.keys)
         return keys, names
 
     def _save(self, keys: set[str] | None, names: set[str] | None, position: int) -> None:
@@ -305,6 +308,8 @@ class Checkpoint:
             tuple(state.prepared.values()),
             state.highest_deleted,
             self._text_of is ascii,
+            state.highest_deleted_row,
+            state.transactions,
         )
         value = grammar.encode_object(rest).decode()
         rows = {"rest": value, "crc": crc32(value.encode())}

@@ -24,7 +24,16 @@ FIRST = f"log-{0:016x}"
 OF_THE_DISK = "lost+found"
 """What an empty file system has."""
 FORMAT = 1
-"""The version of what is in the folder."""
+"""The format of a new directory."""
+TRANSACTIONS_FORMAT = 2
+"""That of a storage node whose group has enabled transactions."""
+
+
+def check_format(path: Path | str, found: object) -> None:
+    """Raise UserError unless this release reads directories and backups of that format."""
+    if found not in (FORMAT, TRANSACTIONS_FORMAT):
+        known = f"{FORMAT} or {TRANSACTIONS_FORMAT}"
+        raise UserError(f"{path} was written by another release of dida (format {found}, not {known})")
 
 
 class InUse(UserError):
@@ -86,8 +95,8 @@ class DataFolder:
         except (ValueError, LookupError, TypeError):
             text = f"{path}/{IDENTITY} is damaged: name another folder, or put back a copy of that file"
             raise UserError(text) from None
-        if theirs[0] != FORMAT:
-            raise UserError(f"{path} was written by another release of dida (format {theirs[0]}, not {FORMAT})")
+        check_format(path, theirs[0])
+        self._format: int = theirs[0]
         if theirs[1:] != (role, id):
             raise UserError(f"{path} belongs to {theirs[1]} {theirs[2]}, not to {role} {id}: name another folder")
         for what, mine in self._more.items():
@@ -100,6 +109,12 @@ class DataFolder:
     def lock(self) -> int:
         """The descriptor that holds the lock: the folder is in use until all processes that have it have ended."""
         return self._lock
+
+    def raise_format(self, needed: int) -> None:
+        """Make releases that do not know that format refuse the directory. The first call blocks for a sync."""
+        if self._format < needed:
+            self._make_identity(json.loads((self.path / IDENTITY).read_bytes()) | {"format": needed})
+            self._format = needed
 
     def _make_identity(self, identity: dict[str, object]) -> None:
         """Write the identity; after a crash it is there as a whole, or not at all."""

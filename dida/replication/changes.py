@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 from attrs import Factory, define
 
 from dida.replication.context import ReplicaContext
-from dida.replication.messages import Record
+from dida.replication.keys import client_key, stored_key
+from dida.replication.messages import Record, Row
 from dida.replication.store import PAGE, Store
 from dida.replication.streams import incarnation_of
 from dida.timestamps import Timestamp, covers, merged
@@ -64,19 +65,20 @@ class Recent:
     _ended: dict[str, int] = Factory(dict)
     """Streams of dead incarnations and how many of their updates survived."""
 
-    def note(self, record: Record, applied: Timestamp) -> None:
-        """Add an update; `applied`: what was before it."""
-        changes = self._changes
-        if len(changes) == RECENT:
-            stream, seq, *_ = changes.popleft()
-            if self.before.get(stream, 0) < seq:
-                self.before[stream] = seq
-            if self._marks and self._marks[0][0] <= self.count - RECENT:
-                self._marks.popleft()
-        if not self.count % MARK:
-            self._marks.append((self.count, self.seen(applied)))
-        self.count += 1
-        changes.append(Change(record.stream, record.seq, record.key, record.number, record.replica))
+    def note(self, record: Record, writes: Iterable[Row | Record], applied: Timestamp) -> None:
+        """Add the new versions of an update; `applied`: what was before it."""
+        changes, marks = self._changes, self._marks
+        if not marks or self.count - marks[-1][0] >= MARK:  # never within a commit: a client would miss its first keys
+            marks.append((self.count, self.seen(applied)))
+        for write in writes:
+            if len(changes) == RECENT:
+                stream, seq, *_ = changes.popleft()
+                if self.before.get(stream, 0) < seq:
+                    self.before[stream] = seq
+                if marks and marks[0][0] <= self.count - RECENT:
+                    marks.popleft()
+            self.count += 1
+            changes.append(Change(record.stream, record.seq, write.key, write.number, record.replica))
 
     def end(self, stream: str, count: int) -> None:
         """An incarnation is removed from the view."""
@@ -139,7 +141,7 @@ class Watches:
     def on_watch(self, token: Any, request: WatchKey, applied: Timestamp, synced: Timestamp, deadline: float) -> None:
         """Answer at once if there are changes that the client has not seen, else when there is one, or in the end."""
         after = request.after if request.after is not None else self.recent.seen(synced)
-        watch = _Watch(token, request.key, after, deadline)
+        watch = _Watch(token, stored_key(request.key), after, deadline)
         if not self._waiting:
             self._looked = self.recent.count
         if request.after is None and not request.deadline:  # it asks where to begin
@@ -181,7 +183,7 @@ class Watches:
         for change in changes:
             entry = self.store.find(change.key, change.version)
             if entry is not None:
-                found.append([change.key, str(change.version), entry.value])
+                found.append([client_key(change.key), str(change.version), entry.value])
                 room -= 50 + len(change.key) + len(entry.value or "")
             if len(found) == MOST or room <= 0:
                 break
@@ -193,11 +195,11 @@ class Watches:
     def _tell_newest(self, watch: _Watch, applied: Timestamp) -> None:
         """Tell the newest versions: some in between are discarded."""
         if watch.key.endswith("*"):
-            page, _ = self.store.page("", MOST, watch.key[:-1])
+            page, _ = self.store.page("", MOST, client_key(watch.key)[:-1])
             found: list[list[str | None]] = [[key, *versions[0]] for key, versions in page.items()]
         else:
             newest = self.store.newest(watch.key)
-            found = [[watch.key, str(newest.version), newest.value]] if newest is not None else []
+            found = [[client_key(watch.key), str(newest.version), newest.value]] if newest is not None else []
         self._answer(watch, applied, {"changes": found, "gap": True})
 
     def _answer(self, watch: _Watch, applied: Timestamp, members: Mapping[str, Any], mark: int | None = None) -> None:

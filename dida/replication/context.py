@@ -47,6 +47,10 @@ class ReplicaContext:
     """True if the log on disk cannot be read back."""
     refused_for_room: bool = False
     """True if a write was refused for lack of memory, and the log does not say so yet."""
+    outdated: set[str] = Factory(set)
+    """Members whose replies to heartbeats in this view show a release without transactions."""
+    coordinator: Member | None = None
+    """The home of all keys, in a view with transactions."""
     ring: Ring = Ring(())
     view_name: str = ""
     ghost_view: str = ""
@@ -109,6 +113,8 @@ class ReplicaContext:
         self.stops = {c: since for c, since in self.stops.items() if c in self._members or c == self.me.component}
         self.full.intersection_update(self._members)
         self.ring = Ring(self._by_number)
+        self.outdated.clear()
+        self.coordinator = members[0] if view is not None and view.transactions else None
 
     def others(self) -> tuple[Member, ...]:
         """Return the other members of the view, in its order."""
@@ -119,7 +125,7 @@ class ReplicaContext:
 
     def home(self, key: str) -> Member:
         """Return the member that coordinates the commits of `key`."""
-        return self._by_number[self.ring.owner(key)]
+        return self.coordinator or self._by_number[self.ring.owner(key)]
 
     def second(self, key: str) -> Member | None:
         """Return the member that a client asks next for `key` if not this one; None if this one is alone."""

@@ -1,4 +1,4 @@
-"""updateIf, and what else needs all members at once: two-phase commit, in one round where the home knows best.
+"""Compare-and-swap, multi-key commits and linearizable reads: two-phase commit, usually in one round.
 
 Theory of operation. The updates of a key queue at one member, its home. If the newest version there has the value
 `old`, the home sends all members PREPARE with the new record: they lock the key, that is they queue plain writes of it,
@@ -8,6 +8,9 @@ to each member, which then logs it as prepared and runs the queued writes. So a 
 read survives any crash, and every survivor has what it takes to decide. If a member knows a newer version, the home
 fetches it and compares again, under the same locks: the next round. Reads that must see the newest version, and updates
 that may be a retry, begin with a round of locks alone.
+
+A `commit` takes the same steps with several keys in one record. All keys then have one home, which queues it on all of
+them at once and starts it when it heads every queue. The queues agree on the order, so nothing deadlocks or starves.
 
 `flush` sends what one turn of the reactor has gathered for each member, so that concurrent transactions share messages.
 The module is long because a transaction is read as one piece, from its first round to its release.
@@ -19,7 +22,7 @@ Views, and what becomes of transactions when they change, are decided by `dida.r
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from attrs import Factory, define
 from msgspec.structs import replace
@@ -29,8 +32,9 @@ from dida.errors import BadRequest
 from dida.metrics import Durations
 from dida.replication.batches import batches
 from dida.replication.context import ReplicaContext
-from dida.replication.executed import TOO_MANY_ANSWERS, after_of, answered, not_applied, split
+from dida.replication.executed import TOO_MANY_ANSWERS, after_of, applied, not_applied, reply_words, split
 from dida.replication.gossip import ReplicaState, write_answer
+from dida.replication.keys import client_key
 from dida.replication.log import bytes_of
 from dida.replication.messages import Ended, Grant, Granted, Member, Prepare, Range, Record, Release, Wanted
 from dida.replication.operations import (
@@ -44,9 +48,10 @@ from dida.replication.operations import (
     unknown_outcome,
 )
 from dida.replication.participant import MAX_QUEUE, Locks
-from dida.replication.room import refusal
-from dida.replication.store import Entry
+from dida.replication.room import update_refusal, with_capacity
+from dida.replication.store import Store
 from dida.replication.streams import incarnation_of
+from dida.replication.transactions import rows_of, stale_keys, validate
 from dida.timestamps import Timestamp, covers, merge_into, merged
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch, Error, No, Ok, Reply
@@ -97,6 +102,9 @@ class _Transaction:
     waiters: list[PendingRequest]
     start_at: float
     """When its record may be sent: the gossip delay holds it back."""
+    keys: tuple[str, ...]
+    behind: int = 0
+    """The number of its keys' queues that it does not head yet."""
     number: int = 0
     """Given when the transaction starts: a home's numbers grow."""
     round: int = 0
@@ -131,13 +139,15 @@ class _Transaction:
 
 
 @define
-class Commit:
+class Coordinator:
     """The transactions that a replica coordinates, as the home of their keys."""
 
     context: ReplicaContext
     state: ReplicaState
     locks: Locks
     _queues: dict[str, deque[_Transaction]] = Factory(dict)
+    _open: dict[_Transaction, None] = Factory(dict)
+    """All that are queued, in order of arrival."""
     _running: dict[int, _Transaction] = Factory(dict)
     _by_id: dict[str, _Transaction] = Factory(dict)
     _outcomes: deque[tuple[int, int]] = Factory(deque)
@@ -168,21 +178,25 @@ class Commit:
         if same is not None and same.op.epoch == op.epoch:
             same.waiters.append(waiting)
             return
-        if op.id is not None and self.state.executed.full and self.state.executed.answer(op.id) is None:
+        executed = self.state.executed
+        if op.id is not None and executed.full and executed.answer(op.id) is None and not op.ledger:
             self.context.answer(waiting.token, refused(waiting, TOO_MANY_ANSWERS))
             return
-        queue = self._queues.setdefault(op.key, deque())
-        if len(queue) >= MAX_QUEUE:
+        keys = op.transaction.keys if op.transaction is not None else (op.key,)
+        ahead = [len(self._queues[key]) for key in keys if key in self._queues]
+        if ahead and max(ahead) >= MAX_QUEUE:
             text = f"{MAX_QUEUE} operations are already queued for this key: try again later"
             self.context.answer(waiting.token, refused(waiting, text))
             return
-        delayed = op.compares and bool(self.context.others())
+        delayed = op.compares and not (op.ledger or op.read_only) and bool(self.context.others())
         start_at = now + (self.context.config.gossip_delay if delayed else 0)
-        txn = _Transaction(op, [waiting], start_at)
+        txn = _Transaction(op, [waiting], start_at, keys, len(ahead))
         if op.id is not None:
             self._by_id[op.id] = txn
-        queue.append(txn)
-        if len(queue) == 1:
+        self._open[txn] = None
+        for key in keys:
+            self._queues.setdefault(key, deque()).append(txn)
+        if not txn.behind:
             self._start(txn, now)
 
     def _start(self, txn: _Transaction, now: float) -> None:
@@ -193,23 +207,35 @@ class Commit:
 
     def _begin_rounds(self, txn: _Transaction, now: float) -> None:
         """Begin with PREPARE where this home has the value `old`, and else with locks alone."""
-        newest = self.state.store.newest(txn.op.key)
-        if not self._seems_to_apply(txn, newest):
+        if not self._seems_to_apply(txn):
             txn.become(LOCKING)
             self._send_round(txn, now)
         elif self._may_send(txn, now):
-            self._prepare(txn, newest, newest.version if newest is not None else None, now)
+            self._prepare(txn, self.state.newest_logged(txn.keys), now)
 
     def _may_send(self, txn: _Transaction, now: float) -> bool:
         return now >= txn.start_at or self.context.leaves
 
-    def _seems_to_apply(self, txn: _Transaction, newest: Entry | None) -> bool:
-        """Return True if, as it seems from here, the update replaces `newest`; False: all must be asked first."""
+    def _seems_to_apply(self, txn: _Transaction) -> bool:
+        """Return True if, as it seems from here, the update applies; False: all must be asked first."""
         op, state = txn.op, self.state
-        if not (op.compares and op.applies_to(newest) and self._is_new(op)) or refusal(state, op.key, op.value):
+        if not (op.compares and self._applies(op) and self._is_new(op)) or update_refusal(state, op):
             return False
-        mine = newest.version if newest is not None else None
-        return not state.held or state.newest_logged((op.key,)).get(op.key) == mine
+        return not (state.held and any(state.held_versions(txn.keys)))
+
+    def _applies(self, op: ReplicaRequest) -> bool:
+        """Return True if the request makes a record, given the newest versions here."""
+        if op.transaction is not None:
+            return not op.read_only and not stale_keys(op.transaction, self.state.store)
+        return op.verb == "write" or (op.compares and op.applies_to(self.state.store.newest(op.key)))
+
+    def _dependencies(self, txn: _Transaction) -> Timestamp:
+        """Return what a member needs to have the newest versions of all its keys."""
+        needed: Timestamp = {}
+        for key in txn.keys:
+            if (newest := self.state.store.newest(key)) is not None and newest.ts:
+                merge_into(needed, newest.ts)
+        return needed
 
     def _is_new(self, op: ReplicaRequest) -> bool:
         """Return True if no member can have executed it before, and what its client has seen is here."""
@@ -225,26 +251,27 @@ class Commit:
             or executed.superseded(op.id, op.epoch)
         )
 
-    def _prepare(self, txn: _Transaction, newest: Entry | None, base: Version | None, now: float) -> None:
-        """Send the record that replaces the newest version, which is here, to all members.
+    def _prepare(self, txn: _Transaction, bases: Mapping[str, Version], now: float) -> None:
+        """Send the record that replaces the newest versions, which are here, to all members.
 
-        `base` is its version, or that of a tombstone which is collected here, and not everywhere.
+        `bases` has those versions, or those of tombstones which are collected here, and not everywhere.
         """
         assert self.context.serving, "nothing is prepared while the view changes"
-        op = txn.op
-        depends = newest.ts if newest is not None and newest.ts is not None else {}
-        txn.base = base
+        op, state = txn.op, self.state
+        rows = rows_of(op.transaction, state.store, bases, state.next_number) if op.transaction is not None else ()
+        txn.base = bases.get(op.key)
         txn.record = Record(
             self.context.commits,
             0,
-            merged(depends, op.after),
+            merged(self._dependencies(txn), op.after),
             op.key,
-            max(self.state.first_number() if newest is None else 0, 1 + base.number if base is not None else 0),
+            0 if rows else state.next_number(op.key, txn.base),
             self.context.me.replica,
             op.value,
             op.id,
             op.lowest,
             op.journal,
+            rows,
         )
         txn.out = bool(self.context.others())
         txn.become(PREPARING)
@@ -255,7 +282,7 @@ class Commit:
         txn.grants.clear()
         txn.asked.clear()
         me = self.context.incarnation
-        self.locks.lock(me, txn.number, txn.round, txn.op.key)
+        self.locks.lock(me, txn.number, txn.round, txn.keys)
         if txn.state == PREPARING:
             txn.mark = self.locks.prepare(me, self._wanted(txn))
         self._gathered.append(txn)
@@ -266,7 +293,7 @@ class Commit:
         op = txn.op
         if txn.state == PREPARING:
             return Wanted(txn.number, op.key, txn.round, None, FIRST, txn.base, txn.record)
-        return Wanted(txn.number, op.key, txn.round, op.id, op.epoch)
+        return Wanted(txn.number, op.key, txn.round, op.id, op.epoch, more=txn.keys[1:])
 
     def flush(self) -> None:
         """Send each member what was gathered for it: one RELEASE, and one PREPARE with what is committed."""
@@ -365,7 +392,7 @@ class Commit:
             self._finish(txn, superseded(grant.superseded), now)
             return
         if grant.known is not None:
-            known = (answered if grant.ok else not_applied)(grant.known, grant.after)
+            known = (applied if grant.ok else not_applied)(grant.known, grant.after)
             self._finish_known(txn, known, now)
             return
         txn.grants[peer] = grant
@@ -449,18 +476,8 @@ class Commit:
         if op.id is not None and state.executed.expired(op.id):
             self._finish(txn, self._session_expired(txn), now)
             return
-        newest = state.store.newest(op.key)
-        base = mine = newest.version if newest is not None else None
-        for peer, grant in txn.grants.items():
-            if grant.newest is not None and (mine is None or mine < grant.newest):
-                if not covers(state.value_ts, txn.seen[peer]):
-                    state.fetch(txn.seen[peer], now)
-                    return
-                # what the peer has is applied here: it is a tombstone that is collected here
-                base = grant.newest if base is None else max(base, grant.newest)
-        if state.held and (logged := state.newest_logged((op.key,)).get(op.key)) != mine:
-            assert logged is not None
-            state.fetch(self._depends(op.key, logged), now)
+        bases = self._newest_of_all(txn, now)
+        if bases is None:
             return
         if not covers(state.value_ts, op.after):
             state.fetch(op.after, now)
@@ -468,19 +485,37 @@ class Commit:
         if op.verb == "write" and self.context.cannot_meet(op.concern):
             self._finish(txn, unknown_outcome(), now)
             return
-        if op.verb == "write" or (op.compares and op.applies_to(newest)):
-            if why := refusal(state, op.key, op.value):
+        if self._applies(op):
+            if why := update_refusal(state, op):
                 self._finish(txn, Error(errors.STORAGE_FULL, (why,)), now)
             elif op.verb == "write" or self._may_send(txn, now):
-                self._prepare(txn, newest, base, now)
+                self._prepare(txn, bases, now)
             return
-        if newest is None:
-            self._finish(txn, No() if op.compares else Error(errors.NO_SUCH_RECORD, (op.key,)), now)
+        txn.answer = _verdict(op, state.store, state.value_ts)
+        if txn.answer is None:
+            self._finish(txn, No() if op.compares else Error(errors.NO_SUCH_RECORD, (client_key(op.key),)), now)
             return
-        txn.answer = _verdict(op, newest, state.value_ts)
-        txn.holding = newest.ts or {}
+        txn.holding = self._dependencies(txn)
         txn.become(HOLDING)
         state.hasten(txn.holding)
+
+    def _newest_of_all(self, txn: _Transaction, now: float) -> dict[str, Version] | None:
+        """Return the newest version that any member has of each key; None while one is still being fetched."""
+        state = self.state
+        mine = {key: entry.version for key in txn.keys if (entry := state.store.newest(key)) is not None}
+        bases = dict(mine)
+        for peer, grant in txn.grants.items():
+            for key, version in ((txn.op.key, grant.newest), *grant.more.items()):
+                if version is not None and (key not in mine or mine[key] < version):
+                    if not covers(state.value_ts, txn.seen[peer]):
+                        state.fetch(txn.seen[peer], now)
+                        return None
+                    # what the peer has is applied here: it is a tombstone that is collected here
+                    bases[key] = max(version, bases.get(key, version))
+        if state.held and (lacking := [record.prev for record, _, _ in state.held_versions(txn.keys)]):
+            state.fetch(merged(*lacking), now)
+            return None
+        return bases
 
     def _finish_known(self, txn: _Transaction, known: Reply, now: float) -> None:
         """The update was executed before. A write is answered again when as many hold it as its concern wants: all."""
@@ -502,11 +537,6 @@ class Commit:
     def _session_expired(self, txn: _Transaction) -> Error:
         """A retry from long ago: its update was executed, and its answer is forgotten."""
         return Error(errors.SESSION_EXPIRED, (txn.op.id or "",))
-
-    def _depends(self, key: str, version: Version) -> Timestamp:
-        """Return what a held-back version depends on."""
-        held = self.state.held.values()
-        return next((r.prev for r in held if r.key == key and r.version == version and not r.note), {})
 
     def _finish(self, txn: _Transaction, answer: Reply, now: float) -> None:
         """End a transaction that changes nothing: release the key, and reply.
@@ -537,22 +567,32 @@ class Commit:
         # a record that was prepared is on all disks; where it stands in its stream may be written later
         mark = txn.mark if txn.state == PREPARING else None
         self._reply(txn, answer, mark, now)
-        queue = self._queues[txn.op.key]
-        if queue[0] is not txn:
-            queue.remove(txn)
-            return
-        queue.popleft()
-        if txn.settled:
-            self._answer_next(queue, after_of(answer), mark, now)
-        if not queue:
-            del self._queues[txn.op.key]
-        elif self.context.serving:  # else all begin anew in the next view
-            self._starting.append(queue[0])
-            if len(self._starting) > 1:
+        ready = self._dequeue(txn)
+        if ready and txn.settled:
+            ready = self._answer_next(ready, set(txn.keys), after_of(answer), mark, now)
+        if ready and self.context.serving:  # else all begin anew in the next view
+            self._starting += ready
+            if len(self._starting) > len(ready):
                 return  # `_start` is below on the stack, which would grow with the queue
             while self._starting:
                 self._start(self._starting[0], now)
                 self._starting.popleft()
+
+    def _dequeue(self, txn: _Transaction) -> list[_Transaction]:
+        """Take a transaction out of its queues; return those that now head all of theirs."""
+        ready = []
+        del self._open[txn]
+        for key in txn.keys:
+            queue = self._queues[key]
+            was_first = queue[0] is txn
+            queue.remove(txn)
+            if not queue:
+                del self._queues[key]
+            elif was_first:
+                queue[0].behind -= 1
+                if not queue[0].behind:
+                    ready.append(queue[0])
+        return ready
 
     def _reply(self, txn: _Transaction, answer: Reply, mark: int | None, now: float) -> None:
         self.durations.add(max(0.0, now - txn.start_at))
@@ -562,25 +602,32 @@ class Commit:
         self._drop(txn)
         txn.become(ENDED)
 
-    def _answer_next(self, queue: deque[_Transaction], after: Timestamp, mark: int | None, now: float) -> None:
-        """Answer the next ones of a key as long as they change nothing, while no member knows yet that it is unlocked.
+    def _answer_next(
+        self, ready: list[_Transaction], locked: set[str], after: Timestamp, mark: int | None, now: float
+    ) -> list[_Transaction]:
+        """Answer the next ones that change nothing and need only keys that are still `locked`; return the others.
 
         So of a crowd that updates one record each commit answers all who come too late, and they need no round.
         """
-        newest = self.state.store.newest(queue[0].op.key) if queue else None
+        left = []
         room = MAX_TURN
-        while queue and newest is not None and room > 0:
-            op = queue[0].op
-            if op.verb == "write" or (op.compares and op.applies_to(newest)) or not self._is_new(op):
-                return
-            txn, answer = queue.popleft(), _verdict(op, newest, after)
-            room -= len(newest.value or "")
+        while ready:
+            txn = ready.pop()
+            op = txn.op
+            decided = room > 0 and locked.issuperset(txn.keys) and not self._applies(op) and self._is_new(op)
+            answer = _verdict(op, self.state.store, after) if decided else None
+            if answer is None:
+                left.append(txn)
+                continue
+            ready += self._dequeue(txn)
+            room -= max(map(len, reply_words(answer)), default=0)
             kept = op.id is not None and isinstance(answer, No)
             if kept:  # for retries: at all members, and on the disk before the client has it
                 self._last = txn.number = self._last + 1
                 self._note_refusal(txn, answer, now)
                 self._tell_end(txn, answer)
             self._reply(txn, answer, None if kept else mark, now)
+        return left
 
     def _by_concern(self, waiting: PendingRequest, answer: Reply) -> Reply:
         """The answer, which all members hold; not when more than all were to hold it.
@@ -591,7 +638,7 @@ class Commit:
             return no_room(waiting, answer.words[0])
         if isinstance(answer, Ok) and waiting.op.verb == "write" and self.context.cannot_meet(waiting.op.concern):
             return unknown_outcome()
-        return answer
+        return with_capacity(self.state, waiting.op, answer)
 
     def _drop(self, txn: _Transaction) -> None:
         self._running.pop(txn.number, None)
@@ -606,9 +653,9 @@ class Commit:
 
     def _tell_end(self, txn: _Transaction, answer: Reply | None) -> None:
         """Tell all members that a transaction has ended: they unlock its key, and note a `no` for retries."""
-        words = answer.words if isinstance(answer, No) else None
+        words = reply_words(answer) if isinstance(answer, No) else None
         after = after_of(answer) if isinstance(answer, No) else {}
-        if words and len(words[1]) > SHORT:
+        if words and len(words[-1]) > SHORT:
             words = words[:1]
         peers = {m.component for m in self.context.others()}
         if peers:
@@ -645,10 +692,9 @@ class Commit:
 
     def supersede(self, run: str, epoch: Epoch, now: float) -> None:
         """End the open transactions of a run with lower epochs, but for those whose records are out."""
-        for queue in list(self._queues.values()):
-            # the first one last: when it ends, the next one begins
-            for txn in [txn for txn in reversed(queue) if not txn.out and _is_below(txn, run, epoch)]:
-                self._finish(txn, superseded(epoch), now)
+        # the first one last: when it ends, the next one begins
+        for txn in [txn for txn in reversed(self._open) if not txn.out and _is_below(txn, run, epoch)]:
+            self._finish(txn, superseded(epoch), now)
 
     @property
     def oldest(self) -> int:
@@ -677,25 +723,23 @@ class Commit:
                 self._begin_rounds(txn, now)
             elif txn.number in self._blocked:
                 self._advance(txn, now)
-        for queue in list(self._queues.values()):
-            for txn in list(queue):
-                self._give_up_late(txn, now)
+        for txn in list(self._open):
+            self._give_up_late(txn, now)
         self.locks.give_up_late(now)
         if self._running or self._releases or self._outcomes:
             self._send(self._running.values(), again=True)
 
     def tick_stopped(self, now: float) -> None:
         """While the view changes: nothing goes on, but what is late is answered."""
-        for queue in self._queues.values():
-            for txn in queue:
-                for waiting in [w for w in txn.waiters if now >= w.deadline]:
-                    txn.waiters.remove(waiting)
-                    self.context.answer(waiting.token, unknown_outcome() if txn.lasts else too_late(waiting))
+        for txn in self._open:
+            for waiting in [w for w in txn.waiters if now >= w.deadline]:
+                txn.waiters.remove(waiting)
+                self.context.answer(waiting.token, unknown_outcome() if txn.lasts else too_late(waiting))
         self.locks.give_up_late(now)
 
     def waiting(self) -> list[PendingRequest]:
         """Who waits for the transactions here."""
-        return [waiting for queue in self._queues.values() for txn in queue for waiting in txn.waiters]
+        return [waiting for txn in self._open for waiting in txn.waiters]
 
     def _give_up_late(self, txn: _Transaction, now: float) -> None:
         late = [w for w in txn.waiters if now >= w.deadline]
@@ -722,13 +766,12 @@ class Commit:
         Those whose records are committed with the next view are answered by their ids, like retries.
         """
         again: list[PendingRequest] = []
-        for queue in self._queues.values():
-            for txn in queue:
-                for waiting in txn.waiters:
-                    waiting.passed_on = waiting.passed_on or txn.lasts
-                    again.append(waiting)
+        for txn in self._open:
+            for waiting in txn.waiters:
+                waiting.passed_on = waiting.passed_on or txn.lasts
+                again.append(waiting)
         again += self.locks.give_back()
-        for part in (self._queues, self._running, self._by_id, self._blocked, self._releases):
+        for part in (self._queues, self._open, self._running, self._by_id, self._blocked, self._releases):
             part.clear()
         self._outcomes.clear()
         self._told.clear()
@@ -740,11 +783,16 @@ class Commit:
     @property
     def open(self) -> int:
         """Transactions that wait or run here."""
-        return sum(map(len, self._queues.values()))
+        return len(self._open)
 
 
-def _verdict(op: ReplicaRequest, newest: Entry, after: Timestamp) -> Reply:
-    """Return the answer to a read, or to an update that does not apply, from the newest version of all."""
+def _verdict(op: ReplicaRequest, store: Store, after: Timestamp) -> Reply | None:
+    """Return the answer to a read, or to an update that does not apply; None if its one key has no version at all."""
+    if op.transaction is not None:
+        return validate(op.transaction, store, after)
+    newest = store.newest(op.key)
+    if newest is None:
+        return None
     if newest.value is None:
         return No((), {"after": after}) if op.compares else no_such_record(op.key, newest, after)
     if op.compares:
@@ -759,5 +807,5 @@ def _is_below(txn: _Transaction, run: str, epoch: Epoch) -> bool:
 def _bytes(item: Wanted | Ended) -> int:
     if isinstance(item, Wanted) and item.record is not None:
         return 100 + bytes_of(item.record)
-    answer = item.answer if isinstance(item, Ended) else None
-    return 100 + len(item.key) + len(item.id or "") + sum(map(len, answer or ()))
+    texts = item.answer if isinstance(item, Ended) else item.more
+    return 100 + len(item.key) + len(item.id or "") + sum(map(len, texts or ()))

@@ -141,7 +141,7 @@ class Detection:
                 self.state.confirm(member.component, message.have)
                 self.state.confirm_lasting(member.component, message.lasting)
         self.context.note_full(message.sender, message.full)
-        have = {"have": self.state.told_have, **self.context.completeness()}
+        have = {"have": self.state.told_have, "transactions": True, **self.context.completeness()}
         if self.context.is_full:
             have["full"] = True
         if lasting := self._own_lasting():
@@ -174,6 +174,8 @@ class Detection:
                 answered = not self.follows and all(m.component in self._lease for m in self.context.others())
                 self.context.complete = alive.complete or answered
             self.context.note_full(peer, alive.full)
+            if not alive.transactions:
+                self.context.outdated.add(peer)
             self.state.confirm(peer, alive.have)
             self.state.confirm_lasting(peer, alive.lasting)
             self.state.changed = True

@@ -58,6 +58,7 @@ class Directory:
         """Return the view as clients may know it: the answer to `watch`."""
         view = self._context.view
         members = view.members if view is not None else ()
+        coordinator = self._context.coordinator
         return {
             "view": self._context.view_name,
             "number": view.number if view is not None else 0,
@@ -65,6 +66,7 @@ class Directory:
             "dead": self.dead(),
             "groups": [self._shards.replicas(shard) for shard in range(len(self._shards))],
             "elsewhere": [{"replica": n.replica, "id": n.id, "url": str(n.address)} for n in self._elsewhere],
+            **({"coordinator": coordinator.replica} if coordinator is not None else {}),
         }
 
     def pool(self) -> list[StorageAddress]:

@@ -17,6 +17,7 @@ import msgspec
 from attrs import define, field
 
 from dida.replication.batches import batches
+from dida.replication.keys import client_key
 from dida.timestamps import Timestamp, merge_into
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch, Journal, KnownUpdate, No, Ok, Reply
@@ -42,8 +43,35 @@ def whole(session: str, number: int) -> str:
     return session.removeprefix(SINGLE) if session.startswith(SINGLE) else f"{session}:{number}"
 
 
+def reply_words(reply: Reply) -> tuple[str, ...]:
+    """Return the words in which the reply to an update is stored and replicated, beside its timestamp.
+
+    The reply to a commit has no words of its own: it is one word, its versions or stale keys as a JSON object.
+    """
+    keys = _keys_of(reply)
+    return reply.words if keys is None else (msgspec.json.encode(keys).decode(),)
+
+
+def _keys_of(reply: Reply) -> dict[str, str | None] | None:
+    return None if reply.words else reply.object.get("versions" if isinstance(reply, Ok) else "stale")
+
+
+def is_commit_reply(words: tuple[str, ...]) -> bool:
+    """Return True if these `reply_words` belong to a commit; all others begin with a version."""
+    return len(words) == 1 and words[0].startswith("{")
+
+
+def applied(words: tuple[str, ...], after: Timestamp) -> Ok:
+    """Return the `ok` of an update from its `reply_words`."""
+    if is_commit_reply(words):
+        return Ok((), {"versions": msgspec.json.decode(words[0]), "after": after})
+    return answered(words, after)
+
+
 def not_applied(words: tuple[str, ...], after: Timestamp) -> No:
-    """Return the reply to an updateif that found another value; `no` alone where there was no record."""
+    """Return the `no` of an update from its `reply_words`; `no` alone where there was no record."""
+    if is_commit_reply(words):
+        return No((), {"stale": msgspec.json.decode(words[0]), "after": after})
     return No(words, {"after": after} if words else {})
 
 
@@ -226,8 +254,13 @@ class ReplyCache:
             if number >= first:
                 assert session is not None
                 key, journal = session.journals[number]
-                words = session.answers[number].words
-                yield KnownUpdate(number, Version.parse(words[0]) if words else None, key, journal)
+                answer = session.answers[number]
+                if (keys := _keys_of(answer)) is not None:
+                    versions = {key: Version.parse(text) if text else None for key, text in keys.items()}
+                    yield KnownUpdate(number, None, "", journal, versions)
+                else:
+                    version = Version.parse(answer.words[0]) if answer.words else None
+                    yield KnownUpdate(number, version, client_key(key), journal)
 
     def dump(self, now: float) -> Iterator[list[Any]]:
         """Return everything as it is now, for a node that joins, a session in as many pieces as its replies need.
@@ -238,7 +271,7 @@ class ReplyCache:
             (
                 [name, now - s.used, s.lowest, s.promised],
                 [
-                    [n, isinstance(a, Ok), list(a.words), after_of(a), *s.journals.get(n, ())]
+                    [n, isinstance(a, Ok), list(reply_words(a)), after_of(a), *s.journals.get(n, ())]
                     for n, a in s.answers.items()
                 ],
             )
@@ -264,10 +297,12 @@ class ReplyCache:
             self._note_promise(session, epoch)
             for number, is_ok, words, after, *more in answers:
                 key, journal = (more[0], msgspec.convert(more[1], Journal)) if more else ("", None)
-                self._keep(session, number, (answered if is_ok else not_applied)(tuple(words), after), key, journal)
+                self._keep(session, number, (applied if is_ok else not_applied)(tuple(words), after), key, journal)
 
 
 def _bytes(answer: Reply) -> int:
+    if keys := _keys_of(answer):
+        return 300 + 150 * len(keys) + sum(map(len, keys))
     return 100 + sum(map(len, answer.words))
 
 

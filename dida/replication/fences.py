@@ -20,7 +20,7 @@ from attrs import Factory, define
 from dida import errors
 from dida.replication.batches import BATCH
 from dida.replication.context import ReplicaContext
-from dida.replication.coordinator import Commit
+from dida.replication.coordinator import Coordinator
 from dida.replication.executed import TOO_MANY_ANSWERS, bytes_of_journal, split
 from dida.replication.gossip import ReplicaState
 from dida.replication.messages import FenceRun, RunFenced
@@ -56,7 +56,7 @@ class Fences:
 
     context: ReplicaContext
     state: ReplicaState
-    commit: Commit
+    commit: Coordinator
     on_promise: Callable[[str, Epoch], None]
     _open: list[_Fencing] = Factory(list)
 
@@ -146,7 +146,9 @@ class Fences:
         updates: list[KnownUpdate] = []
         size, following = 0, None
         for update in islice(self.state.executed.updates_of(fencing.run, fencing.first), MAX_UPDATES + 1):
-            size += len(update.key) + bytes_of_journal(update.journal)
+            size += (
+                len(update.key) + sum(30 + len(key) for key in update.versions or ()) + bytes_of_journal(update.journal)
+            )
             if updates and (len(updates) == MAX_UPDATES or size > BATCH):
                 following = update.number
                 break

@@ -32,7 +32,7 @@ class Forwards:
 
     def send(self, waiting: PendingRequest, home: Member, now: float) -> None:
         """Forward a request to `home`."""
-        if waiting.op.verb != "read":
+        if not waiting.op.read_only:
             self.give_id(waiting, now)
         op = waiting.op
         self._last += 1
@@ -50,10 +50,11 @@ class Forwards:
             concern=op.concern,
             after=op.after,
             journal=op.journal,
+            transaction=op.transaction,
             deadline=max(0.0, waiting.deadline - now),
         )
         waiting.repeated = waiting.passed_on
-        waiting.passed_on = waiting.passed_on or op.verb != "read"
+        waiting.passed_on = waiting.passed_on or not op.read_only
         self._context.forward(home, message, self._last, waiting.deadline - now)
 
     def give_id(self, waiting: PendingRequest, now: float) -> None:

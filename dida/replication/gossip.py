@@ -14,8 +14,9 @@ applied, prepared and sent is one state.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import heappop, heappush
+from itertools import islice, takewhile
 
 from attrs import define, field
 from msgspec.structs import replace
@@ -23,11 +24,13 @@ from msgspec.structs import replace
 from dida.replication.changes import Recent
 from dida.replication.context import ReplicaContext
 from dida.replication.entries import Collected, Dropped, FencedRun, Forgotten, Held, Logged, Refused, Truncated
-from dida.replication.executed import ReplyCache, after_of, answered
+from dida.replication.executed import ReplyCache, after_of, answered, reply_words
+from dida.replication.keys import LEDGER
 from dida.replication.log import Log, Place
-from dida.replication.messages import Fetch, Found, Gossip, Prepared, Range, Record
+from dida.replication.messages import Fetch, Found, Gossip, Prepared, Range, Record, Row
 from dida.replication.store import Entry, Store
 from dida.replication.streams import commit_stream, incarnation_of, is_commit
+from dida.replication.transactions import committed_versions
 from dida.timestamps import Timestamp, covers, merged
 from dida.versions import Version
 from dida.wire.messages import Epoch, Journal, No, Ok
@@ -55,10 +58,16 @@ class ReplicaState:
     log: Log = field(factory=Log)
     value_ts: Timestamp = field(factory=dict)
     held: dict[Place, Record] = field(factory=dict)
-    unsettled: dict[Place, Entry] = field(factory=dict)
+    unsettled: dict[Place, Sequence[Entry]] = field(factory=dict)
     """Entries of the store that some member may lack, by the place of their record."""
     prepared: dict[str, Prepared] = field(factory=dict)
-    """Key to the record that a transaction of its home has prepared here."""
+    """The records that are prepared here, each under its first key."""
+    _prepared_rows: dict[str, tuple[Prepared, Row]] = field(factory=dict)
+    """The multi-key ones, under each of their keys."""
+    checked: dict[str, Timestamp] = field(factory=dict)
+    """Key to the last commit that only checked it, while some member may lack that. Writes of the key depend on it."""
+    transactions: bool = False
+    """True once the state has been in a view with transactions: releases without them cannot use it."""
     table: dict[str, Timestamp] = field(factory=dict)
     """Member to what it has, at least."""
     committed: list[Record] = field(factory=list)
@@ -69,6 +78,8 @@ class ReplicaState:
     """Stream of a removed incarnation to how many of its updates survived; the newest ones."""
     highest_deleted: int = 0
     """The highest number of a tombstone that is collected: the first version of a record has a higher one."""
+    highest_deleted_row: int = 0
+    """The same for the ledger, whose deletions must not show in users' version numbers."""
     recent: Recent = field(factory=Recent)
     """The newest updates, for clients that wait for changes."""
     memory_short_until: float = float("-inf")
@@ -139,12 +150,38 @@ class ReplicaState:
     def _persist(self, *records: Record) -> None:
         """Have records on disk that are logged now. One that was prepared here is there already."""
         assert self.context.disk is not None
-        new = (r.key for r in records if (p := self.prepared.get(r.key)) is None or p.record.version != r.version)
-        self.context.disk.put(Logged(records), new)
+        new = (r for r in records if (p := self.prepared.get(r.key)) is None or not p.record.is_same(r))
+        self.context.disk.put(Logged(records), (key for record in new for key in record.keys))
+
+    def prepared_for(self, key: str) -> Prepared | None:
+        """Return the prepared record that writes or checks a key."""
+        found = self._prepared_rows.get(key)
+        return found[0] if found is not None else self.prepared.get(key)
+
+    def set_prepared(self, records: Iterable[Prepared]) -> None:
+        """Replace all that is prepared, in memory only."""
+        self.prepared, self._prepared_rows = {}, {}
+        for each in records:
+            self._add_prepared(each)
+
+    def _add_prepared(self, prepared: Prepared) -> None:
+        for key in prepared.record.keys:
+            if (other := self.prepared_for(key)) is not None:
+                self._remove_prepared(other.record.key)
+        self.prepared[prepared.record.key] = prepared
+        for row in prepared.record.rows:
+            self._prepared_rows[row.key] = prepared, row
+
+    def _remove_prepared(self, first_key: str) -> bool:
+        prepared = self.prepared.pop(first_key, None)
+        if prepared is not None:
+            for row in prepared.record.rows:
+                del self._prepared_rows[row.key]
+        return prepared is not None
 
     def prepare(self, prepared: Prepared) -> int:
-        """Keep a record that is prepared, in place of another one of its key; return the mark that it waits for."""
-        self.prepared[prepared.record.key] = prepared
+        """Keep a record that is prepared, in place of others of its keys; return the mark that it waits for."""
+        self._add_prepared(prepared)
         return self.context.disk.put(Held(prepared)) if self.context.disk is not None else 0
 
     def fence(self, run: str, epoch: Epoch, now: float) -> Epoch | None:
@@ -158,7 +195,7 @@ class ReplicaState:
         """Remember that an updateif was answered `no`."""
         self.executed.note(id, lowest, answer, now)
         if self.context.disk is not None:
-            self.context.disk.put(Refused(id, lowest, answer.words, after_of(answer)))
+            self.context.disk.put(Refused(id, lowest, reply_words(answer), after_of(answer)))
 
     def forget(self, sessions: Iterable[str]) -> None:
         """End sessions: nobody retries their updates."""
@@ -170,32 +207,54 @@ class ReplicaState:
 
     def drop_prepared(self, *keys: str) -> None:
         """What is prepared for these keys ends without an update."""
-        there = tuple(key for key in keys if self.prepared.pop(key, None) is not None)
+        there = tuple(key for key in keys if self._remove_prepared(key))
         if there and self.context.disk is not None:
             self.context.disk.put(Dropped(there))
 
     def _end_prepared(self, record: Record) -> None:
         """A record is logged: what was prepared as that record, or in place of an older version, has ended."""
         prepared = self.prepared.get(record.key)
-        if prepared is None:
-            return
-        mine = prepared.record
-        is_it = (record.stream, record.version, record.id) == (mine.stream, mine.version, mine.id)
-        if is_it or (not record.note and (prepared.base is None or prepared.base < record.version)):
-            del self.prepared[record.key]
+        if prepared is not None and prepared.record.is_same(record):
+            self._remove_prepared(record.key)
+        elif self.prepared:
+            for write in record.writes:
+                self._end_outdated(write.key, Version(write.number, record.replica))
+
+    def _end_outdated(self, key: str, version: Version) -> None:
+        if found := self._prepared_rows.get(key):
+            if found[1].is_outdated_by(version):
+                self._remove_prepared(found[0].record.key)
+        elif (prepared := self.prepared.get(key)) and (prepared.base is None or prepared.base < version):
+            self._remove_prepared(key)
+
+    def _apply_rows(self, record: Record) -> None:
+        ts, entries, stored = record.ts, [], []
+        for row in record.rows:
+            if not row.number:
+                self.checked[row.key] = {record.stream: record.seq}
+                continue
+            entry = Entry(row.number, record.replica, row.value, None, ts)
+            if self.store.put(row.key, entry):
+                entries.append(entry)
+                stored.append(row)
+            if self.away:
+                self._note_change(row.key)
+        self.unsettled[(record.stream, record.seq)] = entries
+        if not record.key.startswith(LEDGER):
+            self.recent.note(record, stored, self.value_ts)
 
     def _apply(self, record: Record, now: float) -> None:
-        ts = record.ts
-        if not record.note:
-            entry = Entry(record.number, record.replica, record.value, record.id, ts)
+        if record.rows:
+            self._apply_rows(record)
+        elif not record.note:
+            entry = Entry(record.number, record.replica, record.value, record.id, record.ts)
             if self.store.put(record.key, entry):
-                self.unsettled[(record.stream, record.seq)] = entry
-                self.recent.note(record, self.value_ts)
+                self.unsettled[(record.stream, record.seq)] = (entry,)
+                self.recent.note(record, (record,), self.value_ts)
             if self.away:
                 self._note_change(record.key)
         if record.id is not None:
-            answer = answered((str(record.version),), ts)
-            self.executed.note(record.id, record.lowest, answer, now, record.key, record.journal)
+            self.executed.note(record.id, record.lowest, write_answer(record), now, record.key, record.journal)
         known = self.value_ts
         if known.get(record.stream, 0) < record.seq:  # what it depends on is known: else it would be held back
             self.value_ts = {**known, record.stream: record.seq}
@@ -207,9 +266,17 @@ class ReplicaState:
             if len(keys) > MAX_CHANGED:
                 del self.away[folder]
 
-    def first_number(self) -> int:
-        """Return the number of a record's first version: the same one is never given twice."""
-        return self.highest_deleted + 1
+    def next_number(self, key: str, base: Version | None) -> int:
+        """Return the number of the version after `base`: none is given twice, even after a deletion."""
+        number = base.number if base is not None else 0
+        if self.store.newest(key) is None:
+            number = max(number, self.highest_deleted_row if key.startswith(LEDGER) else self.highest_deleted)
+        return number + 1
+
+    def _collect_rows(self) -> None:
+        """Forget the ledger's tombstones that all members have. Only commits write there, so nothing older can come."""
+        settled = takewhile(lambda key: self.store.versions(key)[0].ts is None, self.store.ledger_tombstones)
+        self.collect(tuple(islice(settled, COLLECTED)))
 
     def _collect_deleted(self, now: float) -> None:
         """Forget deleted records for good, when nobody can have an older version that would come back.
@@ -240,26 +307,32 @@ class ReplicaState:
         if waiting and covers(self.value_ts, needed):
             keys = tuple(key for key, version in waiting.items() if self._is_newest(key, version))
             self._collecting = ({}, {})
-            if self.context.disk is not None and keys:
-                self.context.disk.put(Collected(keys))
+            self._deleted.extend((now, key) for key in waiting if self.prepared_for(key) is not None)
             self.collect(keys)
 
     def _is_newest(self, key: str, version: Version) -> bool:
         newest = self.store.newest(key)
-        return newest is not None and newest.version == version and key not in self.prepared
+        return newest is not None and newest.version == version and self.prepared_for(key) is None
 
-    def collect(self, keys: Iterable[str]) -> None:
+    def collect(self, keys: tuple[str, ...]) -> None:
         """Forget these deleted records, and that their numbers were used, but for the highest one."""
+        if self.context.disk is not None and keys:
+            self.context.disk.put(Collected(keys))
         for key in keys:
             newest = self.store.newest(key)
-            if newest is not None:
+            if newest is None:
+                continue
+            if key.startswith(LEDGER):
+                self.highest_deleted_row = max(self.highest_deleted_row, newest.number)
+            else:
                 self.highest_deleted = max(self.highest_deleted, newest.number)
-                self.store.remove(key)
+            self.store.remove(key)
 
     def unsure(self) -> set[str]:
         """Return the keys of all updates here that some member may not have, or may have and this one lacks."""
-        logged = (record.key for given in self.log.dump() for record in given.records)
-        return {*logged, *(record.key for record in self.held.values()), *self.prepared}
+        logged = (record for given in self.log.dump() for record in given.records)
+        prepared = (each.record for each in self.prepared.values())
+        return {key for record in (*logged, *self.held.values(), *prepared) for key in record.keys}
 
     # --- updates of others ----------------------------------------------------------------------
 
@@ -292,21 +365,30 @@ class ReplicaState:
         entry = self.store.find(key, version)
         if entry is not None:
             return entry.value
-        prepared = self.prepared.get(key)
-        if prepared is not None and prepared.record.version == version:
-            return prepared.record.value
-        found = (r for r in self.held.values() if r.key == key and r.version == version and not r.note)
-        return next((record.value for record in found), None)
+        prepared = self.prepared_for(key)
+        for record in (*([prepared.record] if prepared is not None else []), *self.held.values()):
+            for write in record.writes:
+                if write.key == key and Version(write.number, record.replica) == version:
+                    return write.value
+        return None
 
     def newest_logged(self, keys: Collection[str]) -> dict[str, Version]:
         """Return the newest version of each of these keys, held-back ones included."""
         found = {key: entry.version for key in keys if (entry := self.store.newest(key)) is not None}
-        for record in self.held.values():
-            if record.key in keys and not record.note:
-                before = found.get(record.key)
-                if before is None or before < record.version:
-                    found[record.key] = record.version
+        for _, key, version in self.held_versions(keys) if self.held else ():
+            if key not in found or found[key] < version:
+                found[key] = version
         return found
+
+    def held_versions(self, keys: Collection[str]) -> Iterator[tuple[Record, str, Version]]:
+        """Yield the held-back versions of these keys that are newer than the applied ones, with their records."""
+        wanted = set(keys)
+        for record in self.held.values():
+            for write in record.writes:
+                if write.key in wanted:
+                    version, newest = Version(write.number, record.replica), self.store.newest(write.key)
+                    if newest is None or newest.version < version:
+                        yield record, write.key, version
 
     def apply_held(self, now: float, places: Iterable[Place] | None = None) -> None:
         """Apply held-back records to a fixed point, ties by (stream, seq).
@@ -416,9 +498,19 @@ class ReplicaState:
     def _truncate(self, stream: str, upto: int) -> None:
         for record in self.log.truncate(stream, upto):
             self._truncated += 1
-            entry = self.unsettled.pop((record.stream, record.seq), None)
-            if entry is not None:
+            for entry in self.unsettled.pop((stream, record.seq), ()):
                 entry.ts = None
+            for row in record.rows:
+                if not row.number and self.checked.get(row.key) == {stream: record.seq}:
+                    del self.checked[row.key]
+
+    def forget_dependencies(self) -> None:
+        """Note that all members have everything that is applied here."""
+        for entries in self.unsettled.values():
+            for entry in entries:
+                entry.ts = None
+        self.unsettled.clear()
+        self.checked.clear()
 
     def truncate_again(self, upto: Timestamp) -> None:
         """Truncate what was truncated when this was logged."""
@@ -449,6 +541,8 @@ class ReplicaState:
             self.context.disk.put(Forgotten(tuple(expired), ended=False))
         if self.store.deleted:
             self._collect_deleted(now)
+        if self.store.ledger_tombstones:
+            self._collect_rows()
 
     def _lacks(self, peer: str) -> bool:
         known, have = self.table[peer], self.log.have
@@ -606,7 +700,7 @@ class ReplicaState:
                 self._apply_commit_or_write(record, now)
         self._lines.clear()
         records = {each.name: each.record for each in self.prepared.values()}
-        self.prepared = {key: each for key, each in self.prepared.items() if keep and each.name not in found}
+        self.set_prepared([each for each in self.prepared.values() if keep and each.name not in found])
         for count, name in enumerate(found):
             stream = commit_stream(name[0])
             seq = base[stream] - sum(other[0] == name[0] for other in found[count + 1 :])
@@ -620,9 +714,7 @@ class ReplicaState:
             del self.final_counts[next(iter(self.final_counts))]
         kept = {s: n for s, n in base.items() if incarnation_of(s) in alive}
         self.log.restart(kept)
-        for entry in self.unsettled.values():
-            entry.ts = None
-        self.unsettled.clear()
+        self.forget_dependencies()
         self.value_ts = dict(kept)
         self.table = {
             incarnation: dict(kept) if incarnation in stayed else {}
@@ -653,4 +745,6 @@ def with_found(have: Mapping[str, int], found: Iterable[Found]) -> Timestamp:
 
 def write_answer(record: Record) -> Ok:
     """Return the reply to an update: its version, and its timestamp."""
-    return answered((str(record.version),), record.ts)
+    if record.rows:
+        return Ok((), {"versions": committed_versions(record), "after": record.ts})
+    return answered((f"{record.number}.{record.replica}",), record.ts)

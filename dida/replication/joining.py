@@ -142,6 +142,7 @@ class Joining:
             for url in self._addresses():
                 me, loaded, (giver, copy) = self.context.me, self.loaded, self._given
                 message = Join(**stamp, member=me, heard=heard, loaded=loaded, giver=giver, copy=copy, told=self._told)
+                message = replace(message, transactions=True)
                 if self.hides:
                     message = replace(message, hides=True)
                 if self.damaged:
@@ -198,6 +199,10 @@ class Joining:
                 Address.parse(other.url)
             except UserError as problem:
                 return Error(BAD_REQUEST, (str(problem),))
+        if self.state.transactions and not message.transactions:
+            text = f"the group uses transactions, which the release of {member.id} does not support: upgrade it"
+            self.context.note_once(text)
+            return Error(BAD_REQUEST, (text,), {"view": self.context.view_name or self.loaded})
         self.stopped.discard(member.url)
         if view is None:
             if member.replica == self.context.me.replica and member.url != self.context.me.url:

@@ -186,7 +186,8 @@ class Leaving:
 
     def _has_only_copy(self) -> bool:
         """Return True if some records are neither on a disk nor known to be at a running member that stays."""
-        if self.context.disk is not None or self.context.view is None or not len(self.state.store):
+        store = self.state.store
+        if self.context.disk is not None or self.context.view is None or not (len(store) or store.ledger_rows):
             return False
         stay = [m for m in self.context.others() if self.stays(m) and m.url not in self.joining.stopped]
         return not any(covers(self.state.table[m.component], self._have) for m in stay)

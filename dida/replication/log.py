@@ -126,4 +126,6 @@ def _commits_first(stream: str) -> tuple[bool, str]:
 
 def bytes_of(record: Record) -> int:
     carried = bytes_of_journal(record.journal) if record.journal is not None else 0
+    for row in record.rows:
+        carried += 100 + len(row.key) + len(row.value or "")
     return 100 + len(record.key) + len(record.value or "") + carried

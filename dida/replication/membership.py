@@ -72,6 +72,8 @@ class Membership:
     losses: Losses = Factory(Losses)
     halted: dict[str, float] = Factory(dict)
     """Members that have reported that they are in a change of the view, or a hub that grants no lease; since when."""
+    wants_transactions: bool = False
+    """True if a commit waits here for a view with transactions."""
     _ballot: ViewChange | None = None
     _kept: bool = False
     """True if what is prepared here is of the view before, for another change of that which this node follows."""
@@ -144,7 +146,7 @@ class Membership:
         halts = [*self.halted.values(), *([self.changing_since] if self.changing_since is not None else [])]
         stuck = any(now - since > self.context.config.call_timeout for since in halts)
         stuck = stuck or (self.changing_since is not None and self.promised[1] in self.context.stops)
-        return self.next_view.members(stuck or self._ballot is not None, now)
+        return self.next_view.members(stuck or self.wants_transactions or self._ballot is not None, now)
 
     def _lead(self, now: float) -> None:
         wanted = self._wanted(now)
@@ -203,6 +205,7 @@ class Membership:
             ballot.found,
             ballot.era,
             self.context.lineage if self._state_of else self.context.incarnation,
+            ballot.supports_transactions and (self.wants_transactions or self.state.transactions),
         )
         self._ballot = None
         self._enter(view, with_found(ballot.base, ballot.found), now, (*ballot.others, *ballot.leaving))
@@ -234,6 +237,7 @@ class Membership:
         elif has is not None:
             ballot.have[peer] = has.have
             ballot.prepared[peer] = set(has.prepared)
+            ballot.supports_transactions &= has.transactions
             self.detection.listen_to_all(peer, now)
             self._push_on(ballot, now)
 
@@ -298,7 +302,7 @@ class Membership:
         """Report what is logged and prepared here."""
         prepared = [each.name for each in self.state.prepared.values()]
         has = {"have": self.state.log.have, "component": self.context.incarnation, "prepared": prepared}
-        return Ok((), has | self.context.completeness())
+        return Ok((), has | {"transactions": True} | self.context.completeness())
 
     def on_changing(self, peer: str, number: int, now: float) -> None:
         """Note that a member is in a change of the view; the next ballot here is higher than the one it follows."""
@@ -351,6 +355,7 @@ class Membership:
             return False
         assert self.context.disk is not None
         self.context.disk.put(Entered(me.component, view, dict(base), view.found, copied, keep=False))
+        state.transactions |= view.transactions
         state.settle(base, view.found, [m.component for m in view.members], (), now)
         promised = max(self.promised, (view.number, view.leader))
         self.former = Ghost(state, me.component, view, dict(base), promised=promised)
@@ -450,6 +455,10 @@ class Membership:
         self.context.note(f"view {view.number}: {text}{without}")
         if self.context.config.majority and 0 < 2 * view.disks <= len(view.members):
             self.context.note_once("the group does not survive a restart of all until more than half have --data")
+        if view.transactions and not self.state.transactions:
+            self.state.transactions = True
+            self.context.note("transactions enabled: older releases can no longer join this group or open its data")
+        self.wants_transactions = False
         self.entered = True
         for member in others:
             self.context.send(member, Install(**stamp, installs=view, base=base))

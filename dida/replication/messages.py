@@ -7,17 +7,53 @@ streams. The module is a little long because it is one list.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct
 
 from dida.permissions import Permission
+from dida.replication.keys import LEDGER
 from dida.versions import MAX_REPLICA, Version
 from dida.wire.messages import FIRST, Concern, Counter, Epoch, Journal, Name, Request, Timestamp, UpdateId
 
 Found = tuple[str, int, int]
 """The name of a prepared record: home, transaction, round."""
+
+
+class Transaction(Struct, frozen=True, array_like=True, gc=False):
+    """The checks and writes of a `commit` request, by stored key. It has at least one key."""
+
+    checks: dict[str, Version | None]
+    writes: dict[str, str | None]
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        return tuple({**self.checks, **self.writes})
+
+    @property
+    def first_key(self) -> str:
+        return next(iter(self.checks or self.writes))
+
+    @property
+    def ledger(self) -> bool:
+        return self.first_key.startswith(LEDGER)
+
+
+class Row(Struct, frozen=True, array_like=True, gc=False):
+    """One key of a multi-key record."""
+
+    key: str
+    number: Counter
+    """Of its new version; 0 if the key is only checked."""
+    value: str | None
+    base: tuple[int, int] | None
+    """Number and replica of the key's newest version before the commit."""
+    reported: bool
+    """True if the reply names the key."""
+
+    def is_outdated_by(self, version: Version) -> bool:
+        return self.base is None or Version(*self.base) < version
 
 
 class Record(Struct, frozen=True, array_like=True, gc=False):
@@ -27,13 +63,32 @@ class Record(Struct, frozen=True, array_like=True, gc=False):
     seq: Counter
     prev: dict[str, Counter]
     key: str
-    number: Annotated[int, Meta(ge=1)]
+    number: Annotated[int, Meta(ge=0)]
     replica: int
     value: str | None
     """None: a tombstone, the record is deleted."""
     id: str | None = None
     lowest: Counter = 0
     journal: Journal | None = None
+    rows: tuple[Row, ...] = ()
+    """All keys of a `commit`. Then `key` is the first of them, and `number` is 0: releases that would ignore the rows
+    reject that number."""
+
+    @property
+    def keys(self) -> Sequence[str]:
+        """The keys that it writes or checks."""
+        return [row.key for row in self.rows] if self.rows else (self.key,)
+
+    @property
+    def writes(self) -> Sequence[Row | Record]:
+        """Its new versions, each with `key`, `number` and `value`."""
+        if self.rows:
+            return [row for row in self.rows if row.number]
+        return () if self.note else (self,)
+
+    def is_same(self, other: Record) -> bool:
+        """Return True if both are one update, whether or not they have their place in the stream yet."""
+        return self.id == other.id and self.number == other.number and self.stream == other.stream
 
     @property
     def note(self) -> bool:
@@ -100,6 +155,8 @@ class View(Struct, frozen=True):
     """Higher than in all views before a start without all members of the last one: what is given up there stays so."""
     lineage: str = ""
     """Names the group, from its first view on; a group restored from a backup has another."""
+    transactions: bool = False
+    """True if it accepts `commit`: its first member then coordinates all keys."""
 
     @property
     def name(self) -> str:
@@ -175,6 +232,12 @@ class Wanted(Struct, frozen=True, array_like=True):
     base: Version | None = None
     """None if the record is the key's first version."""
     record: Record | None = None
+    more: tuple[str, ...] = ()
+    """Without a record: the other keys to lock."""
+
+    @property
+    def keys(self) -> Sequence[str]:
+        return self.record.keys if self.record is not None else (self.key, *self.more)
 
     @property
     def update_id(self) -> str | None:
@@ -295,6 +358,7 @@ class Forward(PeerMessage, frozen=True):
     concern: Concern = 1
     after: Timestamp = {}
     journal: Journal | None = None
+    transaction: Transaction | None = None
 
 
 class FenceRun(PeerMessage, frozen=True):
@@ -361,6 +425,8 @@ class Join(PeerMessage, frozen=True):
     """The keys of updates that it may have alone; None: there are many, or it has nothing."""
     full: bool = False
     """True if its disk is full: it wants no copy of the state yet."""
+    transactions: bool = False
+    """True if its release supports `commit`."""
 
 
 class Load(PeerMessage, frozen=True):
@@ -412,6 +478,9 @@ class Has(Struct, frozen=True):
     complete: bool = False
     """True if it knows that all members have entered the view."""
 
+    transactions: bool = False
+    """True if its release supports `commit`."""
+
 
 class Alive(Struct, frozen=True):
     """Reply to a heartbeat: what the answering node has, and reports with every message."""
@@ -427,6 +496,9 @@ class Alive(Struct, frozen=True):
     full: bool = False
     """True if its disk is full."""
 
+    transactions: bool = False
+    """True if its release supports `commit`."""
+
 
 class Fetched(Struct, frozen=True):
     """Reply: ranges that the asking node lacks, and all that the answering one has."""
@@ -440,6 +512,8 @@ class Grant(Struct, frozen=True):
 
     prepared: bool = False
     newest: Version | None = None
+    more: dict[str, Version] = {}
+    """The newest versions of the transaction's other keys."""
     known: tuple[str, ...] | None = None
     """The words of the reply to the update, which was executed before."""
     ok: bool = True

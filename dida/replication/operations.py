@@ -10,12 +10,14 @@ from msgspec import Struct
 
 from dida import errors
 from dida.errors import BadRequest
-from dida.replication.messages import Forward
+from dida.replication.keys import LEDGER, LOCK_ONLY, client_key, stored_key
+from dida.replication.messages import Forward, Transaction
 from dida.replication.store import Entry
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.messages import (
     FIRST,
+    Commit,
     Concern,
     Create,
     Delete,
@@ -24,6 +26,9 @@ from dida.wire.messages import (
     Fence,
     Home,
     Journal,
+    LedgerCommit,
+    LedgerList,
+    LedgerRead,
     ListRecords,
     Note,
     Read,
@@ -36,7 +41,7 @@ from dida.wire.messages import (
 )
 
 Question = ListRecords | Versions | Home | Fence
-COMPARING = ("updateif", "replace", "create", "delete")
+COMPARING = ("updateif", "replace", "create", "delete", "commit")
 """The verbs of updates that depend on the newest version: the home of their key executes them."""
 
 
@@ -45,6 +50,7 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
 
     verb: str
     key: str
+    """As it is stored; of a commit, its first key."""
     version: Version | None = None
     """What is to be read, replaced or deleted; None: the newest one."""
     latest: bool = False
@@ -62,6 +68,18 @@ class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
     journal: Journal | None = None
     question: Question | None = None
     """A question about the records that is not a read; then `verb` and `key` describe it."""
+    transaction: Transaction | None = None
+
+    @property
+    def ledger(self) -> bool:
+        return self.key.startswith(LEDGER)
+
+    @property
+    def read_only(self) -> bool:
+        """True for a read, and for a commit with nothing to log."""
+        if self.transaction is not None:
+            return not self.transaction.writes and self.journal is None
+        return self.verb == "read"
 
     @property
     def epoch(self) -> Epoch:
@@ -121,7 +139,7 @@ def operation(request: Request) -> ReplicaRequest | None:
         case Read():
             return ReplicaRequest(
                 verb="read",
-                key=request.key,
+                key=stored_key(request.key, isinstance(request, LedgerRead)),
                 version=request.version,
                 latest=request.latest and request.version is None,
                 after=request.after,
@@ -136,28 +154,47 @@ def operation(request: Request) -> ReplicaRequest | None:
             return _update(request, "create", request.value)
         case Delete():
             return _update(request, "delete", None, version=request.version)
+        case Commit():
+            return _commit(request)
         case Note():
             note = request.journal
             if note.verb != "n":
                 raise BadRequest(f'the journal of a note has the verb "n", not "{note.verb}"')
-            return ReplicaRequest(verb="write", key=request.key, id=request.id, journal=note, after=request.after)
+            key = stored_key(request.key)
+            return ReplicaRequest(verb="write", key=key, id=request.id, journal=note, after=request.after)
         case Fence():
-            return ReplicaRequest(verb="fence", key=request.run, question=request)
+            return ReplicaRequest(verb="fence", key=stored_key(request.run), question=request)
         case ListRecords():
-            return ReplicaRequest(verb="list", key=request.from_, question=request, after=request.after)
+            key = stored_key(request.from_, isinstance(request, LedgerList))
+            return ReplicaRequest(verb="list", key=key, question=request, after=request.after)
         case Versions() | Home():
-            return ReplicaRequest(verb=verb_of(type(request)), key=request.key, question=request)
+            return ReplicaRequest(verb=verb_of(type(request)), key=stored_key(request.key), question=request)
     return None
 
 
+def _commit(request: Commit) -> ReplicaRequest:
+    ledger = isinstance(request, LedgerCommit)
+    count = len(request.checks.keys() | request.writes.keys())
+    if count > request.max_keys:
+        raise BadRequest(f"too many keys: a commit can check and write at most {request.max_keys}, not {count}")
+    checks = {stored_key(key, ledger): version for key, version in request.checks.items()}
+    writes = {stored_key(key, ledger): value for key, value in request.writes.items()}
+    if not count:  # it still needs a queue and a lock, which no other update shares
+        checks[(LEDGER if ledger else "") + LOCK_ONLY + (request.id or "")] = None
+    transaction = Transaction(checks, writes)
+    if not writes and request.journal is None:  # like a read, it is safe to repeat and needs no id
+        return ReplicaRequest(verb="commit", key=transaction.first_key, after=request.after, transaction=transaction)
+    return _update(request, "commit", None, transaction=transaction)
+
+
 def _update(
-    request: Write | UpdateIf | Replace | Create | Delete, verb: str, value: str | None, **rest: Any
+    request: Write | UpdateIf | Replace | Create | Delete | Commit, verb: str, value: str | None, **rest: Any
 ) -> ReplicaRequest:
     if request.journal is not None and request.journal.verb == "n":
         raise BadRequest('the verb "n" is for the journal of a note: expected "w" or "c"')
     return ReplicaRequest(
         verb=verb,
-        key=request.key,
+        key=rest["transaction"].first_key if isinstance(request, Commit) else stored_key(request.key),
         value=value,
         id=request.id,
         lowest=request.lowest,
@@ -188,13 +225,14 @@ def forwarded(message: Forward) -> ReplicaRequest:
         concern=message.concern,
         after=message.after,
         journal=message.journal,
+        transaction=message.transaction,
         forwarded=True,
     )
 
 
 def no_such_record(key: str, deleted: Entry, after: Timestamp) -> Error:
     """Return the reply to a read of a deleted record; `after` shows the deletion."""
-    return Error(errors.NO_SUCH_RECORD, (key,), {"deleted": str(deleted.version), "after": after})
+    return Error(errors.NO_SUCH_RECORD, (client_key(key),), {"deleted": str(deleted.version), "after": after})
 
 
 def too_late(waiting: PendingRequest) -> Error:

@@ -2,22 +2,24 @@
 
 The home of a key locks it at all members: they hold plain writes of the key back, and prepare the record of the update,
 unless they know a newer version than the one that it replaces. The lock ends when the record is applied, or released.
-One home per key: its next transaction supersedes the last, should a release be late.
+One home per key: its next transaction supersedes the last, should a release be late. A transaction has one lock for all
+its keys, checked or written, which is taken and released as a whole.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from attrs import Factory, define
 from msgspec.structs import replace
 
 from dida.replication.context import ReplicaContext
-from dida.replication.executed import after_of, not_applied, split
+from dida.replication.executed import after_of, is_commit_reply, not_applied, reply_words, split
 from dida.replication.gossip import ReplicaState
-from dida.replication.messages import Prepare, Prepared, Range, Release, Wanted
+from dida.replication.messages import Prepare, Prepared, Range, Record, Release, Wanted
 from dida.replication.operations import PendingRequest, refused, too_late
-from dida.replication.streams import commit_stream, incarnation_of
+from dida.replication.streams import commit_stream
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.messages import Epoch, No, Ok, Reply
@@ -32,9 +34,10 @@ _ENDED = {"ended": True}
 class _KeyLock:
     home: str
     txn: int
-    round: int = 0
-    version: Version | None = None
-    """That of the record which was prepared last for the transaction."""
+    round: int
+    keys: Sequence[str]
+    record: Record | None = None
+    """The one that was prepared in this round."""
     queue: list[PendingRequest] = Factory(list)
 
 
@@ -47,26 +50,39 @@ class Locks:
     keys: dict[str, _KeyLock] = Factory(dict)
     resumed: list[PendingRequest] = Factory(list)
     """Writes that may go on now; the owner runs them."""
+    _held: dict[_KeyLock, None] = Factory(dict)
+    """Each lock once."""
     _oldest: dict[str, int] = Factory(dict)
     """Home to the number below which all its transactions have ended."""
     _ended: dict[str, set[int]] = Factory(dict)
     """Home to those from that number on that have ended here."""
 
-    def lock(self, home: str, txn: int, round: int, key: str) -> None:
-        """Lock for `home`; a later transaction of the same home supersedes an earlier one, and what it has prepared."""
-        lock = self.keys.get(key)
-        if lock is None:
-            self.keys[key] = _KeyLock(home, txn, round)
+    def lock(self, home: str, txn: int, round: int, keys: Sequence[str]) -> None:
+        """Lock for `home`; a later transaction of the same home supersedes earlier ones, and what they prepared."""
+        held = self.keys.get(keys[0])
+        if held is not None and (held.txn, held.round) >= (txn, round):
             return
-        if (lock.txn, lock.round) < (txn, round):
-            self.state.drop_prepared(key)
-            lock.txn, lock.round, lock.version = txn, round, None
+        lock = _KeyLock(home, txn, round, keys)
+        for key in keys:
+            if (earlier := self.keys.get(key)) is not None:
+                self.state.drop_prepared(earlier.keys[0])
+                if earlier.keys == keys:
+                    lock.queue, earlier.queue = earlier.queue, []
+                self._free(earlier)
+            self.keys[key] = lock
+        self._held[lock] = None
+
+    def _free(self, lock: _KeyLock) -> None:
+        for key in lock.keys:
+            del self.keys[key]
+        del self._held[lock]
+        self.resumed += lock.queue
 
     def prepare(self, home: str, wanted: Wanted) -> int:
         """Keep the record of a key that is locked for it, in place of an earlier round's; return the mark that it
         waits for."""
         assert wanted.record is not None
-        self.keys[wanted.key].version = wanted.record.version
+        self.keys[wanted.key].record = wanted.record
         return self.state.prepare(Prepared(home, wanted.txn, wanted.round, wanted.record, wanted.base))
 
     # --- what the home sends --------------------------------------------------------------------
@@ -89,8 +105,8 @@ class Locks:
             return Ok((), {"have": state.log.have})
         self._forget_ended(home, message.oldest)
         pending = set(message.commits[max(0, state.log.have.get(commit_stream(home), 0) - message.base) :])
-        newest = state.newest_logged({wanted.key for wanted in message.keys})
-        grants = [self._grant(home, wanted, newest.get(wanted.key), pending) for wanted in message.keys]
+        newest = state.newest_logged({key for wanted in message.keys for key in wanted.keys})
+        grants = [self._grant(home, wanted, newest, pending) for wanted in message.keys]
         return Ok((), {"grants": grants, "have": state.log.have})
 
     def _commit(self, home: str, base: int, commits: tuple[int, ...], now: float) -> None:
@@ -111,34 +127,38 @@ class Locks:
         if records:
             self.state.accept((Range(stream, have, tuple(records)),), now)
 
-    def _grant(self, home: str, wanted: Wanted, newest: Version | None, pending: set[int]) -> dict[str, Any]:
-        executed = self.state.executed
-        lock = self.keys.get(wanted.key)
-        if self._has_ended(home, wanted.txn) or (lock is not None and self._goes_before(lock, wanted, pending)):
+    def _grant(self, home: str, wanted: Wanted, newest: Mapping[str, Version], pending: set[int]) -> dict[str, Any]:
+        executed, keys = self.state.executed, wanted.keys
+        if self._has_ended(home, wanted.txn):
             return _ENDED
+        for key in keys:
+            if key in self.keys and self._goes_before(self.keys[key], wanted, pending):
+                return _ENDED
         id = wanted.update_id
         if by := executed.superseded(id, wanted.update_epoch):
             return {"superseded": by}
         if id is not None:
             known = executed.answer(id)
             if isinstance(known, Ok | No):
-                return {"known": list(known.words), "ok": isinstance(known, Ok), "after": after_of(known)}
+                return {"known": list(reply_words(known)), "ok": isinstance(known, Ok), "after": after_of(known)}
             if executed.expired(id):
                 return {"expired": True}
-        self.lock(home, wanted.txn, wanted.round, wanted.key)
-        if wanted.record is not None and (newest is None or not _newer(newest, wanted.base)):
+        self.lock(home, wanted.txn, wanted.round, keys)
+        if _can_prepare(wanted, newest):
             self.prepare(home, wanted)
             return {"prepared": True}
-        return {"newest": str(newest)} if newest is not None else {}
+        more = {key: str(newest[key]) for key in keys if key in newest}
+        first = more.pop(wanted.key, None)
+        return {**({"newest": first} if first else {}), **({"more": more} if more else {})}
 
     def _goes_before(self, lock: _KeyLock, wanted: Wanted, pending: set[int]) -> bool:
         later = (lock.txn, lock.round) > (wanted.txn, wanted.round)
         return later or (lock.txn in pending and lock.txn != wanted.txn)
 
-    def on_committed(self, home: str, key: str, version: Version, seq: int, now: float) -> None:
+    def on_committed(self, home: str, key: str, id: str | None, number: int, seq: int, now: float) -> None:
         """Log a commit that the home has reported in another way, if its record is prepared here and the next one."""
         prepared, stream = self.state.prepared.get(key), commit_stream(home)
-        if prepared is None or prepared.home != home or prepared.record.version != version:
+        if prepared is None or prepared.home != home or (prepared.record.id, prepared.record.number) != (id, number):
             return
         if self.state.log.have.get(stream, 0) == seq - 1:
             self.state.accept((Range(stream, seq - 1, (replace(prepared.record, seq=seq),)),), now)
@@ -153,7 +173,7 @@ class Locks:
 
     def _note_refusal(self, id: str, key: str, words: tuple[str, ...], after: Timestamp, now: float) -> None:
         """Remember a `no`, a long value as it is here; where that is gone by now, the home remembers it alone."""
-        if len(words) == 1:
+        if len(words) == 1 and not is_commit_reply(words):
             value = self.state.value_of(key, Version.parse(words[0]))
             if value is None:
                 return
@@ -165,9 +185,8 @@ class Locks:
         self._note_ended(home, txn)
         lock = self.keys.get(key)
         if lock is not None and lock.home == home and lock.txn == txn:
-            self.state.drop_prepared(key)
-            del self.keys[key]
-            self.resumed += lock.queue
+            self.state.drop_prepared(lock.keys[0])
+            self._free(lock)
 
     def clear(self, home: str, oldest: int) -> None:
         """Drop what an overtaken message of a transaction that has ended may have left here.
@@ -175,10 +194,9 @@ class Locks:
         Not where a record is prepared, or its commit waits to be applied: that it has ended does not say how.
         """
         self._forget_ended(home, oldest)
-        for key, lock in list(self.keys.items()):
-            if lock.home == home and lock.txn < oldest and lock.version is None:
-                del self.keys[key]
-                self.resumed += lock.queue
+        for lock in list(self._held):
+            if lock.home == home and lock.txn < oldest and lock.record is None:
+                self._free(lock)
 
     # --- transactions that have ended -----------------------------------------------------------
 
@@ -186,7 +204,7 @@ class Locks:
         return txn < self._oldest.get(home, 0) or txn in self._ended.get(home, ())
 
     def _note_ended(self, home: str, txn: int) -> None:
-        if txn >= self._oldest.get(home, 0):
+        if txn >= self._oldest.get(home, 0) and home != self.context.incarnation:
             self._ended.setdefault(home, set()).add(txn)
 
     def _forget_ended(self, home: str, oldest: int) -> None:
@@ -208,7 +226,7 @@ class Locks:
 
     def homes(self) -> set[str]:
         """Who has locked something here."""
-        return {lock.home for lock in self.keys.values()}
+        return {lock.home for lock in self._held}
 
     def queue_write(self, waiting: PendingRequest) -> bool:
         """Hold a plain write back while its key is locked; False when it is not locked."""
@@ -229,18 +247,17 @@ class Locks:
         committed, self.state.committed = self.state.committed, []
         for record in committed:
             lock = self.keys.get(record.key)
-            if lock is not None and lock.home == incarnation_of(record.stream) and lock.version == record.version:
+            if lock is not None and lock.record is not None and lock.record.is_same(record):
                 self._note_ended(lock.home, lock.txn)
-                del self.keys[record.key]
-                self.resumed += lock.queue
+                self._free(lock)
 
     def waiting(self) -> list[PendingRequest]:
         """The writes that wait until a key is unlocked."""
-        return [waiting for lock in self.keys.values() for waiting in lock.queue]
+        return [waiting for lock in self._held for waiting in lock.queue]
 
     def give_up_late(self, now: float) -> None:
         """Answer the writes whose deadline is over."""
-        for lock in self.keys.values():
+        for lock in self._held:
             for waiting in [w for w in lock.queue if now >= w.deadline]:
                 lock.queue.remove(waiting)
                 self.context.answer(waiting.token, too_late(waiting))
@@ -250,11 +267,17 @@ class Locks:
         again = [*self.waiting(), *self.resumed]
         self.state.committed.clear()
         self.keys.clear()
+        self._held.clear()
         self._oldest.clear()
         self._ended.clear()
         self.resumed = []
         return again
 
 
-def _newer(version: Version, base: Version | None) -> bool:
-    return base is None or base < version
+def _can_prepare(wanted: Wanted, newest: Mapping[str, Version]) -> bool:
+    """Return True if there is a record, and none of its keys has a newer version than its home knows."""
+    if wanted.record is None:
+        return False
+    if wanted.record.rows:
+        return not any(row.key in newest and row.is_outdated_by(newest[row.key]) for row in wanted.record.rows)
+    return wanted.key not in newest or (wanted.base is not None and newest[wanted.key] <= wanted.base)

@@ -6,7 +6,7 @@ from attrs import frozen
 
 from dida import errors
 from dida.replication.context import ReplicaContext
-from dida.replication.coordinator import Commit
+from dida.replication.coordinator import Coordinator
 from dida.replication.fences import Fences
 from dida.replication.gossip import ReplicaState
 from dida.replication.membership import Membership
@@ -48,7 +48,7 @@ class PeerReplies:
     membership: Membership
     state: ReplicaState
     locks: Locks
-    commit: Commit
+    commit: Coordinator
     fences: Fences
 
     def take(self, url: str, peer: str, message: PeerMessage, reply: Reply | None, now: float) -> None:

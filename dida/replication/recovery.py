@@ -165,6 +165,7 @@ class Recovery:
         ghost.promised = max(ghost.promised, (view.number, view.leader))
         self.go_on()
         live = [member.component for member in view.members]
+        ghost.state.transactions |= view.transactions
         ghost.state.settle(entry.base, entry.found, live, (), self._now, keep=entry.keep)
         ghost.state.committed.clear()
 

@@ -21,12 +21,13 @@ from dida.placement import Shards
 from dida.replication.changes import Watches
 from dida.replication.config import Config
 from dida.replication.context import ReplicaContext
-from dida.replication.coordinator import Commit
+from dida.replication.coordinator import Coordinator
 from dida.replication.directory import Directory
 from dida.replication.durable import FOREVER, Durable, says_nothing
 from dida.replication.entries import Began, Complete, Noted
 from dida.replication.executed import ReplyCache
 from dida.replication.gossip import ReplicaState, write_answer
+from dida.replication.keys import stored_key
 from dida.replication.membership import Membership
 from dida.replication.messages import (
     FenceRun,
@@ -58,12 +59,16 @@ from dida.replication.store import Entry, Store
 from dida.wire import grammar
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
+    Commit,
     Create,
     Delete,
     Error,
     Fence,
     Forget,
     Home,
+    LedgerCommit,
+    LedgerList,
+    LedgerRead,
     ListRecords,
     Note,
     Ok,
@@ -154,7 +159,7 @@ class Replica:
         self.state = state
         self.membership.begin_with(self.state)
         self.locks = Locks(self.context, self.state)
-        self.commit = Commit(self.context, self.state, self.locks)
+        self.commit = Coordinator(self.context, self.state, self.locks)
         self.requests.begin_with(self.state, self.locks, self.commit)
         fences = self.requests.fences
         self._replies = PeerReplies(self.context, self.membership, self.state, self.locks, self.commit, fences)
@@ -180,7 +185,7 @@ class Replica:
 
     def _watch(self, token: Any, request: WatchKey, now: float) -> None:
         """Answer a client that waits for changes of records, now or later."""
-        obstacle = self.requests.obstacle(None if request.key.endswith("*") else request.key, now)
+        obstacle = self.requests.obstacle(None if request.key.endswith("*") else stored_key(request.key), now)
         if obstacle is Obstacle.OTHER_SHARD:
             holders = self.shards.replicas(self.shards.of_key(request.key))
             self.context.answer(token, Error(errors.NOT_HERE, (request.key,), {"replicas": holders}))
@@ -587,7 +592,7 @@ class Replica:
         return self.context.serving and not without_half and not self.context.leaves
 
     VERBS: ClassVar[tuple[type[Request], ...]] = (
-        *(Read, Write, UpdateIf, Replace, Create, Delete),
+        *(Read, Write, UpdateIf, Replace, Create, Delete, Commit),
         *(ListRecords, Versions, WatchKey, Home, Forget, Retain, Watch),
-        *(Note, Fence),
+        *(Note, Fence, LedgerCommit, LedgerRead, LedgerList),
     )

@@ -17,18 +17,18 @@ from dida import errors
 from dida.placement import Shards
 from dida.replication.concerns import Concerns
 from dida.replication.context import ReplicaContext
-from dida.replication.coordinator import Commit
+from dida.replication.coordinator import Coordinator
 from dida.replication.detection import FOREVER
 from dida.replication.executed import TOO_MANY_ANSWERS, after_of, answered
 from dida.replication.fences import Fences
 from dida.replication.forwarding import Forwards
 from dida.replication.gossip import FETCH_AGAIN, ReplicaState, write_answer
+from dida.replication.keys import LEDGER, LOCK_ONLY, client_key
 from dida.replication.membership import Membership
-from dida.replication.messages import Record
+from dida.replication.messages import Record, Transaction
 from dida.replication.operations import (
     Obstacle,
     PendingRequest,
-    Question,
     ReplicaRequest,
     no_room,
     no_such_record,
@@ -40,7 +40,7 @@ from dida.replication.operations import (
 from dida.replication.outputs import CHANGING, OTHER_VIEW
 from dida.replication.parked import ParkedRequests
 from dida.replication.participant import Locks
-from dida.replication.room import refusal
+from dida.replication.room import refusal, with_capacity
 from dida.replication.store import Entry, shown
 from dida.replication.streams import commit_stream, incarnation_of, is_commit, replica_of
 from dida.timestamps import Timestamp, covers, lacking, merged
@@ -58,7 +58,7 @@ class Requests:
 
     state: ReplicaState
     locks: Locks
-    commit: Commit
+    commit: Coordinator
     concerns: Concerns
     fences: Fences
 
@@ -80,7 +80,7 @@ class Requests:
         self._all_again_at = 0.0
         self._minority_since: float | None = None
 
-    def begin_with(self, state: ReplicaState, locks: Locks, commit: Commit) -> None:
+    def begin_with(self, state: ReplicaState, locks: Locks, commit: Coordinator) -> None:
         """Use this state from now on."""
         self.state, self.locks, self.commit = state, locks, commit
         self.concerns = Concerns(self.context, state)
@@ -94,7 +94,7 @@ class Requests:
         Both paths ask here: the general one acts on the obstacle, the fast one leaves the request to it. `key` is that
         of the request; None if it has none that a shard must hold.
         """
-        if self._sharded and key is not None and self.shards.of_key(key) != self.shard:
+        if self._sharded and key is not None and self._shard_of(key) != self.shard:
             return Obstacle.OTHER_SHARD
         if not self.context.serving:
             return Obstacle.VIEW_CHANGE
@@ -103,6 +103,11 @@ class Requests:
             if now >= self.lease_until:
                 return Obstacle.NO_LEASE
         return None
+
+    def _shard_of(self, key: str) -> int:
+        if key.startswith(LOCK_ONLY):
+            return self.shard
+        return 0 if key.startswith(LEDGER) else self.shards.of_key(client_key(key))
 
     def write_obstacle(
         self, key: str, value: str | None, concern: Concern = 1, id: str | None = None
@@ -156,8 +161,18 @@ class Requests:
         if self.context.leaves:
             refusal = Error(errors.UNAVAILABLE, ("this node is shutting down: send the request to another node",))
             self.context.answer(waiting.token, refusal)
+        elif self._sharded and waiting.op.transaction and (error := self._across_shards(waiting.op.transaction)):
+            self.context.answer(waiting.token, error)
         else:
             self.attempt(waiting, now)
+
+    def _across_shards(self, transaction: Transaction) -> Error | None:
+        """Return the error of a commit whose keys are in several groups, naming one key of each."""
+        examples = {self._shard_of(key): client_key(key) for key in reversed(transaction.keys)}
+        if len(examples) == 1:
+            return None
+        where = ", ".join(f"{key[:100]!r} is in group {shard + 1}" for shard, key in sorted(examples.items()))
+        return Error(errors.BAD_REQUEST, (f"all keys of a commit must be in one group: {where}",))
 
     def attempt(self, waiting: PendingRequest, now: float) -> None:
         """Answer the request, forward it, or park it."""
@@ -168,7 +183,7 @@ class Requests:
     def _try(self, waiting: PendingRequest, now: float) -> Reply | None:
         """Return the reply; None if the request waits now, here or at its home."""
         op = waiting.op
-        obstacle = self.obstacle(op.key if op.verb not in ("list", "fence") else None, now)
+        obstacle = self.obstacle(op.key if op.verb not in ("list", "fence") or op.ledger else None, now)
         if obstacle is not None:
             return self._wait_or_refuse(waiting, obstacle, now)
         if now > waiting.deadline:
@@ -190,7 +205,7 @@ class Requests:
             if known is not None:
                 if op.verb == "write" and self.context.holders_wanted(op.concern) > 1:
                     return self._at_home(waiting, now)  # executed, but perhaps not yet held where its concern wants it
-                return known
+                return with_capacity(self.state, op, known)
             if self.state.executed.expired(op.id):
                 return Error(errors.SESSION_EXPIRED, (op.id,))
         if op.compares or op.latest or (op.retry and op.id is not None and len(self.context.others()) > 0):
@@ -199,7 +214,7 @@ class Requests:
             self.state.fetch(op.after, now)
             return self._park(waiting, now, lacking(self.state.value_ts, op.after)[0])
         if op.question is not None:
-            return self._question(op.question)
+            return self._question(op)
         return self._read(op) if op.verb == "read" else self._write(waiting, now)
 
     def _wait_or_refuse(self, waiting: PendingRequest, obstacle: Obstacle, now: float) -> Reply | None:
@@ -207,8 +222,8 @@ class Requests:
         op = waiting.op
         match obstacle:
             case Obstacle.OTHER_SHARD:
-                holders = self.shards.replicas(self.shards.of_key(op.key))
-                return Error(errors.NOT_HERE, (op.key,), {"replicas": holders})
+                holders = self.shards.replicas(self._shard_of(op.key))
+                return Error(errors.NOT_HERE, (client_key(op.key),), {"replicas": holders})
             case Obstacle.VIEW_CHANGE | Obstacle.NO_LEASE:
                 if now > waiting.deadline:
                     return too_late(waiting)
@@ -259,16 +274,17 @@ class Requests:
         replica = replica_of(incarnation)
         return replica is not None and self.shards.of_replica(replica) != self.shard
 
-    def _question(self, question: Question) -> Reply:
+    def _question(self, op: ReplicaRequest) -> Reply:
         """Return the reply to a question about the records that is not a read."""
-        store = self.state.store
+        store, question = self.state.store, op.question
         if isinstance(question, ListRecords):
-            page, following = store.page(question.from_, min(question.limit, MAX_LISTED), question.prefix)
+            limit = question.limit if op.ledger else min(question.limit, MAX_LISTED)
+            page, following = store.page(question.from_, limit, question.prefix, op.ledger)
             return Ok((), {"records": page, **({"next": following} if following is not None else {})})
         if isinstance(question, Versions):
-            return Ok((), {"versions": shown(store.versions(question.key))})
+            return Ok((), {"versions": shown(store.versions(op.key))})
         assert self.context.view is not None and isinstance(question, Home)
-        home = self.context.home(question.key)
+        home = self.context.home(op.key)
         return Ok((str(home.replica), home.id), {"members": [m.id for m in self.context.view.members]})
 
     def _mark_of_read(self, op: ReplicaRequest) -> int | None:
@@ -291,8 +307,8 @@ class Requests:
         entry = store.newest(op.key) if op.version is None else store.find(op.key, op.version)
         if entry is None:
             if op.version is None or store.current(op.key) is None:
-                return Error(errors.NO_SUCH_RECORD, (op.key,))
-            return Error(errors.NO_SUCH_VERSION, (op.key, str(op.version)))
+                return Error(errors.NO_SUCH_RECORD, (client_key(op.key),))
+            return Error(errors.NO_SUCH_VERSION, (client_key(op.key), str(op.version)))
         if entry.value is None:
             return no_such_record(op.key, entry, after)
         return answered((entry.value, str(entry.version)), after)
@@ -326,11 +342,13 @@ class Requests:
         if newest is not None and newest.ts:
             # it follows that version: whoever logs it must have the commits that led there
             after = merged(after, {stream: count for stream, count in newest.ts.items() if is_commit(stream)})
+        if key in self.state.checked:  # or it could overtake that commit, and end it where it is only prepared
+            after = merged(after, self.state.checked[key])
         return self.state.next_record(
             self.context.incarnation,
             after,
             key,
-            1 + newest.number if newest is not None else self.state.first_number(),
+            1 + newest.number if newest is not None else self.state.next_number(key, None),
             self.context.me.replica,
             value,
             id,
@@ -342,8 +360,17 @@ class Requests:
         """Have the request executed in the queue of its key."""
         op = waiting.op
         home = self.context.home(op.key)
+        if op.transaction is not None and self.context.coordinator is None:
+            assert self.context.view is not None
+            home = self.context.view.members[0]  # it hears all members, and leads the view change
+            if old := ", ".join(m.id for m in self.context.others() if m.component in self.context.outdated):
+                text = f"commit needs transaction support on every storage node of the group: upgrade {old}"
+                return Error(errors.BAD_REQUEST, (text,))
+            if home.component == self.context.incarnation:
+                self.membership.wants_transactions = True
+                return self._park(waiting, now)
         if home.component == self.context.incarnation:
-            if op.compares:
+            if op.compares and not op.read_only:
                 self.counts["updateifs"] += 1
                 self.forwards.give_id(waiting, now)
             self.commit.begin(waiting, now)
@@ -371,11 +398,12 @@ class Requests:
 
         Not without a lease: the home may answer from a view that this node is no longer in.
         """
-        updated = isinstance(reply, Ok) and op.verb != "read"
+        updated = isinstance(reply, Ok) and not op.read_only
         if updated and op.key in self.state.prepared and self.context.serving and now < self.detection.lease_until():
             home = self.context.home(op.key).component
             seq = after_of(reply).get(commit_stream(home), 0)
-            self.locks.on_committed(home, op.key, Version.parse(reply.words[0]), seq, now)
+            number = Version.parse(reply.words[0]).number if reply.words else 0
+            self.locks.on_committed(home, op.key, op.id, number, seq, now)
 
     def give_up_without_quorum(self, now: float) -> None:
         """In a minority, answer what was begun before as at its deadline, too: it cannot be completed."""

@@ -11,6 +11,9 @@ from __future__ import annotations
 from attrs import define
 
 from dida.replication.gossip import ReplicaState
+from dida.replication.operations import ReplicaRequest
+from dida.replication.store import Store, bytes_of
+from dida.wire.messages import Ok, Reply
 
 MIB = 2**20
 WARN_AT = 0.8
@@ -19,6 +22,8 @@ CALM_AT = 0.7
 """Share of the limit below which it may warn again."""
 OVERWRITING = 1.05
 """Share of the limit up to which writes go on that only replace a version: the log has both for a while."""
+LEDGER_RESERVE = 1.15
+"""Share of the limit up to which the ledger may grow, so that accepted runs can finish in a full store."""
 SHORTAGE = 60.0
 """Seconds that memory still counts as short after it was above `WARN_AT`, so that a bulk delete frees all of it."""
 LOGGED = 500
@@ -49,6 +54,37 @@ def refusal(state: ReplicaState, key: str, value: str | None) -> str:
     taken = used(state)
     if taken < most or (taken < OVERWRITING * most and not state.store.grows(key, value)):
         return ""
+    return _out_of_memory(state, taken, most)
+
+
+def update_refusal(state: ReplicaState, op: ReplicaRequest) -> str:
+    """Return why there is no room for all that an update writes; empty if there is."""
+    why, most = refusal(state, op.key, op.value), state.context.config.max_memory
+    if why or op.transaction is None or most is None or (taken := used(state)) < most:
+        return why
+    writes = op.transaction.writes
+    if not op.ledger:
+        return next(filter(None, (refusal(state, key, value) for key, value in writes.items())), "")
+    if taken < LEDGER_RESERVE * most or sum(_growth(state.store, key, value) for key, value in writes.items()) <= 0:
+        return ""
+    return _out_of_memory(state, taken, most)
+
+
+def _growth(store: Store, key: str, value: str | None) -> int:
+    old = store.newest(key)
+    return bytes_of(value) - bytes_of(old.value if old is not None else None)
+
+
+def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Reply:
+    """Return the reply; the `ok` of a ledger commit also says whether the store is full, and whether it lacks disks."""
+    if op.transaction is None or not op.ledger or not isinstance(reply, Ok):
+        return reply
+    most, view = state.context.config.max_memory, state.context.view
+    flags = {"crowded": most is not None and used(state) >= most, "memory": view is not None and not view.disks}
+    return Ok((), {**reply.object, **{name: True for name, holds in flags.items() if holds}})
+
+
+def _out_of_memory(state: ReplicaState, taken: int, most: int) -> str:
     state.context.refused_for_room = True
     return f"{taken // MIB} of {most // MIB} MiB are used: give the storage nodes more (--max-memory), or add nodes"
 

@@ -33,6 +33,8 @@ def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = No
         "have": state.log.have,
         "cuts": dict(state.final_counts),
         "deleted": state.highest_deleted,
+        "deleted_row": state.highest_deleted_row,
+        "transactions": state.transactions,
     }
     return chain(
         dropped,
@@ -57,6 +59,8 @@ class Snapshot:
     changed: set[str] | None = None
     """The keys whose records it replaces; None: all."""
     highest_deleted: int = 0
+    highest_deleted_row: int = 0
+    transactions: bool = False
 
     @classmethod
     def for_state(cls, state: ReplicaState) -> Snapshot:
@@ -74,14 +78,16 @@ class Snapshot:
             self.value_ts, self.have = dict(part["value_ts"]), dict(part["have"])
             self.final_counts = dict(part["cuts"])
             self.highest_deleted = part.get("deleted", 0)
+            self.highest_deleted_row = part.get("deleted_row", 0)
+            self.transactions = part.get("transactions", False)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
         """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
-        held = ((record.key, record) for record in state.held.values() if not record.note)
+        held = ((w.key, Entry(w.number, r.replica, w.value, r.id, None)) for r in state.held.values() for w in r.writes)
         last, there = None, set()
-        for key, mine in chain[tuple[str, Entry | Record]](stored, held):
+        for key, mine in chain(stored, held):
             if key != last:
                 last, there = key, {(each.number, each.replica, each.value) for each in self.store.versions(key)}
             if (mine.number, mine.replica, mine.value) not in there:
@@ -95,15 +101,15 @@ class Snapshot:
             for key in self.changed:
                 state.store.remove(key)
             state.store.load(list(self.store.dump()))
-        for entry in state.unsettled.values():
-            entry.ts = None
-        state.unsettled.clear()
+        state.forget_dependencies()
         state.executed, state.held = self.executed, self.held
         state.away.clear()
         state.value_ts, state.final_counts = self.value_ts, self.final_counts
         state.highest_deleted = max(state.highest_deleted, self.highest_deleted)
         state.recent = Recent(before=dict(self.value_ts))
-        state.prepared.clear()
+        state.highest_deleted_row = max(state.highest_deleted_row, self.highest_deleted_row)
+        state.transactions = self.transactions
+        state.set_prepared(())
         state.log.restart(self.have)
         state.apply_held(now)
 

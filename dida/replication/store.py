@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Any
 
 from msgspec import Struct
 from sortedcontainers import SortedList
 
 from dida.replication.batches import batches
+from dida.replication.keys import AFTER_LEDGER, LEDGER, client_key, stored_key
 from dida.versions import Version
 
 PAGE = 512 * 1024
@@ -69,7 +70,7 @@ def bytes_of(text: str | None) -> int:
 
 
 class Store:
-    """Key to entries, newest first, at most `max_versions` of them.
+    """Key to entries, newest first, at most `max_versions`; one of a ledger row. Its length counts users' records.
 
     They are a tuple, which a dump shares; more than `MANY` are a list, into which another one is inserted at once.
     """
@@ -82,12 +83,16 @@ class Store:
         """Records whose newest version is a tombstone."""
         self.deleted_lately: list[str] = []
         """Keys of tombstones that the owner has not taken note of."""
+        self.ledger_rows = 0
+        """Keys of the ledger, deleted ones included."""
+        self.ledger_tombstones: dict[str, None] = {}
+        """The deleted ones, oldest first."""
         self._records: dict[str, tuple[Entry, ...] | list[Entry]] = {}
         self._long: dict[str, list[Entry]] = {}
         self._keys: SortedList[str] = SortedList()
 
     def __len__(self) -> int:
-        return len(self._records) - self.deleted
+        return len(self._records) - self.deleted - self.ledger_rows
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._records)
@@ -112,6 +117,8 @@ class Store:
     def put(self, key: str, entry: Entry) -> bool:
         """Return True if the entry was stored, False if it is a duplicate or older than all of a full list."""
         entries = self._records.get(key)
+        if key.startswith(LEDGER):
+            return self._put_row(key, entry, entries[0] if entries else None)
         if entries is None:
             self._records[key] = (entry,)
             self._keys.add(key)
@@ -138,6 +145,21 @@ class Store:
         del self._long[key][self.max_versions :]
         return True
 
+    def _put_row(self, key: str, entry: Entry, old: Entry | None) -> bool:
+        if old is None:
+            self._keys.add(key)
+            self.ledger_rows += 1
+            self.bytes += KEY + bytes_of(key) + entry.bytes
+        elif entry.is_newer(old):
+            self.bytes += entry.bytes - old.bytes
+            self.ledger_tombstones.pop(key, None)
+        else:
+            return False
+        self._records[key] = (entry,)
+        if entry.value is None:
+            self.ledger_tombstones[key] = None
+        return True
+
     def keep(self, most: int) -> None:
         """Keep at most so many versions of each record from now on."""
         if most < self.max_versions:
@@ -161,7 +183,11 @@ class Store:
         """Remove a record with all its versions, if it is here."""
         entries = self._records.pop(key, None)
         if entries is not None:
-            self.deleted -= entries[0].value is None
+            if key.startswith(LEDGER):
+                self.ledger_rows -= 1
+                self.ledger_tombstones.pop(key, None)
+            else:
+                self.deleted -= entries[0].value is None
             self._long.pop(key, None)
             self._keys.remove(key)
             self.bytes -= KEY + bytes_of(key) + sum(entry.bytes for entry in entries)
@@ -173,6 +199,7 @@ class Store:
         made._records = {key: tuple(entries) for key, entries in self._records.items()}
         made._keys = self._keys.copy()
         made.deleted, made.deleted_lately = self.deleted, list(self.deleted_lately)
+        made.ledger_rows, made.ledger_tombstones = self.ledger_rows, dict(self.ledger_tombstones)
         return made
 
     def grows(self, key: str, value: str | None) -> bool:
@@ -185,22 +212,29 @@ class Store:
         entry.encoded = encoded
         self.bytes += len(encoded) + STRING
 
-    def page(self, start: str, limit: int, prefix: str = "") -> tuple[dict[str, list[list[str]]], str | None]:
+    def page(
+        self, start: str, limit: int, prefix: str = "", ledger: bool = False
+    ) -> tuple[dict[str, list[list[str]]], str | None]:
         """Return up to `limit` records from key `start` on, as many as fit a reply, and the key to go on with.
 
-        All have keys that begin with `prefix`. Where many are deleted the page may be short, and even empty.
+        All have keys that begin with `prefix`. Where many are deleted the page may be short, and even empty. Keys are
+        given and returned as clients know them.
         """
         found: dict[str, list[list[str]]] = {}
         room = PAGE
-        for key in self._keys.irange(max(start, prefix)):
+        start, prefix = stored_key(max(start, prefix), ledger), stored_key(prefix, ledger)
+        keys = self._keys.irange(start)
+        if start < LEDGER:
+            keys = chain(self._keys.irange(start, LEDGER, (True, False)), self._keys.irange(AFTER_LEDGER))
+        for key in keys:
             if not key.startswith(prefix):
                 break
             if len(found) == limit or room <= 0:
-                return found, key
+                return found, client_key(key)
             versions = shown(self._records[key])
             room -= len(key) + sum(40 + len(value) for _, value in versions)
             if versions:
-                found[key] = versions
+                found[client_key(key)] = versions
         return found, None
 
     def dump(self, keys: Iterable[str] | None = None) -> Iterator[list[Any]]:
@@ -234,7 +268,11 @@ class Store:
                     self._records[last] = tuple(entries)
                 taken += KEY + bytes_of(key)
                 last, entries = key, []
-                if value is None:
+                if key.startswith(LEDGER):
+                    self.ledger_rows += 1
+                    if value is None:
+                        self.ledger_tombstones[key] = None
+                elif value is None:
                     self.deleted += 1
                     self.deleted_lately.append(key)
             entry = Entry(number, replica, value, id, None)

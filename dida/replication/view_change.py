@@ -53,6 +53,8 @@ class ViewChange:
     """Incarnation to when it was sent a message of the present phase last."""
     answered: set[str] = Factory(set)
     """Of those that may be in a view without this node, which leaves: who has promised to enter none, or cannot."""
+    supports_transactions: bool = True
+    """False if a member has answered the FLUSH with a release that has none."""
     lost: bool = False
     """True if it can never be completed: one of its members has gone to another view."""
 

@@ -23,7 +23,16 @@ from twisted.python.failure import Failure
 import dida
 from dida.disk.checkpoint import FILE as CHECKPOINT
 from dida.disk.checkpoint import recover
-from dida.disk.folder import DataFolder, InUse, put_aside, put_beside, size_of, sync_folder, write_synced
+from dida.disk.folder import (
+    TRANSACTIONS_FORMAT,
+    DataFolder,
+    InUse,
+    put_aside,
+    put_beside,
+    size_of,
+    sync_folder,
+    write_synced,
+)
 from dida.disk.log import Found, Rot
 from dida.disk.writer import FAILED, HEADER
 from dida.errors import UserError
@@ -130,6 +139,13 @@ class DiskLog:
             _log.error("cannot keep a copy of them in {path}: {why}", path=str(path), why=problem.strerror)
         else:
             _log.warn("a copy of them is in {path}", path=str(path))
+
+    def allow_transactions(self) -> None:
+        """Raise the directory's format, before anything is written that older releases would misread."""
+        try:
+            self._folder.raise_format(TRANSACTIONS_FORMAT)
+        except (OSError, ValueError) as problem:
+            self.fail(f"cannot upgrade the data format: {problem}")
 
     def write(self, persist: Persist) -> None:
         """Append entries, and call `on_synced` for them."""

@@ -66,7 +66,7 @@ _SPELLED = re.compile(r"[\u0080-\u009f\u2028\u2029\x7f]")
 _TAGGED = re.compile(r"[ \t]*#([^\s\x00-\x1f\x7f-\x9f]{1,64})(?=[ \t]|\Z)")
 
 SURROGATES = "half a surrogate pair: text that can't be encoded as UTF-8"
-_WORDLESS = re.compile(rb"(?:#([\x21-\x7e]{1,64}) )?([a-z]+) (?=\{)")
+_WORDLESS = re.compile(rb"(?:#([\x21-\x7e]{1,64}) )?([a-z-]+) (?=\{)")
 """A verb with an object and no words, as between nodes."""
 
 _parse_json = msgspec.json.Decoder().decode

@@ -371,6 +371,7 @@ class Commit(Update, frozen=True):
     """The version that each key must have; None: it must be absent."""
     writes: dict[str, str | None] = {}
     """The new value of each key; None deletes it."""
+    max_keys: ClassVar[int] = 100
 
 
 class Note(Dependent, frozen=True):
@@ -425,6 +426,25 @@ class ListRecords(Dependent, frozen=True):
     from_: str = ""
     prefix: str = ""
     permission: ClassVar[Permission] = Permission.VIEWER
+
+
+class LedgerCommit(Commit, frozen=True):
+    usage: ClassVar[str] = "ledger-commit"
+    about: ClassVar[str] = "from a scheduler: commit, in the ledger's namespace"
+    permission: ClassVar[Permission] = Permission.NODE
+    max_keys: ClassVar[int] = 5000
+
+
+class LedgerRead(Read, frozen=True):
+    usage: ClassVar[str] = "ledger-read KEY [VERSION]"
+    about: ClassVar[str] = "from a scheduler or worker: read, in the ledger's namespace"
+    permission: ClassVar[Permission] = Permission.NODE
+
+
+class LedgerList(ListRecords, frozen=True):
+    usage: ClassVar[str] = "ledger-list"
+    about: ClassVar[str] = "from a scheduler or worker: list, in the ledger's namespace"
+    permission: ClassVar[Permission] = Permission.NODE
 
 
 class WatchKey(Request, frozen=True):
@@ -489,6 +509,8 @@ class View(Struct, frozen=True):
     groups: tuple[tuple[int, ...], ...] = ()
     elsewhere: tuple[Member, ...] = ()
     """Nodes of other groups, as they were named to the node at its start."""
+    coordinator: int | None = None
+    """The replica that coordinates all keys of the group, once it uses transactions."""
 
 
 class SchedulerAt(Request, frozen=True):

@@ -49,5 +49,5 @@ def test_folders_that_can_not_be_used(tmp_path: Path) -> None:
     assert refusal(tmp_path / "letter.txt") == "cannot use DATA: not a directory"
     later = tmp_path / "later"
     later.mkdir()
-    (later / IDENTITY).write_text('{"format": 2, "role": "scheduler", "id": "sc1"}')
-    assert refusal(later) == "DATA was written by another release of dida (format 2, not 1)"
+    (later / IDENTITY).write_text('{"format": 3, "role": "scheduler", "id": "sc1"}')
+    assert refusal(later) == "DATA was written by another release of dida (format 3, not 1 or 2)"

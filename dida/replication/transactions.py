@@ -1,0 +1,56 @@
+"""What a `commit` request means for the records: which checks fail, which rows it writes, and its reply.
+
+`dida.replication.coordinator` calls these while it holds the locks of all the keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from dida.replication.keys import client_key
+from dida.replication.messages import Record, Row, Transaction
+from dida.replication.store import Store
+from dida.timestamps import Timestamp
+from dida.versions import Version
+from dida.wire.messages import No, Ok
+
+
+def stale_keys(transaction: Transaction, store: Store) -> dict[str, str | None]:
+    """Return the current version (None: absent) of every key whose check fails."""
+    stale = {}
+    for key, expected in transaction.checks.items():
+        entry = store.current(key)
+        version = entry.version if entry is not None else None
+        if version != expected:
+            stale[client_key(key)] = str(version) if version is not None else None
+    return stale
+
+
+def validate(transaction: Transaction, store: Store, after: Timestamp) -> Ok | No:
+    """Return the reply to a commit that logs nothing: it is refused, or read-only."""
+    stale = stale_keys(transaction, store)
+    return No((), {"stale": stale, "after": after}) if stale else Ok((), {"versions": {}, "after": after})
+
+
+def rows_of(
+    transaction: Transaction,
+    store: Store,
+    bases: Mapping[str, Version],
+    next_number: Callable[[str, Version | None], int],
+) -> tuple[Row, ...]:
+    """Return a row for each key; `bases` has the newest version of those that have one, tombstones included."""
+    rows = []
+    checks, writes, ledger = transaction.checks, transaction.writes, transaction.ledger
+    for key in transaction.keys:
+        base, value = bases.get(key), writes.get(key)
+        changes = value is not None or (key in writes and store.current(key) is not None)
+        number = next_number(key, base) if changes else 0
+        reported = key in writes and (not ledger or key in checks)
+        rows.append(Row(key, number, value, (base.number, base.replica) if base else None, reported))
+    return tuple(rows)
+
+
+def committed_versions(record: Record) -> dict[str, str | None]:
+    """Return the `versions` of the reply to a commit."""
+    rows = (row for row in record.rows if row.reported)
+    return {client_key(row.key): f"{row.number}.{record.replica}" if row.number else None for row in rows}
