@@ -30,7 +30,7 @@ from dida.replication import requests as requests_module
 from dida.replication import room
 from dida.replication.config import Config
 from dida.replication.context import ReplicaContext
-from dida.replication.coordinator import PREPARING, Commit
+from dida.replication.coordinator import PREPARING, Coordinator
 from dida.replication.detection import Detection
 from dida.replication.executed import ReplyCache, answered
 from dida.replication.fences import Fences
@@ -57,6 +57,7 @@ from dida.timestamps import merged
 from dida.wire.messages import Error, Journal, Ok
 from tools.deliberate import Bug
 from tools.disk_bugs import DISK_BUGS
+from tools.transaction_bugs import TRANSACTION_BUGS
 
 MOST = 2000
 """Seeds within which each must be found."""
@@ -153,7 +154,7 @@ def _numbers_from_a_client(request: Any) -> Any:
     return op
 
 
-def _committed_when_one_has_prepared(self: Commit, txn: Any, now: float) -> None:
+def _committed_when_one_has_prepared(self: Coordinator, txn: Any, now: float) -> None:
     one = txn.state == PREPARING and any(grant.prepared for grant in txn.grants.values())
     if one and _own_record_only(self, txn) and not self._lacks(txn):
         self._commit(txn, now)
@@ -161,7 +162,7 @@ def _committed_when_one_has_prepared(self: Commit, txn: Any, now: float) -> None
         ADVANCE(self, txn, now)
 
 
-ADVANCE = Commit._advance
+ADVANCE = Coordinator._advance
 
 
 def _read_though_only_prepared(self: Requests, op: Any) -> Any:
@@ -210,7 +211,7 @@ def _ended_by_its_commit_alone(self: ReplicaState, record: Any) -> None:
 
 
 def _prepared_without_a_look(self: Locks, home: str, wanted: Any, newest: Any, pending: Any) -> Any:
-    return GRANT_LOCK(self, home, wanted, newest if wanted.record is None else None, pending)
+    return GRANT_LOCK(self, home, wanted, newest if wanted.record is None else {}, pending)
 
 
 GRANT_LOCK = Locks._grant
@@ -241,7 +242,7 @@ def _queued_writes_go_first(self: Replica, token: Any, message: Any, now: float)
 IN_VIEW = Replica._in_view
 
 
-def _records_before_commits(self: Commit, member: Any, keys: Any, ranges: Any = ()) -> None:
+def _records_before_commits(self: Coordinator, member: Any, keys: Any, ranges: Any = ()) -> None:
     outcomes = self._outcomes
     if keys:
         self._outcomes = deque()
@@ -249,23 +250,23 @@ def _records_before_commits(self: Commit, member: Any, keys: Any, ranges: Any = 
     self._outcomes = outcomes
 
 
-SEND_PREPARE = Commit._send_prepare
+SEND_PREPARE = Coordinator._send_prepare
 
 
-def _records_alone(self: Commit, member: Any, keys: Any, ranges: Any = ()) -> None:
+def _records_alone(self: Coordinator, member: Any, keys: Any, ranges: Any = ()) -> None:
     SEND_PREPARE(self, member, keys)
 
 
-def _given_up_though_out(self: Commit, txn: Any, now: float) -> None:
+def _given_up_though_out(self: Coordinator, txn: Any, now: float) -> None:
     out, txn.out = txn.out, False
     GIVE_UP_LATE(self, txn, now)
     txn.out = out
 
 
-GIVE_UP_LATE = Commit._give_up_late
+GIVE_UP_LATE = Coordinator._give_up_late
 
 
-def _refused_though_out(self: Commit, now: float) -> None:
+def _refused_though_out(self: Coordinator, now: float) -> None:
     out = [txn for queue in self._queues.values() for txn in queue if txn.out]
     for txn in out:
         txn.out = False
@@ -274,22 +275,22 @@ def _refused_though_out(self: Commit, now: float) -> None:
         txn.out = True
 
 
-TICK_STOPPED = Commit.tick_stopped
+TICK_STOPPED = Coordinator.tick_stopped
 
 
-def _whatever_ends_decides(self: Commit, txn: Any, answer: Any, now: float) -> None:
+def _whatever_ends_decides(self: Coordinator, txn: Any, answer: Any, now: float) -> None:
     txn.settled = True
     END(self, txn, answer, now)
 
 
-END = Commit._end
+END = Coordinator._end
 
 
-def _any_other_replaces(self: Locks, home: str, txn: int, round: int, key: str) -> None:
-    lock = self.keys.get(key)
+def _any_other_replaces(self: Locks, home: str, txn: int, round: int, keys: Any) -> None:
+    lock = self.keys.get(keys[0])
     if lock is not None and (lock.txn, lock.round) > (txn, round):
         lock.txn, lock.round = 0, 0
-    LOCK_HERE(self, home, txn, round, key)
+    LOCK_HERE(self, home, txn, round, keys)
 
 
 def _unlocks_what_has_ended(self: Locks, home: str, oldest: int) -> None:
@@ -363,25 +364,25 @@ def _plain_write_of_a_locked_key(self: Requests, key: str, value: str, now: floa
     return record
 
 
-def _own_value_only(self: Commit, txn: Any, now: float) -> None:
+def _own_value_only(self: Coordinator, txn: Any, now: float) -> None:
     txn.grants = {peer: replace(grant, newest=None) for peer, grant in txn.grants.items()}
     COMPARE(self, txn, now)
 
 
-COMPARE = Commit._compare
+COMPARE = Coordinator._compare
 
 
-def _own_record_only(self: Commit, txn: Any) -> bool:
+def _own_record_only(self: Coordinator, txn: Any) -> bool:
     mine = self.state.prepared.get(txn.op.key)
     return mine is not None and mine.record is txn.record
 
 
-def _told_at_once(self: Commit, txn: Any, now: float) -> None:
+def _told_at_once(self: Coordinator, txn: Any, now: float) -> None:
     COMPARE(self, txn, now)
     txn.holding = {}
 
 
-def _release_is_lost(self: Commit, txn: Any, answer: Any) -> None:
+def _release_is_lost(self: Coordinator, txn: Any, answer: Any) -> None:
     self.locks.unlock(txn.op.key, self.context.incarnation, txn.number)
 
 
@@ -407,9 +408,9 @@ def _first_come_first_locked(self: Locks, message: Any) -> Any:
 ON_PREPARE = Locks.on_prepare
 
 
-def _a_lock_stays(self: Locks, home: str, txn: int, round: int, key: str) -> None:
-    if key not in self.keys or self.keys[key].txn == txn:
-        LOCK_HERE(self, home, txn, round, key)
+def _a_lock_stays(self: Locks, home: str, txn: int, round: int, keys: Any) -> None:
+    if keys[0] not in self.keys or self.keys[keys[0]].txn == txn:
+        LOCK_HERE(self, home, txn, round, keys)
 
 
 LOCK_HERE = Locks.lock
@@ -659,7 +660,7 @@ def _locked_without_a_look(self: Locks, *wanted: Any) -> Any:
         return GRANT_LOCK(self, *wanted)
 
 
-def _compared_without_a_look(self: Commit, txn: Any, now: float) -> None:
+def _compared_without_a_look(self: Coordinator, txn: Any, now: float) -> None:
     with mock.patch.object(ReplyCache, "superseded", _nothing_is_superseded):
         COMPARE(self, txn, now)
 
@@ -813,7 +814,7 @@ DELETIONS = {
 def _collected_at_once(self: ReplicaState, now: float) -> None:
     """Forget deleted records though members may not have the tombstone, or may have older versions."""
     keys, self.store.deleted_lately = self.store.deleted_lately, []
-    self.collect(key for key in keys if self.store.current(key) is None)
+    self.collect(tuple(key for key in keys if self.store.current(key) is None))
 
 
 def _numbers_begin_again(self: ReplicaState, keys: Any) -> None:
@@ -839,7 +840,7 @@ BUGS = (
         (
             (ReplicaState, "_end_prepared", _ended_by_its_commit_alone),
             (Log, "_has_commits", lambda self, record: True),
-            (Commit, "_send_prepare", _records_before_commits),
+            (Coordinator, "_send_prepare", _records_before_commits),
         ),
     ),
     Bug(
@@ -851,7 +852,7 @@ BUGS = (
         KILLS | {"clients": "9", "gossip_delay": "0.05", "replicas": "4"},
     ),
     Bug("nothing prepared is committed", ((ViewChange, "_is_member", lambda self, peer: False),), KILLS),
-    Bug("client answered before all have prepared", ((Commit, "_advance", _committed_when_one_has_prepared),)),
+    Bug("client answered before all have prepared", ((Coordinator, "_advance", _committed_when_one_has_prepared),)),
     Bug("prepared though it has a newer version", ((Locks, "_grant", _prepared_without_a_look),)),
     Bug(
         "visible when prepared",
@@ -862,7 +863,7 @@ BUGS = (
     ),
     Bug(
         "who waits is answered by one that was given up",
-        ((Commit, "_end", _whatever_ends_decides),),
+        ((Coordinator, "_end", _whatever_ends_decides),),
         FEW | {"clients": "9", "gossip_delay": "0.5", "clog": "50", "replicas": "3"},
     ),
     Bug("unlocked before the commit", ((Requests, "write_obstacle", _prepared_is_not_locked),)),
@@ -872,18 +873,18 @@ BUGS = (
         ((ReplicaState, "_end_prepared", _ended_by_its_commit_alone),),
     ),
     Bug("newer version logged before its commit", ((Log, "_has_commits", lambda self, record: True),), LATE),
-    Bug("PREPARE without the outcome before it", ((Commit, "_send_prepare", _records_before_commits),)),
+    Bug("PREPARE without the outcome before it", ((Coordinator, "_send_prepare", _records_before_commits),)),
     Bug(
         "PREPARE without what it depends on",
         (
-            (Commit, "_send_prepare", _records_alone),
-            (Commit, "_lacks", lambda self, txn: {}),
+            (Coordinator, "_send_prepare", _records_alone),
+            (Coordinator, "_lacks", lambda self, txn: {}),
         ),
         PAIR,
     ),
     Bug(
         "unavailable told with a record out",
-        ((Commit, "_give_up_late", _given_up_though_out), (Commit, "tick_stopped", _refused_though_out)),
+        ((Coordinator, "_give_up_late", _given_up_though_out), (Coordinator, "tick_stopped", _refused_though_out)),
         SIDES | {"cut": "1", "keys": "1", "clients": "6"},
     ),
     Bug("old view goes on after FLUSH", ((Membership, "on_flush", _flush_stops_nothing),)),
@@ -901,12 +902,12 @@ BUGS = (
     Bug("locks hold no writes back", ((Requests, "write_obstacle", _locks_nothing),)),
     Bug(
         "the home tests its own value only",
-        ((Commit, "_compare", _own_value_only), (Commit, "_has_prepared", _own_record_only)),
+        ((Coordinator, "_compare", _own_value_only), (Coordinator, "_has_prepared", _own_record_only)),
     ),
-    Bug("no, before all hold the value", ((Commit, "_compare", _told_at_once),)),
+    Bug("no, before all hold the value", ((Coordinator, "_compare", _told_at_once),)),
     Bug(
         "a release is lost, and nobody looks",
-        ((Commit, "_release", _release_is_lost), (Locks, "clear", lambda self, home, oldest: None)),
+        ((Coordinator, "_release", _release_is_lost), (Locks, "clear", lambda self, home, oldest: None)),
     ),
     Bug("the cut is the leader's own", ((ViewChange, "_level", _level_with_the_leader),)),
     Bug("a view installed without levelling", ((Membership, "on_install", _install_without_levelling),)),
@@ -942,7 +943,7 @@ BUGS = (
     Bug("the hub says that all have what one has", ((ReplicaState, "held_everywhere", _what_anybody_has),)),
     Bug(
         "a release is lost, and nobody asks but the hub",
-        ((Commit, "_release", _release_is_lost), (Detection, "wait_for", lambda self, *rest: None)),
+        ((Coordinator, "_release", _release_is_lost), (Detection, "wait_for", lambda self, *rest: None)),
     ),
     Bug(
         "stale evidence of a death is believed",
@@ -957,7 +958,7 @@ BUGS = (
     ),
     Bug("any ballot is obeyed", ((Membership, "on_flush", _any_ballot_is_obeyed),)),
     Bug("truncation does not wait for joiners", ((ReplicaState, "truncate", _joiners_hold_nothing_up),)),
-    Bug("waiting requests dropped when the view changes", ((Commit, "give_back", lambda self: []),)),
+    Bug("waiting requests dropped when the view changes", ((Coordinator, "give_back", lambda self: []),)),
     Bug("the dead stay in the timestamps", ((ReplicaState, "settle", _the_dead_stay),)),
     Bug("lost updates are not reported", ((Requests, "_without_dead", _losses_are_not_told),)),
     Bug("a joiner does not know what was cut", ((Joining, "on_load", _final_counts_are_not_given),)),
@@ -1008,8 +1009,8 @@ BUGS = (
         "a compare-and-swap is tested on arrival only",
         (
             (Locks, "_grant", _locked_without_a_look),
-            (Commit, "_compare", _compared_without_a_look),
-            (Commit, "supersede", lambda *rest: None),
+            (Coordinator, "_compare", _compared_without_a_look),
+            (Coordinator, "supersede", lambda *rest: None),
         ),
         LOSSES | {"replicas": "3", "keys": "1", "crash": "0.5"},
     ),
@@ -1054,6 +1055,7 @@ BUGS = (
         "the numbers of a deleted record are used again", ((ReplicaState, "collect", _numbers_begin_again),), DELETIONS
     ),
     *DISK_BUGS,
+    *TRANSACTION_BUGS,
 )
 
 
@@ -1067,10 +1069,11 @@ def seeds_needed(bug: Bug, most: int = MOST) -> tuple[int, str] | None:
     A seed that fails without the bug, too, has not found it, and is named on standard error. Raises BrokenPatch.
     """
     for seed in range(most):
+        plan = plan_of(seed, {"tellers": "0", **bug.plan})
         with bug.in_force():
-            wrong = Simulation(seed, plan=plan_of(seed, bug.plan)).run()
+            wrong = Simulation(seed, plan=plan).run()
         if wrong:
-            anyway = Simulation(seed, plan=plan_of(seed, bug.plan)).run()
+            anyway = Simulation(seed, plan=plan).run()
             if not anyway:
                 if wrong[-1].startswith("a bug: "):
                     raise BrokenPatch(f"BROKEN PATCH, seed {seed}: {wrong[-1]}")

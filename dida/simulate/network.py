@@ -28,6 +28,7 @@ from dida.replication.config import Config
 from dida.replication.entries import GATHER, SYNCED_AT_ONCE
 from dida.replication.executed import answered
 from dida.replication.gossip import write_answer
+from dida.replication.keys import stored_key
 from dida.replication.messages import PEER, Member, PeerMessage, View
 from dida.replication.outputs import Answer, FlushRequested, Left, LogMessage, Output, Persist, Send
 from dida.replication.recovery import replay
@@ -527,4 +528,5 @@ class Beside(Cluster):
 
 def digest(replica: Replica) -> bytes:
     """Return the replicated state as bytes: equal on all replicas when all is quiet."""
-    return msgspec.json.encode(replica.state.store.page("", 10**9)[0])
+    records, rows = (replica.state.store.page("", 10**9, ledger=ledger)[0] for ledger in (False, True))
+    return msgspec.json.encode(records | {stored_key(key, ledger=True): row for key, row in rows.items()})

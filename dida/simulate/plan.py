@@ -110,6 +110,8 @@ class Plan:
     """The disk of a node is full for a while."""
     deletes: bool
     """Some records are created, replaced and deleted, again and again."""
+    tellers: int
+    """Clients that run transactions; the first of these switches the group to one coordinator."""
 
     @property
     def majority(self) -> bool:
@@ -182,6 +184,7 @@ class Plan:
             away=SOON,
             full=NEVER,
             deletes=False,
+            tellers=0,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:
             plan = evolve(plan, replicas=20)
@@ -197,7 +200,9 @@ class Plan:
         if rng.random() >= 0.5:
             plan = evolve(self, disks=True, sync=rng.choice([0.0005, 0.005, 0.05]), power=rng.choice([2.0, NEVER]))
         plan = evolve(plan, deletes=rng.random() < 0.3)
-        return evolve(plan, full=1.5) if plan.disks and not plan.runs and rng.random() < 0.2 else plan
+        if plan.disks and not plan.runs and rng.random() < 0.2:
+            plan = evolve(plan, full=1.5)
+        return evolve(plan, tellers=rng.choice([0, 0, 3, 6]))
 
     def config(self) -> Config:
         return Config(
@@ -264,6 +269,7 @@ RANGES: dict[str, tuple[float, float]] = {
     "all_to_all": (1, 100),
     "max_memory": (0, 1e12),
     "runs": (0, 1000),
+    "tellers": (0, 100),
     "shards": (1, 2),
     "faults": (0, 3600),
     "mean_delay": (1e-6, 1),

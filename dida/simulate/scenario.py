@@ -16,6 +16,7 @@ from random import Random
 from typing import Any
 
 from dida.replication.replica import Replica
+from dida.simulate.bank import Bank
 from dida.simulate.clients import Clients
 from dida.simulate.events import Storm
 from dida.simulate.execution import Execution
@@ -53,6 +54,7 @@ class Simulation:
         self.wrong: list[str] = []
         dice, fast = Random(f"{seed} clients"), Random(f"{seed} fast path")
         self.clients = Clients(self.cluster, self.plan, dice, fast, self.wrong)
+        self.bank = Bank(self.cluster, self.plan, Random(f"{seed} bank"))
         self.faults = [Faults(self.cluster, self.plan, Random(f"{seed} faults"))]
         self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
         self.runs = SimulatedRuns(
@@ -71,6 +73,7 @@ class Simulation:
         """Check after every other tick of a node: checks cost as much as what they check."""
         if self.cluster.events % 2:
             invariants(cluster, node)
+            self.bank.check(node)
         if self.plan.disks and (self.plan.majority or (self.plan.steady and not self.plan.partitions)):
             goes_on(cluster, node)
 
@@ -82,7 +85,8 @@ class Simulation:
             )
 
     def _replied(self, token: Any, reply: Reply, node: Node) -> None:
-        (self.runs.on_reply if token[0] == "run" else self.clients.on_reply)(token, reply, node)
+        asker = self.runs if token[0] == "run" else self.bank if token[0] == "bank" else self.clients
+        asker.on_reply(token, reply, node)
 
     def _removed(self, node: Node) -> None:
         if self.plan.steady:
@@ -129,17 +133,21 @@ class Simulation:
             self.wrong.append("the cluster did not come to rest at the start")
             return
         clients.begin()
+        self.bank.begin()
         self.runs.begin()
         for faults in self.faults:
             faults.begin()
         cluster.run(cluster.now + self.plan.faults)
+        self.bank.stopping = True
         clients.stop()
         for faults in self.faults:
             faults.end()
         self.runs.settle()
         for each in self.clusters:
             each.network = Network(mean_delay=0.001, wire=self.plan.wire)
-        if not cluster.run(cluster.now + ANSWER_WITHIN, lambda: clients.answered and self._all_serve()):
+        if not cluster.run(
+            cluster.now + ANSWER_WITHIN, lambda: clients.answered and not self.bank.working and self._all_serve()
+        ):
             self.wrong += [f"not answered: {event}" for event in clients.unanswered]
         if not self._all_serve():
             nodes = [node for each in self.clusters for node in each.nodes.values()]
@@ -159,6 +167,7 @@ class Simulation:
         for each in self.clusters[1:]:
             self.wrong += Verdict(each, self.plan, clients).judge_replicas()
         self.wrong += self.runs.judge()
+        self.wrong += self.bank.judge(next(n.replica for n in cluster.nodes.values() if n.replica).state.store)
 
     def _all_serve(self) -> bool:
         return all(_serve([node.replica for node in each.nodes.values()]) for each in self.clusters)

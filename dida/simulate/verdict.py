@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from dida.replication.context import ReplicaContext
-from dida.replication.executed import whole
+from dida.replication.executed import reply_words, whole
 from dida.replication.gossip import with_found
 from dida.replication.replica import Replica
 from dida.replication.streams import commit_stream, incarnation_of, is_commit
@@ -61,6 +61,11 @@ def invariants(cluster: Cluster, node: Node) -> None:
         assert newest is None or (prepared.base is not None and newest <= prepared.base), (
             f"{node.name} has prepared {prepared}, though it has {newest}"
         )
+        logged = state.newest_logged(prepared.record.keys)
+        for row in prepared.record.rows:
+            assert row.key not in logged or not row.is_outdated_by(logged[row.key]), (
+                f"{node.name} has prepared {row}, though it has {logged[row.key]}"
+            )
     answers, mine_view = _answers(cluster, node), replica.context.view_name
     for other in cluster.nodes.values():
         theirs = other.replica
@@ -165,6 +170,8 @@ def quiet(replica: Replica) -> dict[str, int]:
         "not applied": not covers(replica.state.value_ts, replica.state.log.have),
         "log": replica.state.log.size,
         "prepared": len(replica.state.prepared),
+        "checked keys": len(replica.state.checked),
+        "ledger tombstones": len(replica.state.store.ledger_tombstones),
         "locks": len(replica.locks.keys),
         "transactions": replica.commit.open,
         "waiting": replica.requests.in_hand,
@@ -230,7 +237,7 @@ class Verdict:
                 for number, is_ok, words, *_ in answers:
                     id = whole(session, number)
                     known = another.answer(id)
-                    if is_ok and not another.expired(id) and (known is None or list(known.words) != words):
+                    if is_ok and not another.expired(id) and (known is None or list(reply_words(known)) != words):
                         self.wrong.append(f"{id} was answered {words} by one replica, another knows {known}")
             for session in one.expired_sessions:
                 if not self.plan.forks and not another.knows(session) and self._has_left(session, replicas[0]):

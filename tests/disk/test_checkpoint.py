@@ -34,15 +34,16 @@ def all_of(ghost: Ghost) -> dict[str, Any]:
         "prepared": state.prepared,
         "applied": state.value_ts,
         "cuts": state.final_counts,
+        "ledger": (state.transactions, state.highest_deleted_row, state.store.ledger_rows, len(state.store)),
         "view": (ghost.component, ghost.view, ghost.base, ghost.complete, ghost.promised, ghost.noted),
     }
 
 
-@pytest.mark.parametrize(("seed", "runs"), [(1, "0"), (4, "5")])
-def test_steps_give_the_same_life(seed: int, runs: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("seed", "runs", "tellers"), [(1, "0", "0"), (4, "5", "0"), (1, "0", "4")])
+def test_steps_give_the_same_life(seed: int, runs: str, tellers: str, tmp_path: Path) -> None:
     dice = Random(seed)
     positions = []
-    for number, (entries, config) in enumerate(lives(seed, runs=runs)):
+    for number, (entries, config) in enumerate(lives(seed, runs=runs, tellers=tellers)):
         folder = tmp_path / str(number)
         folder.mkdir()
         log = Log(folder, Found(), segment=4000)
