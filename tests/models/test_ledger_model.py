@@ -161,7 +161,8 @@ class Model:
                 if execution.report is not None:
                     yield from self.hear(state._replace(executions=state.executions - {execution}), leader, execution)
         elif state.journal and leader.epoch:
-            if row == saved or not self.rule["a journal is forgotten after the commit of the outcome"]:
+            early = not self.rule["a journal is forgotten after the commit of the outcome"]
+            if row == saved or early:
                 yield state._replace(journal=None)
 
     def commit(self, state, leader):
