@@ -10,6 +10,7 @@ import click
 from dida.cli.connection import asks, system
 from dida.cli.output import emit, page
 from dida.errors import NO_SUCH_NODE, DidaError
+from dida.text import escape_controls
 
 if TYPE_CHECKING:
     from dida.console.style import Page
@@ -95,14 +96,15 @@ def operators(url: str | None, form: str) -> None:
     with system(url) as d:
         found = d.operators()
     rows = [["operator", "workers", "file"]]
-    rows += [[e["operator"], " ".join(e["workers"]) or "none", e.problem or e.file or ""] for e in found]
+    rows += [[e["operator"], " ".join(e["workers"]) or "none", e.file or ""] for e in found]
+    problems = [escape_controls(f"{e['operator']}: {e.problem}") for e in found if e.problem]
     if any(e.signature for e in found):
         more = [["signature", "summary"], *([e.signature or "", e.summary or ""] for e in found)]
         rows = [row + cells for row, cells in zip(rows, more, strict=True)]
     emit(
         form,
         {"operators": found},
-        lambda page: table(rows, page.width, page.paint),
+        lambda page: [*table(rows, page.width, page.paint), *(["", *problems] if problems else [])],
         [each["operator"] for each in found],
         "operators",
     )
