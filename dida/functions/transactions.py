@@ -50,6 +50,7 @@ class AsyncTransaction(AsyncState):
         self.checks: dict[str, Version | None] = {}
         self.writes: dict[str, str | None] = {}
         self.open = True
+        self.storage_error: DidaError | None = None
         self._snapshot = snapshot
         self._values: dict[str, str | None] = {}
 
@@ -90,6 +91,7 @@ class AsyncTransaction(AsyncState):
             if problem.code == NO_SUCH_RECORD and version is None:
                 return None
             if problem.code not in (NO_SUCH_RECORD, NO_SUCH_VERSION):
+                self.storage_error = problem
                 raise
             self.checks = {**self._snapshot, **self.checks, key: version or Version.parse(problem.words[1])}
             raise _Discarded from None
@@ -110,7 +112,9 @@ async def transact(
         failure: BaseException | None = None
         try:
             result = await body(tx)
-        except (Exception, _Discarded) as problem:  # noqa: BLE001 - it is raised below
+        except (Exception, _Discarded) as problem:
+            if problem is tx.storage_error or type(problem).__name__ == "CancelledError":  # Twisted's is an Exception
+                raise  # stale reads did not cause it, so the body must not run again
             failure, tx.writes = problem, {}
         finally:
             tx.open = False
