@@ -8,8 +8,11 @@ import click
 
 from dida.cli.output import FORMS
 from dida.errors import UserError
+from dida.text import decode_text
 
 CHUNK = 2**20
+MAX_INPUT = 2**28
+"""Maximum size of an input file, in bytes."""
 
 
 class TakesNumbers(click.Command):
@@ -54,6 +57,15 @@ def read_input(file: str, limit: int) -> bytes:
     if len(data) > limit:
         raise UserError(f"{input_name(file)} is too large (over {limit // 2**20} MiB): split it into smaller parts")
     return bytes(data)
+
+
+def argument_text(word: str) -> str:
+    """Return an argument's text: `-` is the standard input, `@FILE` a file's content."""
+    if word != "-" and not word.startswith("@"):
+        return word
+    file = word.removeprefix("@")
+    text = decode_text(read_input(file, MAX_INPUT), input_name(file))
+    return text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
 
 
 def input_name(file: str) -> str:

@@ -24,7 +24,7 @@ COMMANDS = {
     "local": ("up", "check", "play"),
     "down": ("down",),
     "runs": ("run", "map", "runs", "show", "cancel"),
-    "records": ("get", "put", "cas", "delete", "history", "list", "watch"),
+    "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),
     "nodes": ("status", "workers", "operators", "drain", "top"),
     "data": ("backup", "restore", "data"),
     "start": ("init", "completion"),

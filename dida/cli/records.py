@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import click
 
 from dida.cli.connection import asks, system
-from dida.cli.inputs import TakesNumbers, TakesValues
+from dida.cli.inputs import TakesNumbers, TakesValues, argument_text
 from dida.cli.output import displayed, emit, warn
 from dida.errors import NO_SUCH_RECORD, DidaError, plain
 from dida.text import escape_controls
@@ -96,6 +97,60 @@ def cas(key: str, values: tuple[str, ...], version: Version | None, create: bool
             _refused(d, key, version, expected)
         else:
             _written(form, key, written, new)
+
+
+def _pair(word: str, usage: str) -> tuple[str, str]:
+    key, equals, value = word.partition("=")
+    if not equals:
+        raise click.UsageError(f"expected {usage}, got {word!r}")
+    return key, value
+
+
+def _add_once(members: dict[str, Any], key: str, value: object) -> None:
+    if members.setdefault(key, value) != value:
+        raise click.UsageError(f"{key!r} is given twice with different values: keep one")
+
+
+@click.command()
+@click.argument("json", required=False)
+@click.option("--check", multiple=True, metavar="KEY=VERSION", help="require this version; KEY= requires absence")
+@click.option("--write", multiple=True, metavar="KEY=VALUE", help="write this value")
+@click.option("--delete", multiple=True, metavar="KEY", help="delete this record")
+@asks
+def commit(
+    json: str | None,
+    check: tuple[str, ...],
+    write: tuple[str, ...],
+    delete: tuple[str, ...],
+    url: str | None,
+    form: str,
+) -> None:
+    """Change several records atomically (verb: commit).
+
+    Repeat the options, or give {"checks": {KEY: VERSION}, "writes": {KEY: VALUE}} as JSON, @FILE or standard input;
+    null means absent. If a check fails, nothing changes and the exit status is 1.
+    """
+    from dida.wire.commits import conflict_text, parse_transaction
+
+    if json is None:
+        json = "{}" if check or write or delete or sys.stdin.isatty() else "-"
+    given = parse_transaction(argument_text(json) or "{}")
+    for key, version in (_pair(word, "--check KEY=VERSION") for word in check):
+        _add_once(given.checks, key, None if version in ("", "null") else VERSION(version))
+    for word in write:
+        _add_once(given.writes, *_pair(word, "--write KEY=VALUE"))
+    for key in delete:
+        _add_once(given.writes, key, None)
+    if not given.checks and not given.writes:
+        raise click.UsageError("nothing to commit: give JSON, --check, --write or --delete")
+    with system(url) as d:
+        result = d.storage.commit(given.checks, given.writes)
+    if not result:
+        emit(form, {"stale": result.stale}, lambda page: [])
+        raise click.ClickException(conflict_text(result.stale))
+    versions = {key: str(result.versions.get(key) or "absent") for key in given.writes}
+    lines = [escape_controls(f"{key} {version}") for key, version in versions.items()]
+    emit(form, {"versions": result.versions}, lambda page: lines or ["all checks hold"], list(versions.values()))
 
 
 @click.command(cls=TakesNumbers)

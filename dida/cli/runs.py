@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING
 import click
 
 from dida.cli.connection import asks, system
-from dida.cli.inputs import TakesNumbers, input_name, read_input
+from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
 from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError
-from dida.text import decode_text
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -29,8 +28,6 @@ WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
-MAX_INPUT = 2**28
-"""Maximum size of an input file, in bytes."""
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 with_deadline = click.option(
@@ -39,15 +36,6 @@ with_deadline = click.option(
     metavar="SECONDS",
     help="fail a run that has not finished in this time, queueing included (default: the scheduler's limit)",
 )
-
-
-def _text(word: str) -> str:
-    """Return an input: `-` is the standard input, `@FILE` a file's content."""
-    if word != "-" and not word.startswith("@"):
-        return word
-    file = word.removeprefix("@")
-    text = decode_text(read_input(file, MAX_INPUT), input_name(file))
-    return text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
 
 
 def _chain(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], str]:
@@ -97,7 +85,7 @@ def run(
     """
     chain, application = _chain(operators, app)
     with system(url, deadline=STARTING if timeout is None else min(STARTING, max(1.0, timeout))) as d:
-        started = d.run(_text(input), chain, key, application, deadline)
+        started = d.run(argument_text(input), chain, key, application, deadline)
         if detach:
             emit(form, {"run": started.id}, lambda page: [started.id], [started.id])
             return

@@ -379,6 +379,10 @@ class CommitOperation(_Update[Committed]):
         super().__init__(replicas, seen, route_of(commit), ends, ids)
         self.commit = commit
         self.changes = bool(commit.writes)
+        self._renewed = commit.id is not None  # the caller's own id cannot be replaced
+
+    def _id(self) -> dict[str, Any]:
+        return super()._id() if self.commit.id is None else {"retry": True}
 
     def _patience(self, left: float) -> float:
         return max(3.0, left / 2)
@@ -523,7 +527,7 @@ def operation_of(
         return VersionsOperation(replicas, seen, request.key, ends)
     words = arguments_of(request, max_line)
     if isinstance(request, Commit):
-        return CommitOperation(replicas, seen, ends, Commit(*words[:2]), ids)
+        return CommitOperation(replicas, seen, ends, Commit(*words[:2], id=request.id), ids)
     if kind is Read:
         return ReadOperation(replicas, seen, words[0], ends, words[1])
     if kind is Write:

@@ -17,6 +17,7 @@ from dida.addresses import Address
 from dida.console import fields
 from dida.errors import UserError, shown
 from dida.versions import Version
+from dida.wire.commits import NewTransaction, parse_transaction
 
 
 @frozen
@@ -269,6 +270,14 @@ class CreateCommand(Command):
 
 
 @frozen
+class CommitCommand(Command):
+    usage: ClassVar[str] = "commit JSON"
+    about: ClassVar[str] = "change several records atomically if all version checks hold"
+    parsers = (parse_transaction,)
+    transaction: NewTransaction
+
+
+@frozen
 class DeleteCommand(Command):
     usage: ClassVar[str] = "delete KEY [VERSION]"
     about: ClassVar[str] = "delete a record; with VERSION, only if that is the newest"
@@ -375,6 +384,7 @@ COMMANDS: tuple[type[Command], ...] = (
     ReplaceCommand,
     CreateCommand,
     DeleteCommand,
+    CommitCommand,
     VersionsCommand,
     ListCommand,
     WatchCommand,

@@ -45,14 +45,15 @@ def _words(text: str) -> list[Word]:
     words = words_of(text)
     if not words:
         return words
+    if words[0].text.lower() == "commit" and len(words) > 1 and not words[1].written.startswith('"'):
+        start = words[1].start
+        json = text[start : _end_of_json(text, start)]
+        return [words[0], Word(start, json, json)]
     at = _TEXT_BEGINS.get(words[0].text.lower(), len(words))
     if at < len(words):
         start = words[at].start
-        if text[start] in "{[":
-            with suppress(ValueError, RecursionError):
-                end = JSONDecoder().raw_decode(text, start)[1]
-                if not text[end : end + 1].strip() and not literal_words(text, end):
-                    return words[:at] + literal_words(text[:end], start, comments=False)
+        if text[start] in "{[" and (end := _end_of_json(text, start)):
+            return words[:at] + literal_words(text[:end], start, comments=False)
         if words[-1].problem:
             return words[:at] + literal_words(text, start)
     elif words[-1].problem and words[0].text.lower() not in _UPDATES:  # never store a quoting mistake
@@ -60,6 +61,15 @@ def _words(text: str) -> list[Word]:
         if all(word.text.count('"') % 2 == 0 for word in literal) and not words[-1].written.count("\\"):
             return words[:-1] + literal
     return words
+
+
+def _end_of_json(text: str, start: int) -> int | None:
+    """Return where the JSON at `start` ends, if it is valid and at most a comment follows."""
+    with suppress(ValueError, RecursionError):
+        end = JSONDecoder().raw_decode(text, start)[1]
+        if not text[end : end + 1].strip() and not literal_words(text, end):
+            return end
+    return None
 
 
 def _parsed(words: Sequence[Word]) -> Command | None:

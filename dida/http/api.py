@@ -21,10 +21,12 @@ from dida.client.conversation import Call
 from dida.errors import BadRequest, DidaError
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, problem_response
+from dida.http.idempotency import commit_once
 from dida.http.relay import NodeLine, pass_line
 from dida.records import Record
 from dida.versions import Version
-from dida.wire.messages import Create, Delete, ListRecords, Read, Replace, Versions, Write
+from dida.wire.commits import NewTransaction, conflict_text
+from dida.wire.messages import Commit, Create, Delete, ListRecords, Read, Replace, Versions, Write
 from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ListRuns, Operators
 
 MAX_WAIT = 50.0
@@ -101,7 +103,7 @@ def _wait_of(headers: Mapping[str, str]) -> float:
 
 
 def _key_of(request: Exchange) -> str | None:
-    """Return the client's id for a run; each token has its own."""
+    """Return the client's idempotency key; each token has its own."""
     key = request.headers.get("idempotency-key")
     if key is None:
         return None
@@ -262,6 +264,22 @@ def _exists(status: int, key: str, record: Record) -> Response:
     return problem_response(status, "no", text, _etag(record.version), version=record.version, value=record.value)
 
 
+def commit_transaction(request: Exchange) -> Call[Response]:
+    commit, key = Commit(request.body.checks, request.body.writes), _key_of(request)
+    if key is None or not commit.writes:
+        result, repeated = (yield from request.talk.call(commit)), False
+    else:
+        result, repeated = yield from commit_once(request.talk, commit, key)
+    if result is None:
+        return problem_response(
+            422, errors.BAD_REQUEST, "this Idempotency-Key was used with another body: use a new key"
+        )
+    headers = {"Idempotent-Replayed": "true"} if repeated else {}
+    if not result:
+        return problem_response(CONFLICT, "no", conflict_text(result.stale), headers, stale=result.stale)
+    return Response(200, {"versions": result.versions}, headers)
+
+
 def list_records(request: Exchange) -> Call[Response]:
     query: RecordsQuery = request.query
     page = yield from request.talk.call(ListRecords(query.limit, query.cursor, query.prefix))
@@ -391,7 +409,26 @@ ROUTES = (
         statuses={200: "the version of the deletion", MOVED_ON: "version mismatch"},
         headers={"If-Match": ETAG, "If-None-Match": r"^\*$"},
     ),
-    Route("GET", "/v1/records/*/versions", "The kept versions, newest first.", list_versions, statuses={200: "they"}),
+    Route(
+        "GET",
+        "/v1/records/*/versions",
+        "The kept versions, newest first.",
+        list_versions,
+        statuses={200: "the versions"},
+    ),
+    Route(
+        "POST",
+        "/v1/transactions",
+        "Apply all `writes` if all `checks` hold. An `Idempotency-Key` makes retries safe.",
+        commit_transaction,
+        body=NewTransaction,
+        statuses={
+            200: "the new `versions`",
+            CONFLICT: "a check failed (code `no`, with the `stale` keys), or the outcome is not known",
+            422: "the idempotency key belongs to another transaction",
+        },
+        headers={"Idempotency-Key": r"^[!-~]{1,200}$"},
+    ),
     Route("GET", "/v1/nodes", "Every node and its state.", list_nodes, statuses={200: "the nodes"}),
     Route(
         "POST",
@@ -402,7 +439,9 @@ ROUTES = (
         statuses={200: "the reply, as a line"},
         open=True,
     ),
-    Route("GET", "/v1/workers", "The workers, as the scheduler sees them.", list_workers, statuses={200: "they"}),
+    Route(
+        "GET", "/v1/workers", "The workers, as the scheduler sees them.", list_workers, statuses={200: "the workers"}
+    ),
     Route("GET", "/v1/operators", "The operators that workers have.", list_operators, statuses={200: "the operators"}),
     Route(
         "GET",

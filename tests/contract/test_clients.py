@@ -228,7 +228,23 @@ def changes_are_watched(d: Any, other: Client) -> None:
     ]
 
 
+def transactions(d, other):
+    """A conflict runs the body again, and a refused commit names every stale key."""
+    first = d.storage.commit({}, {"t1": "0", "t2": None}).versions["t1"]
+
+    def increment(n):
+        if n == 0:
+            other.state.set("t1", 10)
+        return n + 1
+
+    assert d.storage.transact(lambda tx: tx.update("t1", int, increment)) == 11
+    refused = d.storage.commit({"t1": first, "t2": first, "t3": None}, {"t3": "x"})
+    assert not refused
+    assert refused.stale == {"t1": d.storage.read("t1").version, "t2": None}
+
+
 PROMISES = (
+    transactions,
     runs_end_with_an_outcome,
     a_client_sees_what_it_did,
     a_key_starts_one_run,

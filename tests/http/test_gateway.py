@@ -256,3 +256,22 @@ def test_run_deadline(port):
     body = {"input": "5", "operators": ["Sleeps"], "run_deadline": 0.2}
     assert "0.2 s" in ask(port, "POST", "/v1/runs", body, {"Prefer": "wait=10"})[1]["reason"]
     assert ask(port, "POST", "/v1/runs", {**body, "run_deadline": 0})[0] == 400
+
+
+def test_transactions(whole, port):
+    """A conflict names the stale keys. A retry with the same key gets the first reply, at any gateway."""
+    path, key = "/v1/transactions", {"Idempotency-Key": "transfer:1"}
+    body = {"checks": {"tx1": None}, "writes": {"tx1": "1", "tx2": "2"}}
+    status, first, headers = ask(port, "POST", path, body, key)
+    assert (status, list(first["versions"]), "Idempotent-Replayed" in headers) == (200, ["tx1", "tx2"], False)
+    second, second_port = whole.start_gateway()
+    try:
+        status, again, headers = ask(second_port, "POST", path, body, key)
+    finally:
+        second.end()
+    assert (status, again, headers["Idempotent-Replayed"]) == (200, first, "true")
+    assert ask(port, "POST", path, {"writes": {"tx1": "3", "tx2": "2"}}, key)[0] == 422
+    for bad in ({"check": {}}, {"checks": {"a": "x"}}, {"writes": {"a": 1}}, {"writes": dict.fromkeys(range(101))}):
+        assert ask(port, "POST", path, bad)[0] == 400
+    status, refused, _ = ask(port, "POST", path, body)
+    assert (status, refused["code"], refused["stale"]) == (409, "no", {"tx1": first["versions"]["tx1"]})

@@ -16,7 +16,7 @@ from dida.puppetmaster.commands.expectations import Expect, ExpectRun
 from dida.puppetmaster.commands.nodes import Crash, Pause, Restart, Resume, Slow, StartNode, Stop
 from dida.puppetmaster.commands.others import Debug, Help, Quit, Wait
 from dida.puppetmaster.commands.queries import ListGlobal, ListRuns, ListServer, Status
-from dida.puppetmaster.commands.records import List, Populate, Read, Unwatch, Update, Versions, Watch
+from dida.puppetmaster.commands.records import Commit, List, Populate, Read, Unwatch, Update, Versions, Watch
 from dida.puppetmaster.commands.runs import Cancel, Client, Map, Run, Show
 
 ACTIONS: dict[type[Command], type[Action[Any]]] = {
@@ -40,6 +40,7 @@ ACTIONS: dict[type[Command], type[Action[Any]]] = {
     commands.ReplaceCommand: Update,
     commands.CreateCommand: Update,
     commands.DeleteCommand: Update,
+    commands.CommitCommand: Commit,
     commands.VersionsCommand: Versions,
     commands.ListCommand: List,
     commands.WatchCommand: Watch,

@@ -20,6 +20,7 @@ from dida.puppetmaster.files import read_file
 from dida.puppetmaster.populate import populate
 from dida.puppetmaster.script_state import ScriptState
 from dida.wire import messages
+from dida.wire.commits import conflict_text
 
 ACCESS_TIME = 10.0
 """Time-out for one access to a record, in seconds."""
@@ -107,6 +108,19 @@ class Update(_OnRecords[commands.Command]):
         except NoSuchRecord:
             found = f"there is no record {key}"
         context.say(printable(f"refused  {found}: nothing was changed"))
+
+
+class Commit(_OnRecords[commands.CommitCommand]):
+    """`commit`. As with other updates, a refusal does not count as a failure."""
+
+    async def run(self, context: Context) -> None:
+        given = self.command.transaction
+        result = await _call(context, messages.Commit(given.checks, given.writes))
+        if result:
+            versions = ", ".join(f"{key} {version or 'absent'}" for key, version in result.versions.items())
+            context.say(printable(f"committed {versions or 'nothing: all checks hold'}"))
+        else:
+            context.say(printable(f"refused  {conflict_text(result.stale)}"))
 
 
 class Versions(_OnRecords[commands.VersionsCommand]):

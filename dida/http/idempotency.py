@@ -1,0 +1,36 @@
+"""Commits under an `Idempotency-Key`, at whichever gateway they arrive.
+
+The key becomes the commit's update id, so the storage answers a retry with the first reply. It would also do so for a
+different body. To detect that, a probe goes first: a commit that is always refused, because it checks the version of an
+absent record named after the body. The remembered refusal names the first body, and no record is written.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from secrets import token_hex
+
+from msgspec.structs import replace
+
+from dida.chains.journal import commit_text
+from dida.client.conversation import Call, Conversation
+from dida.records import Committed
+from dida.versions import Version
+from dida.wire.messages import Commit
+
+
+def commit_once(talk: Conversation, commit: Commit, key: str) -> Call[tuple[Committed | None, bool]]:
+    """Return the result, or None if the key belongs to another commit; and whether the key was used before.
+
+    Each storage group remembers its own keys.
+    """
+    if talk.nodes.replicas.unknown:
+        yield from talk.find()
+    id, body = (sha256(text.encode()).hexdigest() for text in (key, commit_text(commit)))
+    groups, marker = talk.nodes.replicas.groups, body + token_hex(8)
+    while len(groups) > 1 and groups.of_key(marker) != groups.of_key(min(commit.writes)):
+        marker = body + token_hex(8)
+    (first,) = (yield from talk.call(Commit({marker: Version(1, 1)}, {marker: None}, id=f"probe-{id}"))).stale
+    if not first.startswith(body):
+        return None, True
+    return (yield from talk.call(replace(commit, id=f"http-{id}"))), first != marker

@@ -1,0 +1,36 @@
+"""A commit as users write it on the command line, in the console and over HTTP."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from dida.errors import BadRequest, UserError, shown
+from dida.versions import Version
+from dida.wire.grammar import structure
+
+EXAMPLE = '{"checks": {"a": "4.1", "b": null}, "writes": {"a": "1", "c": null}}'
+
+
+class NewTransaction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """All `writes` (null deletes) are applied if every key of `checks` has that version (null: is absent)."""
+
+    checks: dict[str, Version | None] = {}
+    writes: dict[str, str | None] = {}
+
+
+def parse_transaction(text: str) -> NewTransaction:
+    """Parse JSON, or raise UserError."""
+    try:
+        return structure(msgspec.json.decode(text), NewTransaction, "invalid commit")
+    except BadRequest as problem:
+        raise UserError(f"{problem.words[0]}: write it like {EXAMPLE}") from None
+    except (ValueError, RecursionError) as problem:
+        raise UserError(f"invalid commit: {problem}: write it like {EXAMPLE}") from None
+
+
+def conflict_text(stale: Mapping[str, Version | None]) -> str:
+    """Explain a refused commit."""
+    found = (f"{shown(key)} is {f'at version {version}' if version else 'absent'}" for key, version in stale.items())
+    return f"{', '.join(found)}: nothing was changed"

@@ -1,0 +1,193 @@
+"""Transactions and atomic steps, on real nodes and in memory."""
+
+import json
+import shutil
+from contextlib import contextmanager
+from uuid import uuid4
+
+import pytest
+from click.testing import CliRunner
+from twisted.internet.defer import CancelledError, Deferred
+
+import dida
+from dida.cli.main import main
+from dida.console.script import parse_command
+from dida.testing import MemoryStorage, every_crash, local_client
+from dida.testing.memory import MemoryClient
+from tests.functions import bank
+from tests.support.whole import Whole
+
+real_only = pytest.mark.system
+MOVES = [
+    *(bank.plain, bank.plain_async, bank.plain_isolated),
+    *(bank.atomic, bank.atomic_async, bank.atomic_twisted, bank.atomic_isolated),
+]
+
+
+@contextmanager
+def running(folder, *storage):
+    whole = Whole(folder, storage=storage)
+    try:
+        shutil.copy(bank.__file__, folder / "operators")
+        yield f"localhost:{whole.port}"
+    finally:
+        whole.end()
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("whole")) as url:
+        yield url
+
+
+@pytest.fixture(params=["local", pytest.param("real", marks=real_only)])
+def d(request):
+    with dida.connect(request.getfixturevalue("url")) if request.param == "real" else local_client() as client:
+        yield client
+
+
+@pytest.fixture
+def at():
+    return uuid4().hex
+
+
+def balances(storage, at=""):
+    return storage.transact(lambda tx: [tx.get(at + key, int, default=0) for key in "ab"])
+
+
+def others_move(storage):
+    """Move often enough to discard every version seen so far."""
+    for _ in range(12):
+        storage.transact(lambda tx: bank.move(tx, ""))
+
+
+@pytest.mark.parametrize("move", MOVES)
+def test_concurrent_steps_each_move_once(d, at, move):
+    runs = [d.run(at, [move, move, bank.audit]) for _ in range(4)]
+    assert [run.result().output for run in runs] == ["0"] * 4
+    assert balances(d.storage, at) == [-8, 8]
+
+
+@pytest.mark.parametrize("zombie", [False, True])
+@pytest.mark.parametrize("move", [*MOVES, bank.erratic])
+def test_every_crash(move, zombie):
+    chain = [bank.audit, move, move, bank.audit]
+    for run in every_crash(chain, "", {"a": "0"}, meanwhile=others_move, zombie=zombie):
+        assert (run.output, balances(run.storage)) == ("0", [-14, 14]), run.crash
+        assert move is not bank.erratic or run.steps[2].output == run.storage.values["token"]
+
+
+def test_stop_commits(d, at):
+    assert d.run(at, [bank.stops, bank.atomic]).result().output == "[1]"
+    assert balances(d.storage, at) == [-1, 1]
+    for run in every_crash([bank.stops, bank.atomic]):
+        assert (run.output, balances(run.storage)) == ("[1]", [-1, 1])
+
+
+@pytest.mark.parametrize(("step", "text"), [(bank.raises, "ValueError: 1"), (bank.bypasses, "use ctx.state")])
+def test_a_failed_step_changes_nothing(d, at, step, text):
+    assert text in d.run(at, [step]).outcome().reason
+    assert balances(d.storage, at) == [0, 0]
+
+
+def test_limits(d, at):
+    for count, value, text in ((101, "1", "at most 100"), (3, "x" * 400_000, "line-too-long"), (1, "\ud800", "")):
+        with pytest.raises(dida.Error, match=text or None):
+            d.storage.commit({}, {f"{at}{n}": value for n in range(count)})
+    assert d.state.get(f"{at}0", default=None) is None
+    assert d.call(bank.long_output, 100_000) == '"' * 100_000
+    assert "atomic step" in d.submit(bank.long_output, 200_000).outcome().reason
+
+
+@pytest.mark.parametrize("conflicts", [1, 3])
+def test_an_exception_caused_by_mixed_state_is_a_conflict(conflicts):
+    storage, tries = MemoryStorage(), []
+
+    def body(tx):
+        tries.append(a := tx.get("a", int, default=0))
+        if len(tries) <= conflicts:
+            others_move(storage)
+        assert a + tx.get("b", int) == 0
+        return a
+
+    assert storage.transact(body) == -12 * conflicts
+
+
+def test_conflicts_end_at_the_deadline():
+    storage = MemoryStorage()
+    with pytest.raises(dida.Error, match="conflicts, last on 'a'"):
+        storage.transact(lambda tx: (bank.move(tx, ""), storage.write("a", "0")))
+    assert storage.values == {"a": "0"}
+
+
+def test_cancelling_is_not_a_conflict():
+    storage = MemoryStorage()
+    client = MemoryClient(storage)
+
+    async def body(tx):
+        if await bank.move_async(tx, "") == 1:
+            await Deferred()
+
+    client.call = lambda request: Deferred.fromCoroutine(dida.functions.state.awaitable(storage.call)(request))
+    work = Deferred.fromCoroutine(client.transact(body))
+    others_move(storage)
+    work.cancel()
+    with pytest.raises(CancelledError):
+        client.result(work)
+    assert balances(storage) == [-12, 12]
+
+
+@real_only
+def test_a_step_that_commits_and_then_times_out_succeeds(url, at):
+    with dida.connect(url) as d:
+        assert d.run(at, [bank.atomic, bank.stalls, bank.atomic]).result().output == "3"
+        assert balances(d.storage, at) == [-3, 3]
+
+
+@real_only
+def test_a_step_that_fails_by_timeout_never_commits_later(tmp_path):
+    with running(tmp_path, "--gossip-delay", "600") as url, dida.connect(url) as d:
+        d.storage.commit({}, {"a": "0"})
+        assert "0.1 s" in d.run("", [bank.late]).outcome().reason
+        failed = d.run("", [bank.hurried]).outcome().reason  # its commit is in flight at the timeout
+        assert balances(d.storage) == ([0, 0] if failed else [-1, 1])
+
+
+@real_only
+def test_two_groups(tmp_path):
+    keys = list("abcdefgh")
+    with running(tmp_path, "--replication-factor", "1") as url, dida.connect(url) as d:
+        with pytest.raises(dida.Error, match="must be in one group"):
+            d.storage.commit({}, dict.fromkeys(keys, "5"))
+        assert d.call(bank.both_groups, keys * 2) == [1] * 8 + [2] * 8
+
+
+@real_only
+def test_the_command_line(url, tmp_path):
+    def commit(*words, input=None):
+        return CliRunner().invoke(main, ["commit", *words, "--url", url, "-o", "json"], input=input)
+
+    versions = json.loads(commit("--check", "x=", "--write", "x=a=b", "--write", "y=").stdout)["versions"]
+    (tmp_path / "f").write_text(text := '{"checks": {"x": null, "y": null}, "writes": {"z": "1"}}')
+    for done in (commit(text), commit(f"@{tmp_path}/f"), commit("-", input=text), commit(input=text)):
+        assert (done.exit_code, json.loads(done.stdout)) == (1, {"stale": versions})
+    for bad in (
+        "",
+        "{",
+        "[]",
+        '{"check":{}}',
+        '{"writes":{"x":1}}',
+        "--write x",
+        "--check x=y",
+        "--write x=1 --delete x",
+    ):
+        assert commit(*bad.split()).exit_code == 2, bad
+    assert commit("--check", f"x={versions['x']}", "--delete", "y").exit_code == 0
+    with dida.connect(url) as d:
+        assert d.storage.transact(lambda tx: [tx.get(key, str, default=None) for key in "xyz"]) == ["a=b", None, None]
+
+
+def test_the_console_keeps_json_as_written():
+    assert parse_command('commit {"writes": {"a": "x  # y"}} # why').transaction.writes == {"a": "x  # y"}
+    with pytest.raises(dida.Error, match="invalid commit"):
+        parse_command('commit {"writes": {"a": "x"}} more')
