@@ -22,7 +22,7 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-SCENARIOS := smoke torture partition hosts chains orders disks blackouts stops rolling clocks endurance soak runs
+SCENARIOS := smoke torture partition hosts chains orders bank upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
@@ -97,6 +97,8 @@ chaos:
 	$(say) "hosts" "isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)"
 	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
 	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
+	$(say) "bank" "transfer among 10 accounts while the coordinator, workers and all nodes are killed"
+	$(say) "upgrade" "upgrade the previous release node by node under load (needs the git history)"
 	$(say) "disks" "restart from disk, and run with corrupt, slow, full or missing disks"
 	$(say) "blackouts" "kill five storage nodes at once under load; BLACKOUTS=20"
 	$(say) "stops" "stop three storage nodes and restart them in every order (6 minutes)"
@@ -178,6 +180,12 @@ ROUNDS ?= 50
 orders: $(READY)
 	@DIDA_ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/system/test_orders.py
 
+bank: $(READY)
+	@$(BIN)/python -m tools.bank crashes
+
+upgrade: $(READY)
+	@$(BIN)/python -m tools.bank upgrade
+
 rolling: $(READY)
 	@$(BIN)/python -m tools.rolling --nodes 5 --workers 3 --turns 10
 
@@ -212,7 +220,8 @@ wheel:
 	@rm -rf build/lib build/installed dist/*.whl
 	@"$(PYTHON)" -m pip wheel -qq --disable-pip-version-check --no-deps --wheel-dir dist .
 	@"$(PYTHON)" -m venv build/installed
-	@build/installed/bin/python -m pip install -qq --disable-pip-version-check dist/*.whl
+	@build/installed/bin/python -m pip install -qq --disable-pip-version-check dist/*.whl pytest
+	@cd build/installed && bin/dida init hello > /dev/null && cd hello && ../bin/pytest -q -c /dev/null --rootdir . --confcutdir .
 	@cd build/installed && bin/twistd -n puppetmaster < "$$(echo lib/python*/site-packages/dida/stock/pmscripts/baseline)"
 	@printf '%-10s %s\n' "wheel" dist/*.whl
 

@@ -390,6 +390,11 @@ class CommitOperation(_Update[Committed]):
     def _request(self, deadline: float) -> Request:
         return replace(self.commit, after=self.seen.after, deadline=deadline, **(self._id() if self.changes else {}))
 
+    def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[Committed] | None:
+        if problem.code == errors.UNKNOWN_VERB:
+            raise errors.BadRequest(f"commit needs transaction support on every storage node: upgrade {member.id}")
+        return super()._on_error(member, problem)
+
     def _result(self, reply: Ok | No) -> Committed:
         result = structure(reply.object, Committed)
         if isinstance(reply, No) and result:

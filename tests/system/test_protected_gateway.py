@@ -80,6 +80,8 @@ def test_who_may_do_what(system: System) -> None:
     assert system.ask(f"GET /v1/records?token={system.viewer}")[0] == 401
     assert [system.ask("GET /v1/records", token)[0] for token in shown] == [401, 401, 200, 200]
     assert [system.ask("PUT /v1/records/13", token, {"value": "2"})[0] for token in shown] == [401, 401, 403, 200]
+    commit = {"writes": {"14": "2"}}
+    assert [system.ask("POST /v1/transactions", token, commit)[0] for token in shown] == [401, 401, 403, 200]
     relayed = {"node": system.nodes()["sc1"]["url"], "line": 'run 13 IncrementOperator {"wait": 10}'}
     assert [system.ask("POST /v1/lines", token, relayed)[0] for token in shown] == [401, 401, 403, 200]
     with connect(system.gateway, tls=str(system.folder / ".dida/tls"), token=system.runner) as client:
