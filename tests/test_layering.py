@@ -16,18 +16,26 @@ import pytest
 ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*ROOT.glob("dida/**/*.py"), *ROOT.glob("operators/*.py"), *ROOT.glob("twisted/plugins/*.py")])
 
-CORE_MAY_USE = {"attrs", "mmh3", "msgspec", "sortedcontainers", "zope"}
+CORE_MAY_USE = {"attrs", "cronsim", "mmh3", "msgspec", "sortedcontainers", "zope"}
 CONSOLE_MAY_USE = {"wcwidth"}
 CORE_MAY_NOT_USE = {"asyncio", "datetime", "logging", "secrets", "select", "socket", "subprocess", "threading", "uuid"}
 CLOCKS = {"time", "datetime"}
 CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
-TIME_OF_DAY = {"dida.cli.runs", "dida.scheduler.admission", "dida.services.storage", "dida.worker.server.driver"}
+TIME_OF_DAY = {
+    "dida.cli.runs",
+    "dida.scheduler.node",
+    "dida.scheduler.admission",
+    "dida.services.storage",
+    "dida.worker.server.driver",
+}
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
 DATES = {
     "dida.functions.context",
+    "dida.client.calls",
+    "dida.ledger.calendar",
     "dida.cli.protect",
     "dida.security.authority",
     "dida.security.credentials",
@@ -42,7 +50,7 @@ def name_of(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-PURE = ("chains", "console", "replication", "simulate", "wire")
+PURE = ("chains", "console", "ledger", "replication", "simulate", "wire")
 """The packages of `dida` that only compute; so do the modules that lie in `dida` itself, the values."""
 
 
@@ -109,6 +117,7 @@ def test_the_core_is_pure() -> None:
 
     def rule(importer, tree):
         may_use = CORE_MAY_USE | (CONSOLE_MAY_USE if importer.startswith("dida.console") else set())
+        may_use |= {"datetime"} if importer in DATES else set()
         for module, name in imports(tree):
             package = module.partition(".")[0]
             assert package in may_use | {"dida"} | sys.stdlib_module_names - CORE_MAY_NOT_USE, module

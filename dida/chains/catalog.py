@@ -36,6 +36,8 @@ class Catalog:
 
     def __init__(self) -> None:
         self._lists: dict[str, _List] = {}
+        self.threads: dict[str, int] = {}
+        """Of the workers that can execute durable steps; older releases do not announce theirs."""
 
     def on_list(
         self,
@@ -60,6 +62,10 @@ class Catalog:
         """Return the workers that are not known to lack the operator."""
         lacking = {id for id in workers if (known := self._lists.get(id)) and operator not in known.classes}
         return {id: place for id, place in workers.items() if id not in lacking} if lacking else workers
+
+    def modern(self, workers: Places) -> Places:
+        """Return the workers that can execute durable steps."""
+        return {id: place for id, place in workers.items() if id in self.threads}
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:
         """Return True if each operator is known to be at one of the workers."""

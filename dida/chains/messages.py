@@ -8,9 +8,10 @@ import msgspec
 from msgspec.structs import replace
 
 from dida import errors
-from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position
+from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
 from dida.permissions import Permission
 from dida.wire import messages
+from dida.wire.durable import DURABLE
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.runs import Cancel, Changes, ClientId, Drain, ListOperators, ListRuns, ListWorkers, Result, Run
 
@@ -28,6 +29,26 @@ Reason = Annotated[str, msgspec.Meta(max_length=4000)]
 
 
 # --- what travels along a chain -----------------------------------------------------------------
+
+
+class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """The durable run of which a one-step run, its child, executes a step (`dida.ledger.children`)."""
+
+    run: Name
+    term: int
+    """Of the leader that launched the child."""
+    position: Position = 0
+    previous: str = ""
+    """The output of the step before."""
+    limited: bool = False
+    """True if its queue has a rate, so that each further attempt needs a `permit`."""
+    updates: Counter = 0
+    """How many updates the journal must have: this is a retry of a step that failed after making them."""
+
+
+def is_child(run: str) -> bool:
+    """Return True for the id of a child."""
+    return "~" in run
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -79,6 +100,9 @@ class Execute(Request, frozen=True, kw_only=True):
     """If not 0, `chain` has only the steps from this position to `next` (`dida.chains.worker.deltas`)."""
     chain_bytes: Counter = 0
     """An upper limit for the encoded length of a long chain; 0: not measured."""
+    parent: Parent | None = None
+    code: LifeName = ""
+    """The deployment that the run is pinned to; empty: the worker's own folder."""
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size
@@ -97,7 +121,18 @@ class Execute(Request, frozen=True, kw_only=True):
     @property
     def previous_output(self) -> str:
         """The output of the previous operator; the empty string for the first one."""
-        return self.chain[self.next - 1].output if self.next else ""
+        return self.chain[self.next - 1].output if self.next else self.parent.previous if self.parent else ""
+
+    @property
+    def place(self) -> tuple[str, int]:
+        """The run and the step's position, as users know them."""
+        return (self.parent.run, self.parent.position) if self.parent else (self.meta.run, self.next)
+
+    def step_meta(self) -> StepMeta:
+        """Return the meta record for the step's operator."""
+        meta = self.meta.of_step(self.next)
+        meta.run, meta.position = self.place
+        return meta
 
     def began_in(self, life: str) -> bool:
         """Return True if that incarnation of a scheduler started the run."""
@@ -232,6 +267,8 @@ class Ended(Request, frozen=True, kw_only=True):
     """Age of the report in seconds: it may be sent much later, to another scheduler."""
     printed: str = ""
     """What the last operator has printed."""
+    stop: bool = False
+    """True if a child has ended its parent's chain early."""
     permission: ClassVar[Permission] = Permission.NODE
 
     @property
@@ -266,6 +303,10 @@ class Failed(Request, frozen=True, kw_only=True):
     """What the failed operator has printed."""
     traceback: str = ""
     """Of what it has raised."""
+    error: tuple[str, str] | None = None
+    """The type's name and the message of that, from a child."""
+    settled: bool = False
+    """True if all storage calls of the step were answered, so that `mark` counts all its updates."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -289,6 +330,13 @@ class Holding(Request, frozen=True):
     steps: tuple[tuple[Name, Seconds, bool], ...] = ()
     progress: tuple[tuple[Name, Position, int | float, int | float | None], ...] = ()
     """What operators have reported: run, position, done, total."""
+    permission: ClassVar[Permission] = Permission.NODE
+
+
+class Permit(Request, frozen=True):
+    usage: ClassVar[str] = "permit RUN"
+    about: ClassVar[str] = "from a worker: ok SECONDS until the rate of the run's queue allows another attempt"
+    run: Name
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -325,6 +373,7 @@ SCHEDULER = (
     ListRuns,
     Changes,
     Cancel,
+    *DURABLE,
     ListWorkers,
     AddWorker,
     Register,
@@ -337,6 +386,7 @@ SCHEDULER = (
     Failed,
     Leaving,
     Holding,
+    Permit,
     Adopt,
     Several,
 )
@@ -358,6 +408,10 @@ class ReportTo(Request, frozen=True):
     url: str
     life: str = ""
     """The end of the ids of the runs that this incarnation of the scheduler has started."""
+    term: int = 0
+    """If not 0, the scheduler leads in that term."""
+    aliases: tuple[str, ...] = ()
+    """The URLs of earlier leaders, whose runs it takes over."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

@@ -6,7 +6,7 @@ from dida.chains.catalog import Places
 from dida.chains.messages import Adopt, Completed, Ended, Failed, Holding, Reassign, Returned, Superseded
 from dida.chains.run_record import Carried, RunRecord
 from dida.chains.runs import Runs
-from dida.wire.messages import Epoch, Ok, Request
+from dida.wire.messages import FIRST, Epoch, Ok, Request
 
 
 def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
@@ -43,8 +43,13 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     """End a run with an outcome that counts in `epoch`. Return None if it was superseded."""
     if isinstance(it, Ended):
         runs.on_printed(it.run, len(it.chain) - 1, it.printed)
+        runs[it.run].stopped = it.stop
         return runs.on_ended(it.run, it.chain, it.after, now, it.ago, epoch)
     runs.on_printed(it.run, it.position, it.printed, it.traceback)
-    return runs.on_failed(
+    run = runs.on_failed(
         it.run, it.reason, now, it.position, it.chain, it.after, it.round, it.attempt, it.ago, it.lost, epoch
     )
+    if run is not None:
+        before = it.chain[-1].mark.updates if it.chain else 0
+        run.error, run.untouched = it.error, epoch == FIRST and it.settled and it.mark.updates == before
+    return run

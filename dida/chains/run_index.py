@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from heapq import merge
 from itertools import dropwhile
+from typing import Protocol
 
 from dida.chains.kept_run import KeptRun, restored
+from dida.chains.messages import is_child
 from dida.chains.run_ids import RunIds
 from dida.chains.run_record import RunRecord, summary
 from dida.errors import NO_SUCH_RUN, DidaError
@@ -15,6 +18,16 @@ MAX_BYTES = 2**28
 """Memory limit for the outcomes of ended runs, in bytes, however few they are."""
 MAX_LOOKED = 10_000
 """The most runs that are looked at for one page of a list."""
+
+
+class DurableRuns(Protocol):
+    """Snapshots of the runs in the ledger."""
+
+    def get(self, name: str, detail: bool = False) -> RunRecord | None:
+        """Return the run with that id or short id."""
+
+    def newest_first(self, first: RunRecord | None, wanted: ListRuns | None) -> Iterator[RunRecord]:
+        """Return those that are no newer than `first`; it may leave out some that are not `wanted`."""
 
 
 class RunIndex:
@@ -30,6 +43,9 @@ class RunIndex:
         self._all: dict[str, RunRecord] = {}
         self._going_on: dict[str, RunRecord] = {}
         self._ended: dict[str, RunRecord] = {}
+        self.durable: DurableRuns | None = None
+        self.children: dict[str, RunRecord] = {}
+        """The open runs that execute steps of durable ones. Clients do not see them, and they take no room."""
         self._bytes = 0
         """About the memory that the ended runs take."""
 
@@ -39,6 +55,25 @@ class RunIndex:
         if run is None:
             raise DidaError(NO_SUCH_RUN, id)
         return run
+
+    def shown(self, name: str, detail: bool = False) -> RunRecord | None:
+        """Return the plain or durable run that a client means."""
+        if name in self._all and not is_child(name):
+            return self._all[name]
+        plain = self._all.get(f"{name}-{self.life}") or self.ids.in_short(name)
+        durable = self.durable.get(name, detail) if self.durable else None
+        return max(filter(None, (plain, durable)), key=lambda run: run.start, default=None)
+
+    def add_waiting(self, run: RunRecord) -> None:
+        """Add a child that no worker has yet."""
+        self._all[run.id] = self._going_on[run.id] = self.children[run.id] = run
+
+    def remove(self, run: RunRecord) -> None:
+        """Forget a run that has ended here and goes on elsewhere."""
+        if self._ended.pop(run.id, None):
+            del self._all[run.id]
+            self.ids.release(run)
+            self._bytes -= run.bytes
 
     def __contains__(self, id: str) -> bool:
         """Return True if the run with that whole id is known."""
@@ -53,10 +88,14 @@ class RunIndex:
 
     def newest_first(self) -> Iterator[RunRecord]:
         """Return all known runs, newest first."""
-        return reversed(self._all.values())
+        return (run for run in reversed(self._all.values()) if run.parent is None)
 
     def page(
-        self, wanted: Callable[[RunRecord], bool], limit: int, first: RunRecord | None = None
+        self,
+        wanted: Callable[[RunRecord], bool],
+        limit: int,
+        first: RunRecord | None = None,
+        hint: ListRuns | None = None,
     ) -> tuple[list[RunRecord], RunRecord | None]:
         """Return the newest `limit` of the `wanted` runs, from `first` on, and the first run of the next page.
 
@@ -64,8 +103,11 @@ class RunIndex:
         """
         found: list[RunRecord] = []
         runs = self.newest_first()
-        if first is not None:
-            runs = dropwhile(lambda run: run is not first, runs)
+        if first is not None:  # among runs of the same millisecond, plain ones come first
+            runs = dropwhile(lambda run: run.start >= first.start if first.more else run is not first, runs)
+        if self.durable is not None:
+            others = self.durable.newest_first(first, hint)
+            runs = merge(runs, others, key=lambda run: -run.start)
         for looked, run in enumerate(runs):
             if looked == self.max_looked:
                 return found, run
@@ -78,7 +120,7 @@ class RunIndex:
     @property
     def going_on(self) -> int:
         """The number of runs that have not ended."""
-        return len(self._going_on)
+        return len(self._going_on) - len(self.children)
 
     @property
     def open(self) -> Collection[RunRecord]:
@@ -88,7 +130,7 @@ class RunIndex:
     @property
     def full(self) -> bool:
         """True while so many runs go on that there is no room for another one."""
-        return len(self._all) >= self.keep and not self._ended
+        return len(self._all) - len(self.children) >= self.keep and not self._ended
 
     def restore(self, kept: KeptRun, now: float) -> None:
         """Take a run of an earlier incarnation of the scheduler as it was kept on disk."""
@@ -104,10 +146,10 @@ class RunIndex:
     @property
     def waiting(self) -> list[RunRecord]:
         """The runs that are known from the disk, and that no worker has reported."""
-        return [run for run in self._going_on.values() if run.waits]
+        return [run for run in self._going_on.values() if run.waits and run.parent is None]
 
     def _make_room(self) -> None:
-        while self._ended and (len(self._all) > self.keep or self._bytes > self.max_bytes):
+        while self._ended and (len(self._all) - len(self.children) > self.keep or self._bytes > self.max_bytes):
             oldest = self._ended.pop(next(iter(self._ended)))
             del self._all[oldest.id]
             self.ids.drop(oldest)
@@ -116,6 +158,9 @@ class RunIndex:
 
     def _retire(self, run: RunRecord) -> None:
         del self._going_on[run.id]
+        if self.children.pop(run.id, None):
+            del self._all[run.id]
+            return
         self._ended[run.id] = run
         self._bytes += run.bytes
 
@@ -125,13 +170,15 @@ class RunIndex:
         def wanted(run: RunRecord) -> bool:
             return (
                 request.state in (None, run.state)
+                and request.phase in (None, run.phase)
+                and request.queue in (None, run.more.get("queue"))
                 and request.application in (None, run.application)
                 and (request.since is None or run.start >= request.since)
                 and (request.record is None or bool(run.wrote(request.record)))
                 and (request.operator is None or any(step.operator == request.operator for step in run.chain))
             )
 
-        found, following = self.page(wanted, request.limit, first)
+        found, following = self.page(wanted, request.limit, first, request)
         key = request.record
         shown = [summary(run) | ({"wrote": run.wrote(key)} if key is not None else {}) for run in found]
         return {"runs": shown, "dropped": self.dropped} | ({"next": following.id} if following is not None else {})

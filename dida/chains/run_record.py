@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from attrs import define, field
 
-from dida.chains.messages import Completed, Execute
+from dida.chains.messages import Completed, Execute, Parent
 from dida.chains.records import Assignment, KnownValue, Step, steps
 from dida.timestamps import Timestamp
 from dida.versions import Version
@@ -126,6 +127,17 @@ class RunRecord:
     """True while it is known from the disk alone: it is started again if no worker reports it."""
     unsaved: bool = False
     """True while its end is not on disk yet: until then nobody may hear of it."""
+    parent: Parent | None = None
+    code: str = ""
+    """The deployment that it is pinned to."""
+    stopped: bool = False
+    """True if an operator ended it early."""
+    error: tuple[str, str] | None = None
+    """The type's name and the message of the exception that failed it."""
+    untouched: bool = False
+    """True if its failed step is known to have changed no record."""
+    more: Mapping[str, Any] = MappingProxyType({})
+    """Further members of replies, if it is the snapshot of a durable run."""
     _first_open: int = 0
     """All steps before this position are confirmed."""
 
@@ -171,6 +183,8 @@ class RunRecord:
     @property
     def phase(self) -> str:
         """Its state in more detail."""
+        if self.more:
+            return str(self.more["phase"])
         if self.state == GOING_ON or self.unsaved:
             return "queued" if self.waits or (self.queued is not None and self.queued is self.current) else "running"
         return final_phase(self.state, self.reason)
@@ -234,9 +248,9 @@ def _told(step: Step) -> dict[str, object]:
 
 
 def _named(run: RunRecord) -> dict[str, object]:
-    """What its client has named."""
-    names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent}
-    return {member: name for member, name in names.items() if name}
+    """What its client has named, and what only some runs have."""
+    names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
+    return {**{member: name for member, name in names.items() if name}, **run.more}
 
 
 def summary(run: RunRecord) -> dict[str, object]:
@@ -282,6 +296,8 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
     }
     if detail:
         members |= {"start": run.start, "phase": run.phase}
+    if detail and run.state != DONE:
+        members["remaining"] = [step.operator for step in run.chain if step.position not in run.confirmed]
     if detail and run.values:
         members["values"] = [[key, version, value] for (key, version), value in run.values.items()]
     if run.state == GOING_ON and run.reported is not None and run.reported[0] not in run.confirmed:

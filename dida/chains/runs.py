@@ -73,12 +73,25 @@ class Runs(RunIndex):
     def begin_again(self, run: RunRecord, workers: Places, now: float) -> None:
         """Start a waiting run as a new execution, which gets what the storage has of the one before."""
         first = len(run.confirmed)
+        workers = self.eligible(run, workers)
         run.chain[first:], run.why = self._route([step.operator for step in run.chain[first:]], workers, first)
         run.started = run.progress = now
         if run.flexible:
             run.limit, run.ends = self.deadline, now + self.deadline
         run.waits = False
-        self.anew(run)
+        if run.parent and run.sealed:  # nobody can have begun it
+            self._turn(run)
+        else:
+            self.anew(run)
+
+    def eligible(self, run: RunRecord, workers: Places) -> Places:
+        """Return the workers whose release understands the run's requests."""
+        return self.catalog.modern(workers) if run.parent or run.code else workers
+
+    def can_begin(self, run: RunRecord, workers: Places) -> bool:
+        """Return True if workers are known to have the remaining operators of a waiting run."""
+        operators = [step.operator for step in run.chain[len(run.confirmed) :]]
+        return self.catalog.all_found(operators, self.eligible(run, workers))
 
     def _route(
         self, operators: Sequence[str], workers: Places, first: int = 0
@@ -149,6 +162,8 @@ class Runs(RunIndex):
         """
         id = request.meta.run
         kept = self._all.get(id)
+        if request.parent and (kept is None or request.epoch < kept.epoch):
+            return None  # the ledger alone says which children exist
         if kept is not None and kept.waits:
             del self._all[id], self._going_on[id]
             self.ids.release(kept)
@@ -182,7 +197,9 @@ class Runs(RunIndex):
             client_id=named,
             application=request.application,
             traceparent=request.meta.traceparent,
-            life=request.life,
+            life=self.life if request.parent else request.life,
+            parent=kept.parent if kept is not None else None,
+            code=request.code,
             adopted=True,
             start=kept.start if kept is not None else request.start,
             confirmed=dict.fromkeys(range(request.next), request.round),
@@ -255,6 +272,8 @@ class Runs(RunIndex):
 
     def _keep(self, run: RunRecord) -> None:
         self._all[run.id] = self._going_on[run.id] = run
+        if run.parent:
+            self.children[run.id] = run
         self.ids.keep(run)
         self._turn(run)
         self._make_room()
@@ -298,6 +317,8 @@ class Runs(RunIndex):
             start=run.start,
             id=run.client_id,
             application=run.application,
+            parent=run.parent,
+            code=run.code,
         )
 
     def on_completed(
@@ -364,7 +385,7 @@ class Runs(RunIndex):
 
     def _chosen_anew(self, run: RunRecord, step: Assignment, workers: Places) -> Assignment | None:
         """Give the step whose turn has come to another worker; return None if it stays with the planned one."""
-        able = self.catalog.able(step.operator, workers)
+        able = self.catalog.able(step.operator, self.eligible(run, workers))
         worker = self.policy.on_due(step.worker, able, run.chain[step.position - 1].worker)
         if worker == step.worker:
             return None
@@ -463,7 +484,7 @@ class Runs(RunIndex):
         if round > run.round:
             self._go_back(run, position, round)
         old = run.chain[position]
-        able = self.catalog.able(old.operator, workers)
+        able = self.catalog.able(old.operator, self.eligible(run, workers))
         candidates = {worker: place for worker, place in able.items() if worker not in avoid} or able
         if workers and not candidates:
             candidates = {old.worker: (old.host, old.port)}
@@ -526,7 +547,7 @@ class Runs(RunIndex):
         blamed = run.blamed[step.position] = run.blamed.get(step.position, 0) + (run.queued is not step)
         run.queued = None
         if blamed >= MAX_ATTEMPTS or lost >= MAX_LOSSES:
-            why = f"{_at(step)} was lost: {lost} workers died, or broke their connection, while they had it"
+            why = f"{_at(run, step)} was lost: {lost} workers died, or broke their connection, while they had it"
             return self.on_failed(run.id, why, now, step.position, round=run.round)
         if lost > 1 or others < SUSPECTS:
             run.apart = step.position
@@ -578,7 +599,7 @@ class Runs(RunIndex):
                 self._confirm(run, each.position)
         run.steps = steps(chain, run.why, run.printed)
         run.after = dict(after)
-        self.done += 1
+        self.done += run.parent is None
         return self._end(run, DONE, now, ago)
 
     def on_failed(
@@ -613,22 +634,30 @@ class Runs(RunIndex):
         run.gone = {s: n for s, n in (lost or {}).items() if s in run.since}
         if after is not None:
             run.after = dict(after)
-        self.failed += 1
+        self.failed += run.parent is None
         return self._end(run, FAILED, now, ago)
+
+    def abandon(self, run: RunRecord, now: float) -> None:
+        """Forget an open run that another scheduler continues."""
+        self.remove(self._end(run, FAILED, now, 0.0))
 
     def tick(self, now: float) -> list[RunRecord]:
         """Fail the runs that are past their deadline."""
         late = []
         for run in list(self._going_on.values()):
+            if run.parent and run.unsent:  # a durable run waits for workers
+                run.extend(run.limit, now)
             if now < run.ends:
                 continue
             step = run.current or run.chain[-1]
             limit = run.limit
             cause = run.unsent or ("it was waiting for a free thread" if run.queued is step else "")
             rest = f": {cause}" if cause else ""
-            why = f"{_at(step)} was not confirmed within the run's {limit:g} s{rest}"
+            why = f"{_at(run, step)} was not confirmed within the run's {limit:g} s{rest}"
             if run.waits:
                 why = f"no worker that has all its operators came within {limit:g} s after the scheduler started again"
+            if run.waits and run.parent:
+                why = f"no worker that has {step.operator} came within the run's {limit:g} s"
             ended = self.on_failed(run.id, why, run.ends, step.position)
             late += [ended] if ended else []
         return late
@@ -651,7 +680,7 @@ class Runs(RunIndex):
 
     def _turn(self, run: RunRecord, step: Assignment | None = None) -> None:
         """Count the run's current step (or `step`) at its worker, and note that the run has changed."""
-        self.changed.note(run.id)
+        self.changed.note(run.parent.run if run.parent else run.id)
         step = step or (run.current if run.state == GOING_ON else None)
         worker = step.worker if step is not None else ""
         if worker != run.turn:
@@ -659,7 +688,8 @@ class Runs(RunIndex):
             run.turn = worker
 
     def _end(self, run: RunRecord, state: str, now: float, ago: float) -> RunRecord:
-        self.durations[state].add(max(0.0, now - ago - run.started))
+        if run.parent is None:
+            self.durations[state].add(max(0.0, now - ago - run.started))
         now = max(now - ago, run.started)
         for each in run.chain:
             if each.position not in run.confirmed:
@@ -673,5 +703,5 @@ class Runs(RunIndex):
         return run
 
 
-def _at(step: Assignment) -> str:
-    return f"{step.operator} at position {step.position} on {step.worker}"
+def _at(run: RunRecord, step: Assignment) -> str:
+    return f"{step.operator} at position {run.parent.position if run.parent else step.position} on {step.worker}"

@@ -84,11 +84,15 @@ class Steps:
         if known is not None and known.request is request:
             known.request = None
 
-    def requests(self, scheduler: str) -> Iterator[tuple[Execute, float]]:
-        """Return the requests in hand of that scheduler's runs, each with the time at which it came."""
+    def requests(self, scheduler: str | None = None) -> Iterator[tuple[Execute, float]]:
+        """Return the requests in hand of that scheduler's runs, or of all, each with the time at which it came."""
         for known in self._known.values():
-            if known.request is not None and known.request.meta.scheduler == scheduler:
+            if known.request is not None and scheduler in (None, known.request.meta.scheduler):
                 yield known.request, known.at
+
+    def revive(self, run: str) -> None:
+        """Accept steps of a cancelled run again."""
+        self._cancelled.pop(run, None)
 
     def cancel(self, run: str) -> None:
         """Begin nothing more of that run."""

@@ -5,7 +5,7 @@ The verbs between the scheduler and its workers are in `dida.chains.messages`.
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Literal, get_args
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -19,6 +19,13 @@ STATES = GOING_ON, DONE, FAILED = "going on", "done", "failed"
 
 MAX_DEADLINE = 86_400
 """The longest deadline of a run, in seconds."""
+MAX_DELAY = 10 * 366 * 86_400
+Phase = Literal["queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"]
+PHASES: tuple[str, ...] = get_args(Phase)
+
+Deadline = Annotated[float, msgspec.Meta(ge=0.001, le=MAX_DEADLINE)]
+Delay = Annotated[float, msgspec.Meta(ge=0, le=MAX_DELAY)]
+Priority = Annotated[int, msgspec.Meta(ge=-1_000_000, le=1_000_000)]
 
 Operators = Annotated[tuple[Name, ...], msgspec.Meta(min_length=1, max_length=MAX_OPERATORS)]
 ClientId = Annotated[str, msgspec.Meta(max_length=200)]
@@ -36,7 +43,7 @@ def final_phase(state: str, reason: str) -> str:
 class Run(Request, frozen=True):
     usage: ClassVar[str] = "run INPUT OPERATOR…"
     about: ClassVar[str] = (
-        "start a chain: ok RUN; {after: TS, id: S, application: NAME, wait: s, run_deadline: s}; an id starts one run"
+        "start a chain: ok RUN; {id, after, application, wait, run_deadline, durable, queue, priority, delay}"
     )
     permission: ClassVar[Permission] = Permission.RUNNER
     input: str
@@ -53,13 +60,22 @@ class Run(Request, frozen=True):
     """Seconds to wait for the run's end: the reply is then that of `result`."""
     traceparent: TraceParent = ""
     """Of the client's trace (W3C Trace Context): operators find it in their meta record."""
-    run_deadline: Annotated[float, msgspec.Meta(ge=0.001, le=MAX_DEADLINE)] | None = None
+    run_deadline: Deadline | None = None
     """Seconds in which the whole run must end, waiting included; None: the scheduler's default applies."""
     client: ClientId = ""
     """The sender's session. Updates in `after` that are lost fail only one run of each client."""
+    durable: bool = False
+    """True: it is acknowledged once it is in the replicated store. Each of the following members implies that."""
+    queue: ClientId = ""
+    queue_key: ClientId = ""
+    priority: Priority = 0
+    """Higher ones start first."""
+    delay: Delay = 0.0
 
     def __post_init__(self) -> None:
         force_setattr(self, "deadline", max(self.deadline, self.wait))
+        if self.queue or self.queue_key or self.priority or self.delay:
+            force_setattr(self, "durable", True)
 
 
 class Result(Request, frozen=True):
@@ -81,7 +97,7 @@ class Result(Request, frozen=True):
 class ListRuns(Request, frozen=True):
     usage: ClassVar[str] = "runs"
     about: ClassVar[str] = (
-        "the runs, newest first; {limit, state, operator, application, since, record: KEY, from: RUN}"
+        "the runs, newest first; {limit, state, phase, queue, operator, application, since, record: KEY, from: RUN}"
     )
     limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
     state: str | None = None
@@ -95,6 +111,8 @@ class ListRuns(Request, frozen=True):
     """Runs that have changed the record with this key; each then has the versions that it `wrote`."""
     from_: Annotated[str, msgspec.Meta(max_length=200)] = ""
     """The run to begin with; empty: the newest."""
+    phase: Phase | None = None
+    queue: Name | None = None
 
     def __post_init__(self) -> None:
         if self.state not in (None, *STATES):

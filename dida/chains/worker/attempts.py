@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.journal import History, Hole, resume
-from dida.chains.messages import Execute
+from dida.chains.messages import HOP_TIMEOUT, Execute, Permit
 from dida.chains.records import versions_after
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import (
+    Ask,
     Attempt,
     Fence,
     NotDeterministic,
@@ -23,9 +26,12 @@ from dida.chains.worker.effects import (
 from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError
 from dida.wire.grammar import epoch_in
+from dida.wire.messages import Ok
 
 SETTLE_SECONDS = 15.0
 """The least time for finding out whether an atomic step has committed."""
+PERMIT_TRIES = 600
+"""How often a worker asks for a permit, a second apart, while no scheduler leads."""
 
 
 def committed(history: History, request: Execute) -> Outcome | None:
@@ -62,6 +68,8 @@ class Attempts:
         tries = 0
         failed: StepFailed | None = None
         while True:
+            if (fenced or tries) and self.request.parent and self.request.parent.limited:
+                yield from self._await_permit(self.request.parent.run)
             versions = dict(self.request.meta.versions)
             try:
                 return (yield Attempt(self.request, history, self._budget)), history
@@ -100,6 +108,16 @@ class Attempts:
                     failed.args = (f"{failed}, and can't be tried again: {hole}",)
                     raise failed from None
 
+    def _await_permit(self, run: str) -> Work[None]:
+        self._budget.set_exempt(True, self._worker.now())
+        for _ in range(PERMIT_TRIES):
+            with suppress(DidaError):
+                if isinstance(reply := (yield Ask(Permit(run), HOP_TIMEOUT)), Ok):
+                    yield Pause(float(reply.words[0]))
+                    return
+            yield Pause(1.0)
+        raise StepFailed("was not retried: no scheduler was there to enforce the rate of its queue")
+
     def _fence(self, least: float = 0.0) -> Work[History]:
         """Fence older executions, and return the step's calls as the journal has them."""
         try:
@@ -111,6 +129,8 @@ class Attempts:
             raise StepFailed(f"was not executed again: its run's journal cannot be read: {problem}") from None
         except Hole as problem:
             raise StepFailed(f"cannot be executed again: {problem}") from None
+        if request.parent and sum(len(shard.updates) for shard in shards) < request.parent.updates:
+            raise StepFailed("cannot be executed again: the journal of its changes has expired")
         if request.next != self.request.next:
             raise StepMoved(request)
         self.request = request

@@ -96,6 +96,8 @@ class StepFailed(Exception):
     """What this worker lacked for it: another one may be able to do it."""
     trace: str = ""
     """The traceback of the operator's exception, for the log."""
+    error: tuple[str, str] | None = None
+    """The name of that exception's type, and its message."""
     unsure: bool = False
     """True if a call had no reply: another try is a new execution."""
     mark: Mark = NO_MARK

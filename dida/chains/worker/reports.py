@@ -53,11 +53,13 @@ class Outcomes:
             printed=printed and self._fitting(printed, (step,), _most_carried(following)),
         )
 
-    def ended(self, request: Execute, printed: str) -> Ended:
+    def ended(self, request: Execute, printed: str, stop: bool = False) -> Ended:
         """Return the report of the run's end; raise LineTooLong if no line can carry its outputs."""
         kept = self._fitting(printed, request.chain)
         run, after = request.meta.run, request.meta.after
-        ended = Ended(run=run, chain=request.chain[: request.next + 1], epoch=request.epoch, after=after, printed=kept)
+        ended = Ended(
+            run=run, chain=request.chain[: request.next + 1], epoch=request.epoch, after=after, printed=kept, stop=stop
+        )
         self.check(ended, request.chain)
         return ended
 
@@ -70,10 +72,12 @@ class Outcomes:
         printed: str = "",
         mark: Mark = NO_MARK,
         trace: str = "",
+        error: tuple[str, str] | None = None,
+        settled: bool = False,
     ) -> Failed:
         """Return the report of the run's failure. `bare`: without the steps before, which the scheduler knows."""
         at = request.assignment
-        reason = bounded(f"{at.operator} at position {at.position} {why}", MAX_REASON)
+        reason = bounded(f"{at.operator} at position {request.place[1]} {why}", MAX_REASON)
         failed = Failed(
             run=request.meta.run,
             position=at.position,
@@ -87,6 +91,8 @@ class Outcomes:
             epoch=request.epoch,
             mark=mark if mark != NO_MARK else mark_before(request),
             attempt=at.attempt,
+            settled=settled,
+            error=error if request.parent else None,
             printed=self._fitting(printed, request.chain[: request.next]),
             traceback=self._fitting(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),
         )
@@ -94,7 +100,7 @@ class Outcomes:
             failed = replace(failed, chain=())
         while not self._fits(failed) and len(failed.reason) > SHORT_REASON:
             failed = replace(
-                failed, reason=f"{failed.reason[: len(failed.reason) * 3 // 4]}…", printed="", traceback=""
+                failed, reason=f"{failed.reason[: len(failed.reason) * 3 // 4]}…", printed="", traceback="", error=None
             )
         return failed
 

@@ -12,6 +12,7 @@ from dida.chains.steps import Steps
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.deltas import Deltas
 from dida.chains.worker.effects import Report
+from dida.chains.worker.leader import KnownLeader
 from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.timing import Timing
 from dida.errors import SUPERSEDED, DidaError, Unavailable
@@ -36,6 +37,7 @@ class WorkerState:
     leaving: bool = False
     steps: Steps = Factory(Steps)
     deltas: Deltas = Factory(Deltas)
+    leader: KnownLeader = Factory(KnownLeader)
     budgets: dict[Budget, Execute] = Factory(dict)
     """The steps that are being executed."""
     handing_on: dict[object, Execute] = Factory(dict)
@@ -50,6 +52,10 @@ class WorkerState:
         """
         if request.base:
             request = self.deltas.expand(request)
+        if request.parent is not None:
+            self.leader.check(request)
+            if request.ask:  # `dida retry`; the fence stops anything else
+                self.steps.revive(request.meta.run)
         if self.steps.cancelled(request.meta.run):
             raise DidaError(SUPERSEDED, f"run {request.meta.run} was cancelled")
         refusal = "does not know the step" if request.repeated else refusal
@@ -62,10 +68,11 @@ class WorkerState:
 
     def on_scheduler(self, scheduler: str) -> Iterator[Report]:
         """Yield what a scheduler that has connected must hear: its runs that are here."""
-        for request, at in list(self.steps.requests(scheduler)):
-            yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_AGO)), request)
+        for request, at in list(self.steps.requests()):
+            if self.leader.scheduler_of(request) == scheduler:
+                yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_AGO)), request)
         for request in list(self.handing_on.values()):
-            if request.meta.scheduler == scheduler:
+            if self.leader.scheduler_of(request) == scheduler:
                 yield Report(Adopt(request=request), request)
 
     def anew(self, request: Execute) -> Execute:

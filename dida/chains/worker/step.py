@@ -99,7 +99,15 @@ class StepMachine:
                 self._elsewhere = True
                 return worker.anew(redo.rewound(self._now(request), request.next))
             why = f"on {worker.id}{',' if isinstance(problem, NotDeterministic) else ''} {problem}"
-            yield self.failure(request, why, printed=self._printed(), mark=problem.mark, trace=problem.trace)
+            yield self.failure(
+                request,
+                why,
+                printed=self._printed(),
+                mark=problem.mark,
+                trace=problem.trace,
+                error=problem.error,
+                settled=not (problem.unsure or isinstance(problem, NotDeterministic)),
+            )
         return None
 
     def _succeed(self, attempts: Attempts) -> Work[Execute | None]:
@@ -120,7 +128,7 @@ class StepMachine:
             mark=outcome.mark,
         )
         if outcome.stop or request.next + 1 == request.size:
-            yield from self._end_run(replace(request, chain=chain))
+            yield from self._end_run(replace(request, chain=chain), outcome.stop)
             return None
         following = replace(
             request,
@@ -172,13 +180,13 @@ class StepMachine:
             return following.with_step(worker=worker, host=host, port=int(port))
         return following
 
-    def _end_run(self, done: Execute) -> Work[None]:
+    def _end_run(self, done: Execute, stop: bool) -> Work[None]:
         accesses = (access for step in done.chain[: done.next + 1] for access in step.records)
         written = {access.version.replica: access.key for access in accesses if access.how == "written"}
         try:
             if written:
                 yield Secure(done, written, min(self._budget.granted, SECURE_SECONDS))
-            yield Report(self._worker.outcomes.ended(done, self._printed()), self._now(done))
+            yield Report(self._worker.outcomes.ended(done, self._printed(), stop), self._now(done))
             return
         except DidaError as problem:
             failed = StepFailed(

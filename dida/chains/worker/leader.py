@@ -1,0 +1,44 @@
+"""Which scheduler a worker reports to: the leader of the highest term takes over the runs of those before it."""
+
+from __future__ import annotations
+
+from dida.addresses import Address
+from dida.chains.messages import Execute, ReportTo
+from dida.errors import Unavailable
+
+MAX_SCHEDULERS = 100
+
+
+class KnownLeader:
+    """What one worker has heard of the election."""
+
+    def __init__(self) -> None:
+        self._leader = ReportTo("")
+        self._lives: dict[str, str] = {}
+        """Of schedulers that do not lead, by URL. They keep the runs that they start themselves."""
+
+    def on_report(self, report: ReportTo) -> None:
+        """Note that a scheduler has connected, or has a new role."""
+        self._lives.pop(report.url, None)
+        if not report.term:
+            self._lives[report.url] = report.life
+            if len(self._lives) > MAX_SCHEDULERS:
+                del self._lives[next(iter(self._lives))]
+        elif report.term >= self._leader.term:
+            self._leader = report
+
+    def check(self, request: Execute) -> None:
+        """Raise Unavailable if a deposed leader has sent the request. Workers may still pass its steps on."""
+        if request.parent and request.parent.term < self._leader.term and request.epoch.by in ("", request.life):
+            raise Unavailable(f"the leader is now {self._leader.url}")
+
+    def scheduler_of(self, request: Execute) -> str:
+        """Return the URL of the scheduler that has the request's run now."""
+        url = request.meta.scheduler
+        if request.parent is not None:
+            return self._leader.url if request.parent.term < self._leader.term else url
+        return self._leader.url if url in self._leader.aliases and self._lives.get(url) != request.life else url
+
+    def address_of(self, request: Execute) -> Address:
+        """Return the same as an address."""
+        return Address.parse(self.scheduler_of(request))

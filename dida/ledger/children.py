@@ -1,0 +1,123 @@
+"""Each step of a durable run is executed as a one-step run in the scheduler's table, its child.
+
+So it has all that a plain run has: the choice of workers, re-execution, adoption by the next leader, and a journal.
+A child that fails is fenced before that is recorded: it may still be running, or may have committed after all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from dida.chains.catalog import Places
+from dida.chains.journal import outcome_of
+from dida.chains.messages import Parent
+from dida.chains.records import Assignment, Step
+from dida.chains.run_record import FOREVER, RunRecord
+from dida.chains.runs import Runs
+from dida.ledger.effects import Launch
+from dida.ledger.ledger import Ledger
+from dida.ledger.rows import RUNNING, Failure, Job
+from dida.wire.messages import FIRST, Epoch, Fenced
+
+FRESH_HINT = ": dida retry --fresh runs the step from the start, and repeats its changes"
+
+
+class Children:
+    """Connects the ledger of one term with the table of runs."""
+
+    def __init__(self, ledger: Ledger, runs: Runs) -> None:
+        self._ledger = ledger
+        self._runs = runs
+
+    def launch(self, launch: Launch, workers: Places) -> RunRecord:
+        """Create a child. Unless it `waits`, for a worker or for the workers' reports, it must be sent now."""
+        job, ledger, now = launch.job, self._ledger, self._ledger.around.now()
+        left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.around.wall()
+        run = RunRecord(
+            id=launch.child,
+            input=job.input,
+            chain=[Assignment(job.operators[len(job.steps)], 0, "", "", 0)],
+            started=now,
+            ends=now + left,
+            limit=job.deadline or 0.0,
+            flexible=job.deadline is None,
+            since=dict(ledger.after),
+            after={},
+            traceparent=job.traceparent,
+            start=job.start,
+            life=self._runs.life,
+            waits=True,
+            code=job.code or "",
+            epoch=Epoch(job.epoch) if job.epoch else FIRST,
+            sealed=not (launch.inherited or job.epoch),
+            parent=Parent(
+                run=job.id,
+                position=len(job.steps),
+                previous=job.steps[-1].output if job.steps else "",
+                term=ledger.term,
+                limited=bool(ledger.jobs.backlogs[job.queue].settings.rate),
+                updates=job.updates,
+            ),
+        )
+        self._runs.add_waiting(run)
+        if not (launch.inherited or job.cancelling) and self._runs.can_begin(run, workers):
+            self._runs.begin_again(run, workers, now)
+        return run
+
+    def interrupt(self, child: str) -> RunRecord | None:
+        """Fail a child whose job is cancelled, unless it has ended. It must be fenced next."""
+        return self._runs.on_failed(child, "cancelled", self._ledger.around.now()) if child in self._runs else None
+
+    def resume(self, workers: Places) -> Iterator[RunRecord]:
+        """Yield waiting children that must be sent now, or have failed. Call it once all workers have reported."""
+        runs, now = self._runs, self._ledger.around.now()
+        for run in [run for run in runs.children.values() if run.waits]:
+            name = run.chain[0].operator
+            if runs.can_begin(run, workers):
+                runs.begin_again(run, workers, now)
+                yield run
+            elif not runs.catalog.missing([name], workers):
+                run.started = now
+            elif now >= run.started + runs.deadline:
+                runs.on_failed(run.id, f"no worker has the operator {name}: {runs.catalog.hint(name, workers)}", now)
+                yield run
+
+    def close(self) -> None:
+        """Leave all children to the next leader."""
+        for run in list(self._runs.children.values()):
+            self._runs.abandon(run, self._ledger.around.now())
+
+    def job_of(self, run: RunRecord) -> Job | None:
+        """Return the job that is waiting for this child, if one is."""
+        job = self._ledger.jobs.all.get(run.parent.run) if run.parent else None
+        return job if job is not None and job.phase == RUNNING and job.child == run.id else None
+
+    def on_done(self, run: RunRecord) -> None:
+        """Record a child's success."""
+        if job := self.job_of(run):
+            self._ledger.depend(run.after)
+            self._ledger.jobs.on_step(job, run.steps[0], run.stopped, run.updated)
+
+    def on_fenced(self, run: RunRecord, epoch: Epoch, shards: Sequence[Fenced] | None) -> None:
+        """Record the end of a failed child, which is now fenced to `epoch`. No `shards`: its journal has expired."""
+        ledger, job, at = self._ledger, self.job_of(run), run.chain[0]
+        if job is None:
+            return
+        for shard in shards or ():
+            ledger.depend(shard.after)
+        updates = [update for shard in shards or () for update in shard.updates if update.journal.verb != "n"]
+        if committed := next(filter(None, map(outcome_of, updates)), None):
+            ledger.jobs.on_step(job, Step(at.operator, at.worker, committed[0], run.ms), committed[1], True)
+        elif run.gone and not job.cancelling:  # what some other run had seen in another group
+            ledger.lost.update(run.gone)
+            for stream in run.gone:
+                ledger.after.pop(stream, None)
+            job.epoch = epoch.number
+            ledger.table.put(job)
+            ledger.table.effects.append(Launch(job, job.child))
+        else:
+            stuck = job.updates and "executed again" in run.reason
+            failure = Failure(
+                run.reason + (FRESH_HINT if stuck else ""), at.worker, run.printed.get(0, ""), run.traceback, run.error
+            )
+            ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))

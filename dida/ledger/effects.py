@@ -1,0 +1,56 @@
+"""What the ledger needs to know of its scheduler, and what it lets the scheduler do once a batch is committed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from attrs import Factory, define
+from msgspec import Struct
+
+from dida.chains.catalog import Catalog
+from dida.ledger.rows import Job
+
+
+@define
+class Surroundings:
+    """The clocks, in seconds, and the workers and limits of a scheduler."""
+
+    now: Callable[[], float]
+    """Monotonic: for elections and rates."""
+    wall: Callable[[], float]
+    """Since 1970: for delays and schedules, which outlive a process."""
+    room: Callable[[], int]
+    """The threads of all workers that can execute durable steps."""
+    catalog: Catalog = Factory(Catalog)
+    max_backlog: int = 1_000_000
+    keep: int = 100_000
+    """The most outcomes that are kept."""
+    splittable: bool = False
+    """True if a partition could split the storage into two working halves. A standby then never takes over."""
+
+
+class Launch(Struct, frozen=True):
+    """Execute the job's step `child`. `inherited`: an earlier leader committed the intent, and may have begun it."""
+
+    job: Job
+    child: str
+    inherited: bool = False
+
+
+class Interrupt(Struct, frozen=True):
+    """Cancel a step that is being executed."""
+
+    child: str
+
+
+class Release(Struct, frozen=True):
+    """The step's outcome is recorded, so the storage may forget its journal."""
+
+    child: str
+
+
+class Changed(Struct, frozen=True):
+    """The job has entered that phase: clients may hear of it."""
+
+    job: Job
+    phase: str

@@ -1,0 +1,244 @@
+"""Electing the leader, and writing its batches.
+
+Every commit replaces the leader row by version, which is both fence and heartbeat: a refused commit means that another
+scheduler leads. Clocks decide when a standby tries, never who is right. Commits carry no ids: a repeated one is
+refused, and the leader row then shows whose commit got through.
+
+A batch that is too large for one line is still atomic. It is first stored whole in staging records; the leader row that
+names them is its commit point, and whoever leads then applies it piece by piece.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dida import errors
+from dida.errors import DidaError
+from dida.ledger.effects import Changed, Surroundings
+from dida.ledger.ledger import Ledger
+from dida.ledger.table import Table, Writes, parts
+from dida.timestamps import Timestamp, merge_into
+from dida.versions import Version
+from dida.wire.messages import LedgerCommit, LedgerList, LedgerRead, No, Ok, Request
+
+TAKEOVER = 4.0
+"""Seconds for which a standby must see the leader row unchanged."""
+HEARTBEAT = 1.0
+POLL = 0.2
+"""Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
+MAX_BYTES, MAX_KEYS = 450_000, 4000
+"""The limits of one commit."""
+MAX_URLS = 20
+LEADER, STAGED = "leader", "staged/"
+TRANSIENT = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
+
+
+class Leader(Struct, frozen=True, omit_defaults=True):
+    """The leader row."""
+
+    url: str
+    life: str
+    term: int
+    """At least the time of the takeover in milliseconds, so that it also grows across the restore of a backup."""
+    urls: tuple[str, ...]
+    """Of recent leaders: workers redirect their reports for these."""
+    beat: int = 0
+    staged: int = 0
+    """The number of staging records of a batch that is committed but not yet applied."""
+    after: Timestamp = {}
+
+
+class Sleep(Struct, frozen=True):
+    """Wait so long; if `light`, only until the ledger gets an input."""
+
+    seconds: float
+    light: bool = False
+
+
+class RoleChanged(Struct, frozen=True):
+    """`ledger` or `leader` has changed."""
+
+
+T = TypeVar("T")
+Work = Generator[Request | Sleep | RoleChanged | list[object], Any, T]
+"""Yields a storage request and gets its `ok` or `no`, or is thrown its error. A list holds committed effects."""
+
+
+class _Deposed(Exception):
+    pass
+
+
+class Leadership:
+    """One scheduler's part in the ledger. `life` differs from process to process."""
+
+    def __init__(self, url: str, life: str, around: Surroundings) -> None:
+        self.ledger: Ledger | None = None
+        """Only while this scheduler leads."""
+        self.leader: Leader | None = None
+        self.problem = ""
+        """Why the storage does not take the current request."""
+        self._url = url
+        self._life = life
+        self._around = around
+        self._version: Version | None = None
+        self._confirmed = float("-inf")
+        """When the last successful commit was sent."""
+        self._after: Timestamp = {}
+        self._lost: set[str] = set()
+
+    @property
+    def certain(self) -> bool:
+        """True if it leads, and no standby can have waited long enough to take over."""
+        return self.ledger is not None and self._around.now() < self._confirmed + TAKEOVER - HEARTBEAT
+
+    def run(self) -> Work[None]:
+        """Stand by and lead in turns, for ever. Raises DidaError if the storage cannot hold a ledger."""
+        while True:
+            try:
+                yield from self._stand_by()
+                yield from self._lead((yield from self._take_over()))
+            except DidaError as problem:
+                if problem.code != errors.LOST_UPDATE:
+                    raise
+                self._lost.update(problem.object.get("lost", ()))  # reloading verifies the open steps again
+            except _Deposed:
+                pass
+            self.ledger, self.leader, self._after = None, None, {}
+            yield RoleChanged()
+            yield Sleep(POLL)
+
+    def _stand_by(self) -> Work[None]:
+        since, alive = self._around.now(), False
+        while True:
+            asked, before = self._around.now(), self.leader
+            self.leader, self._version = yield from self._read()
+            now = self._around.now()
+            if self.leader is None or self.leader.url == self._url:  # this process has its predecessor's port
+                return
+            if self.leader != before or now - asked > HEARTBEAT:  # if the storage stalled, so did the leader
+                since = now
+            alive |= before not in (None, self.leader)
+            if now - since >= TAKEOVER and not (alive and self._around.splittable):
+                return
+            if before is None or before.term != self.leader.term:
+                yield RoleChanged()
+            yield Sleep(POLL)
+
+    def _take_over(self) -> Work[Ledger]:
+        old = self.leader or Leader("", "", 0, ())
+        urls = (*(url for url in old.urls if url != self._url), self._url)[-MAX_URLS:]
+        term = max(old.term + 1, int(self._around.wall() * 1000))
+        self.leader = Leader(self._url, self._life, term, urls, staged=old.staged)
+        merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
+        yield RoleChanged()
+        yield from self._commit({})
+        records = yield from self._load()
+        staging = [key for key in records if key.startswith(STAGED)]
+        if staging:
+            batch: Writes = msgspec.json.decode("".join(records[f"{STAGED}{n}"] for n in range(old.staged)) or "{}")
+            yield from self._apply(batch, staging)
+            records = {key: text for key, text in (records | batch).items() if text is not None}
+        return Ledger(Table(records), self._around, term, self._after, self._lost)
+
+    def _load(self) -> Work[dict[str, str]]:
+        records: dict[str, str] = {}
+        start: str | None = ""
+        while start is not None:
+            page = yield from self._ask(LedgerList(limit=10_000, from_=start, after=dict(self._after)))
+            records.update((key, versions[0][1]) for key, versions in page.object["records"].items())
+            start = page.object.get("next")
+            if self._around.now() >= self._confirmed + HEARTBEAT:
+                yield from self._commit({})
+        return records
+
+    def _lead(self, ledger: Ledger) -> Work[None]:
+        self.ledger = ledger
+        yield from self._commit({})
+        yield RoleChanged()
+        while True:
+            idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._around.now())
+            if ledger.table.effects or self._around.now() >= self._confirmed + HEARTBEAT:
+                writes, effects = ledger.table.flush()
+                yield from self._write(writes)
+                for effect in effects:
+                    if isinstance(effect, Changed):
+                        ledger.jobs.on_saved(effect)
+                yield effects
+            else:
+                yield Sleep(max(0.001, idle), light=True)
+
+    def _write(self, batch: Writes) -> Work[None]:
+        encoded = msgspec.json.encode(batch)
+        if len(encoded) <= MAX_BYTES and len(batch) <= MAX_KEYS:
+            yield from self._commit(batch)
+            return
+        staging: Writes = {f"{STAGED}{number}": text for number, text in enumerate(parts(encoded.decode()))}
+        for piece in _pieces(staging):
+            yield from self._commit(piece)
+        yield from self._commit({}, staged=len(staging))
+        yield from self._apply(batch, list(staging))
+
+    def _apply(self, batch: Writes, staging: list[str]) -> Work[None]:
+        for piece in _pieces(batch):
+            yield from self._commit(piece)
+        for piece in _pieces(dict.fromkeys(staging)):
+            yield from self._commit(piece, staged=0)
+
+    def _commit(self, writes: Writes, **changes: Any) -> Work[None]:
+        assert self.leader is not None
+        row, sent = (
+            replace(self.leader, beat=self.leader.beat + 1, after=dict(self._after), **changes),
+            self._around.now(),
+        )
+        writes = {LEADER: msgspec.json.encode(row).decode(), **writes}
+        reply = yield from self._ask(LedgerCommit({LEADER: self._version}, writes, after=row.after))
+        if isinstance(reply, Ok):
+            self._version = Version.parse(str(reply.object["versions"][LEADER]))
+            if self.ledger is not None:
+                self.ledger.storage = reply.object
+        else:
+            found, self._version = yield from self._read()
+            if found != row:
+                raise _Deposed
+        self.leader, self._confirmed = row, sent
+
+    def _read(self) -> Work[tuple[Leader | None, Version | None]]:
+        try:
+            text, version = (yield from self._ask(LedgerRead(LEADER, latest=True))).words
+        except DidaError as problem:
+            if problem.code != errors.NO_SUCH_RECORD:
+                raise
+            return None, None
+        return msgspec.json.decode(text, type=Leader), Version.parse(version)
+
+    def _ask(self, request: Request) -> Work[Ok | No]:
+        while True:
+            try:
+                reply: Ok | No = yield request
+            except DidaError as problem:
+                if problem.code not in TRANSIENT:
+                    raise
+                self.problem = str(problem)
+                yield Sleep(POLL)
+            else:
+                self.problem = ""
+                merge_into(self._after, reply.object.get("after", {}))
+                return reply
+
+
+def _pieces(writes: Writes) -> Iterator[Writes]:
+    piece: Writes = {}
+    room = MAX_BYTES
+    for key, text in writes.items():
+        size = len(msgspec.json.encode((key, text)))
+        if piece and (size > room or len(piece) == MAX_KEYS):
+            yield piece
+            piece, room = {}, MAX_BYTES
+        piece[key] = text
+        room -= size
+    yield piece

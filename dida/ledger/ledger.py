@@ -1,0 +1,198 @@
+"""The leader's ledger: answers the verbs of clients. A reply must be held back until the next batch is committed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from dida import errors
+from dida.chains.messages import Permit
+from dida.chains.records import short_id
+from dida.chains.run_ids import LENGTH, computed
+from dida.chains.run_record import RunRecord
+from dida.errors import BadRequest, DidaError
+from dida.ledger.effects import Surroundings
+from dida.ledger.jobs import Jobs
+from dida.ledger.queues import NEVER, Backlog
+from dida.ledger.rows import DEFAULT_QUEUE, Job, Queue, Schedule
+from dida.ledger.schedules import Schedules
+from dida.ledger.table import Table
+from dida.timestamps import Timestamp, merge_into
+from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Retry
+from dida.wire.messages import Ok, Request
+from dida.wire.runs import FAILED, Cancel, Run
+
+MAX_QUEUES = 1000
+MEMORY_ONLY = "the storage is memory-only, so durable runs will not survive a restart of all its nodes: use --data"
+SPLITTABLE = "a network partition can lose durable runs: start the storage with --membership majority"
+
+
+class Ledger:
+    """The rows of one term.
+
+    `after` covers all that any accepted run or finished step has seen. Each batch depends on it and each step starts
+    from it, so no row needs a timestamp of its own. `lost` are the streams that it leaves out.
+    """
+
+    def __init__(self, table: Table, around: Surroundings, term: int, after: Timestamp, lost: set[str]) -> None:
+        self.table = table
+        self.around = around
+        self.term = term
+        self.after = after
+        self.lost = lost
+        self.storage: Mapping[str, Any] = {}
+        """What the storage said with the last commit."""
+        self.jobs = Jobs(table, around)
+        self.schedules = Schedules(self.jobs)
+
+    def tick(self) -> float:
+        """Do what is due. Return the seconds until something may be."""
+        self.jobs.crowded = bool(self.storage.get("crowded"))
+        return min(self.schedules.tick(self.around.wall()), self.jobs.tick())
+
+    def depend(self, after: Timestamp) -> None:
+        """Let the next batch depend on these updates."""
+        merge_into(self.after, {stream: count for stream, count in after.items() if stream not in self.lost})
+
+    def find(self, name: str) -> Job | None:
+        """Return the job with that id, or the newest one with that short id."""
+        jobs = self.jobs.all
+        if name in jobs or len(name.partition("-")[2]) >= LENGTH:
+            return jobs.get(name)
+        near = (id for id in reversed(jobs) if id.startswith(name))
+        return next((jobs[id] for id in near if name in (short_id(id), id.partition("-")[0])), None)
+
+    def job(self, name: str) -> Job:
+        """Do the same; raise no-such-run."""
+        if (job := self.find(name)) is None:
+            raise DidaError(errors.NO_SUCH_RUN, name)
+        return job
+
+    def answer(self, request: Request) -> Ok:
+        """Apply a client's request and return the reply. Raises DidaError, and then nothing has changed."""
+        match request:
+            case Run():
+                return self._run(request)
+            case Cancel():
+                return Ok() if self.jobs.cancel(self.job(request.run)) else Ok(("ended",))
+            case Retry():
+                job = self.job(request.run)
+                if not request.id or job.retry_id != request.id:
+                    self.jobs.retry(job, request.fresh)
+                    job.retry_id = request.id
+                return Ok((job.id,))
+            case Permit():
+                return Ok((str(self.jobs.backlog(self.job(request.run).queue).reserve(self.around.now())),))
+            case ChangeQueue():
+                return self._queue(request)
+            case ListQueues():
+                return Ok((), {"queues": [self._shown(each) for _, each in sorted(self.jobs.backlogs.items())]})
+            case ChangeSchedule():
+                self.schedules.change(request)
+                return Ok((), self._warning() if request.action == "set" else {})
+            case ListSchedules():
+                return Ok((), {"schedules": self.schedules.listing()})
+        raise AssertionError(request)
+
+    def _warning(self) -> dict[str, str]:
+        warning = MEMORY_ONLY if self.storage.get("memory") else SPLITTABLE * self.around.splittable
+        return {"warning": warning} if warning else {}
+
+    def _run(self, it: Run) -> Ok:
+        id = computed(it.id or f"{self.term}:{self.jobs.number + 1}", it.input, it.operator, it.application)
+        known = self.jobs.retention.runs.get(it.id or "")
+        if known is None:
+            self.jobs.check_room()
+            self.jobs.add(
+                Job(
+                    id,
+                    it.input,
+                    it.operator,
+                    client_id=it.id or "",
+                    keyed=bool(it.id) and it.retry,
+                    application=it.application,
+                    traceparent=it.traceparent,
+                    queue=it.queue or DEFAULT_QUEUE,
+                    queue_key=it.queue_key,
+                    priority=it.priority,
+                    deadline=it.run_deadline,
+                    not_before=self.around.wall() + it.delay if it.delay else 0.0,
+                )
+            )
+            self.depend(it.after)
+        elif known != id:
+            text = f"run {known} has that id, with another input, chain or application: give this one another id"
+            raise DidaError(errors.ID_IN_USE, it.id or "", text)
+        return Ok((id,), {"durable": True, **self._warning(), **({"repeated": True} if known and it.mark else {})})
+
+    def take_over(self, run: RunRecord, request: Retry) -> Ok:
+        """Retry a run that was not durable; from now on it is. Raises DidaError."""
+        if run.state != FAILED:
+            raise BadRequest(f"run {run.id} is {run.phase}: only a failed or cancelled run can be retried")
+        if not (run.untouched or request.fresh):
+            raise BadRequest(
+                f"run {run.id} was not durable, so there is no journal of what its failed step changed:"
+                " retry with --fresh to run that step from the start"
+            )
+        self.jobs.check_room()
+        self.jobs.add(
+            Job(
+                run.id,
+                run.input,
+                tuple(step.operator for step in run.chain),
+                start=run.start,
+                client_id=run.client_id,
+                application=run.application,
+                traceparent=run.traceparent,
+                steps=tuple(run.steps[: run.failed_at]),
+                retry_id=request.id,
+            )
+        )
+        self.depend(run.after)
+        return Ok((run.id,), self._warning())
+
+    def _queue(self, it: ChangeQueue) -> Ok:
+        backlogs = self.jobs.backlogs
+        if it.action == "set" and it.name not in backlogs:
+            if len(backlogs) >= MAX_QUEUES:
+                raise BadRequest(f"there are {MAX_QUEUES} queues already: delete one, or use --queue-key")
+            backlogs[it.name] = Backlog(Queue(it.name), -NEVER)
+        backlog = self.jobs.backlog(it.name)
+        if it.action == "purge":
+            return Ok((), {"purged": self.jobs.purge(backlog)})
+        if it.action == "delete":
+            self._delete(backlog)
+            return Ok()
+        if it.action == "set":
+            for name in ("concurrency", "rate", "per_key"):
+                if getattr(it, name) is not None:
+                    setattr(backlog.settings, name, getattr(it, name))
+            backlog.reorder()
+        else:
+            backlog.settings.paused = it.action == "pause"
+        self.table.put(backlog.settings)
+        return Ok((), self._shown(backlog))
+
+    def _delete(self, backlog: Backlog) -> None:
+        name = backlog.settings.id
+        if name == DEFAULT_QUEUE:
+            raise BadRequest("the default queue cannot be deleted: pause or purge it")
+        if backlog.queued or backlog.started:
+            raise BadRequest(f"queue {name} still has runs: purge it, or let them finish")
+        for schedule in self.table[Schedule].values():
+            if schedule.spec.queue == name:
+                raise BadRequest(f"schedule {schedule.id} uses queue {name}: change or delete it first")
+        del self.jobs.backlogs[name]
+        self.table.remove(backlog.settings)
+
+    def _shown(self, backlog: Backlog) -> dict[str, Any]:
+        queue, now = backlog.settings, self.around.wall()
+        oldest = next((max(job.start, job.not_before) for job, ready in backlog.queued.items() if ready), now)
+        return {
+            "name": queue.id,
+            **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},
+            "paused": queue.paused,
+            "queued": len(backlog.queued),
+            "running": len(backlog.running),
+            "oldest_wait": round(max(0.0, now - oldest), 3),
+        }

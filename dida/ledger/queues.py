@@ -1,0 +1,122 @@
+"""The order in which queued runs start. Nothing here is stored: a new leader counts it all again from the jobs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from heapq import heappop, heappush
+from itertools import count
+
+from dida.ledger.rows import Job, Queue
+
+NEVER = float("inf")
+SPACING = 1.02
+"""Starts are a little further apart than the rate demands, since steps take varying times to reach their target."""
+CATCH_UP = 0.02
+"""Seconds of unused rate that may be made up for, so that high rates survive the granularity of batches."""
+
+_Entry = tuple[int, int, Job]
+
+
+def _key(job: Job) -> tuple[bool, str]:
+    return job.serial, job.schedule if job.serial else job.queue_key
+
+
+class Backlog:
+    """The runs of one queue, by priority and then arrival. A run whose key is at its limit is set aside."""
+
+    def __init__(self, settings: Queue, now: float) -> None:
+        self.settings = settings
+        self.queued: dict[Job, int] = {}
+        """In the order of arrival, each with the ticket of its entry; 0 while it is delayed."""
+        self.running: set[Job] = set()
+        """Those that hold a slot."""
+        self.started: set[Job] = set()
+        """Those that hold their key."""
+        self._keys: Counter[tuple[bool, str]] = Counter()
+        self._ready: list[_Entry] = []
+        self._blocked: dict[tuple[bool, str], list[_Entry]] = {}
+        self._tickets = count(1)
+        self._last_start = now
+        """A new leader assumes that its predecessor has just used the rate."""
+
+    def offer(self, job: Job) -> None:
+        """Let a queued run start when it is its turn."""
+        self.queued[job] = next(self._tickets)
+        heappush(self._ready, (-job.priority, self.queued[job], job))
+
+    def reorder(self) -> None:
+        """Look at all queued runs afresh, after a change of the settings."""
+        self._blocked.clear()
+        self._ready = sorted((-job.priority, ticket, job) for job, ticket in self.queued.items() if ticket)
+
+    def hold(self, job: Job) -> None:
+        """Count a run as started."""
+        self.running.add(job)
+        self.started.add(job)
+        self._keys[_key(job)] += 1
+
+    def remove(self, job: Job) -> None:
+        """Forget a run that has ended."""
+        self.queued.pop(job, None)
+        self.running.discard(job)
+        key = _key(job)
+        if job in self.started:
+            self.started.remove(job)
+            self._keys[key] -= 1
+            if not self._keys[key]:
+                del self._keys[key]
+            self._unblock(key)
+        if len(self._ready) > 100 + 2 * len(self.queued):
+            self.reorder()
+
+    def _unblock(self, key: tuple[bool, str]) -> None:
+        if blocked := self._blocked.get(key):
+            heappush(self._ready, heappop(blocked))
+            if not blocked:
+                del self._blocked[key]
+
+    def _is_blocked(self, job: Job) -> bool:
+        limit = 1 if job.serial else job.queue_key and self.settings.per_key
+        return bool(limit) and self._keys[_key(job)] >= int(limit)
+
+    def wait(self, room: int, now: float) -> float:
+        """Return the seconds until a run may start; NEVER if time alone will not do."""
+        settings = self.settings
+        if settings.paused or not (self._ready and room) or len(self.running) >= (settings.concurrency or room):
+            return NEVER
+        return max(0.0, self._last_start + SPACING / settings.rate - now) if settings.rate else 0.0
+
+    def reserve(self, now: float) -> float:
+        """Take the next start that the rate allows; return the seconds until then."""
+        if self.settings.rate:
+            due = self._last_start + SPACING / self.settings.rate
+            self._last_start = due if due > now or (now - due < CATCH_UP > 1 / self.settings.rate) else now
+        return max(0.0, self._last_start - now)
+
+    def take(self, room: int, now: float) -> Iterator[Job]:
+        """Yield the runs that start now. `room` is the concurrency of a queue that has none."""
+        while not self.wait(room, now):
+            _, ticket, job = entry = heappop(self._ready)
+            if self.queued.get(job) != ticket:  # cancelled, perhaps when it was its key's turn
+                self._unblock(_key(job))
+            elif self._is_blocked(job):
+                heappush(self._blocked.setdefault(_key(job), []), entry)
+            else:
+                del self.queued[job]
+                self.hold(job)
+                self.reserve(now)
+                yield job
+
+    def obstacle(self, job: Job, room: int) -> str:
+        """Return what a queued run is waiting for."""
+        settings = self.settings
+        if settings.paused:
+            return f"queue {settings.id}, which is paused"
+        if not room:
+            return "a worker"
+        if self._is_blocked(job):
+            return "the previous run of its schedule" if job.serial else f"key {job.queue_key} in queue {settings.id}"
+        if settings.rate and len(self.running) < (settings.concurrency or room):
+            return f"the rate limit of queue {settings.id}"
+        return f"a free slot in queue {settings.id}"

@@ -1,0 +1,61 @@
+"""How long outcomes and idempotency keys are kept."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Iterator
+
+from dida.ledger.rows import Job, Key
+from dida.ledger.table import Table
+
+MAX_BYTES = 2**27
+MAX_AGE = 7 * 86_400.0
+KEY_AGE = 86_400.0
+"""Seconds after the end of its run for which an idempotency key holds, at least."""
+CROWDED_AGE = 60.0
+"""In place of MAX_AGE while the storage is nearly full."""
+AT_ONCE = 1000
+
+
+class Retention:
+    """The ended jobs, oldest first, and the run of each client id."""
+
+    def __init__(self, table: Table, keep: int) -> None:
+        self.runs = {key.id: key.run for key in table[Key].values()}
+        self._table = table
+        self._keep = keep
+        self._ended: OrderedDict[Job, int] = OrderedDict()
+        self._bytes = 0
+        self._keys = deque(sorted(table[Key].values(), key=lambda key: key.until))
+
+    def add(self, job: Job, more: int = 0) -> None:
+        """Note that a job has ended; `more` are the bytes of other rows that go with it."""
+        size = 400 + more + len(job.input) + len(str(job.failure))
+        size += sum(200 + len(step.output) + len(step.printed) + 100 * len(step.records) for step in job.steps)
+        self._ended[job] = size
+        self._bytes += size
+
+    def remove(self, job: Job) -> None:
+        """Note that a job is open again."""
+        self._bytes -= self._ended.pop(job, 0)
+
+    def expire(self, now: float, crowded: bool) -> Iterator[Job]:
+        """Delete some of what is past the limits, and yield those jobs."""
+        for _ in range(AT_ONCE):
+            if not self._keys or self._keys[0].until > now:
+                break
+            self._table.remove(key := self._keys.popleft())
+            del self.runs[key.id]
+        for _ in range(min(AT_ONCE, len(self._ended))):
+            job = next(iter(self._ended))
+            young = now < job.ended + (CROWDED_AGE if crowded else MAX_AGE)
+            if young and len(self._ended) <= self._keep and self._bytes <= MAX_BYTES:
+                break
+            self.remove(job)
+            self._table.remove(job)
+            if job.keyed and now < job.ended + KEY_AGE:
+                self._keys.append(Key(job.client_id, job.id, job.ended + KEY_AGE))
+                self._table.put(self._keys[-1])
+            else:
+                self.runs.pop(job.client_id, None)
+            yield job

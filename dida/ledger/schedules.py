@@ -1,0 +1,126 @@
+"""Schedules. The run for a nominal time and the move of the cursor share a batch, so each time is run at most once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dida.chains.run_ids import computed
+from dida.errors import BadRequest, Unavailable
+from dida.ledger import calendar
+from dida.ledger.jobs import Jobs
+from dida.ledger.queues import NEVER
+from dida.ledger.rows import DEFAULT_QUEUE, Job, Schedule
+from dida.wire.durable import ChangeSchedule
+
+MAX_SCHEDULES = 1000
+AT_ONCE = 100
+"""The most missed times of one schedule that are caught up on in one batch."""
+MISSED_AFTER = 10.0
+"""Seconds after which a time counts as missed; a failover takes less."""
+
+
+class Schedules:
+    """The schedules of a ledger."""
+
+    def __init__(self, jobs: Jobs) -> None:
+        self._jobs = jobs
+        self._table = jobs.table
+        self._all = jobs.table[Schedule]
+        self._problems: dict[str, str] = {}
+        self._due = 0.0
+
+    def change(self, request: ChangeSchedule) -> None:
+        """Apply a request. Raises BadRequest, and then nothing has changed."""
+        schedule, now = self._all.get(request.name), self._jobs.around.wall()
+        self._due = 0.0
+        if request.action == "set":
+            schedule = self._set(schedule, request, now)
+        elif schedule is None:
+            raise BadRequest(f"there is no schedule {request.name}: see dida schedule list")
+        elif request.action == "resume":
+            schedule.next = schedule.next or calendar.following(schedule.spec, now)
+        else:
+            schedule.next = None
+        self._problems.pop(schedule.id, None)
+        (self._table.remove if request.action == "delete" else self._table.put)(schedule)
+
+    def _set(self, old: Schedule | None, spec: ChangeSchedule, now: float) -> Schedule:
+        if bool(spec.cron) == bool(spec.every) or not spec.operators:
+            raise BadRequest("a schedule needs operators, and either cron or every")
+        if old is None and len(self._all) >= MAX_SCHEDULES:
+            raise BadRequest(f"there are {MAX_SCHEDULES} schedules already: delete one")
+        self._jobs.backlog(spec.queue or DEFAULT_QUEUE)
+        calendar.zone(spec.timezone)
+        first = calendar.following(spec, now)
+        if old is None:
+            return Schedule(spec.name, spec, first)
+        if old.next and (old.spec.cron, old.spec.timezone, old.spec.every) != (spec.cron, spec.timezone, spec.every):
+            old.next = first
+        old.spec = spec
+        return old
+
+    def tick(self, now: float) -> float:
+        """Start the runs that are due. Return the seconds until more may be."""
+        if not now < self._due <= now + 1:  # the clock may have been set back
+            self._due = min([now + 1, *(self._advance(schedule, now) for schedule in self._all.values())])
+        return self._due - now
+
+    def _advance(self, schedule: Schedule, now: float) -> float:
+        spec = schedule.spec
+        for _ in range(AT_ONCE):
+            if schedule.next is None or schedule.next > now:
+                break
+            try:
+                time = schedule.next if spec.catch_up == "all" else calendar.latest(spec, schedule.next, now)
+                following = calendar.following(spec, time)
+                missed = spec.catch_up == "none" and (now - time > MISSED_AFTER or time > schedule.next)
+                if missed or (spec.overlap == "skip" and self._jobs.scheduled[schedule.id]):
+                    schedule.skipped += 1
+                else:
+                    schedule.last_run = self._start(spec, time)
+            except (BadRequest, Unavailable) as problem:  # the backlog is full, or this machine lacks the time zone
+                self._problems[schedule.id] = problem.words[0]
+                return NEVER
+            self._problems.pop(schedule.id, None)
+            schedule.next = following
+            self._table.put(schedule)
+        return schedule.next or NEVER
+
+    def _start(self, spec: ChangeSchedule, time: float) -> str:
+        id = computed(f"{spec.name} {time} ", "", (), "")
+        if id not in self._jobs.all:
+            self._jobs.check_room()
+            self._jobs.add(
+                Job(
+                    id,
+                    spec.input,
+                    spec.operators,
+                    application=spec.name,
+                    schedule=spec.name,
+                    not_before=time,
+                    queue=spec.queue or DEFAULT_QUEUE,
+                    priority=spec.priority,
+                    deadline=spec.run_deadline,
+                    serial=spec.overlap == "queue",
+                )
+            )
+        return id
+
+    def listing(self) -> list[dict[str, Any]]:
+        """Return the schedules as `schedules` lists them."""
+        return [self._shown(schedule) for _, schedule in sorted(self._all.items())]
+
+    def _shown(self, schedule: Schedule) -> dict[str, Any]:
+        spec, problem = schedule.spec, self._problems.get(schedule.id)
+        times = [schedule.next] if schedule.next and not problem else []
+        while 0 < len(times) < 3:
+            times.append(calendar.following(spec, times[-1]))
+        names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", "queue")
+        return {name: getattr(spec, name) for name in names} | {
+            "input": spec.input[:200],
+            "paused": schedule.next is None,
+            "next": [calendar.shown(time, spec.timezone) for time in times],
+            "last_run": schedule.last_run or None,
+            "skipped": schedule.skipped,
+            "problem": problem,
+        }

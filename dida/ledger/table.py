@@ -1,0 +1,79 @@
+"""The ledger's rows in memory, and the records that store them. A long row takes several records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+
+from dida.ledger.rows import KINDS, Row
+from dida.versions import Version
+
+R = TypeVar("R", bound=Row)
+Writes = dict[str, str | None]
+
+PART = 100_000
+"""The most characters of a record. Each takes at most four bytes on a line."""
+
+_encode = msgspec.json.Encoder(enc_hook=str).encode
+
+
+def parts(text: str) -> list[str]:
+    """Cut a text into pieces that each fit a record."""
+    return [text[start : start + PART] for start in range(0, len(text), PART)]
+
+
+def _names(key: str, count: int) -> Iterator[str]:
+    return (f"+{number}/{key}" if number else key for number in range(count))
+
+
+class Table:
+    """All rows by kind and id. Changes are collected until `flush`; what they allow waits in `effects` until then."""
+
+    def __init__(self, records: Mapping[str, str]) -> None:
+        self.effects: list[object] = []
+        self._rows: dict[type[Row], dict[str, Any]] = {kind: {} for kind in KINDS.values()}
+        self._dirty: dict[tuple[type[Row], str], None] = {}
+        self._long: dict[str, int] = {}
+        """The number of records of each row that has several."""
+        decoders = {
+            name: msgspec.json.Decoder(kind, dec_hook=lambda _, text: Version.parse(text))
+            for name, kind in KINDS.items()
+        }
+        for key, text in records.items():
+            if decoder := decoders.get(key.partition("/")[0]):
+                pieces = [text]
+                while len(pieces[-1]) == PART and (more := records.get(f"+{len(pieces)}/{key}")):
+                    pieces.append(more)
+                    self._long[key] = len(pieces)
+                row = decoder.decode("".join(pieces))
+                self._rows[type(row)][row.id] = row
+
+    def __getitem__(self, kind: type[R]) -> dict[str, R]:
+        return self._rows[kind]
+
+    def put(self, row: Row) -> None:
+        """Add a row, or note that it has changed. It is encoded at the next flush, as it is then."""
+        self._rows[type(row)][row.id] = row
+        self._dirty[type(row), row.id] = None
+
+    def remove(self, row: Row) -> None:
+        """Delete a row."""
+        del self._rows[type(row)][row.id]
+        self._dirty[type(row), row.id] = None
+
+    def flush(self) -> tuple[Writes, list[object]]:
+        """Return the changes since the last flush, and the effects that may happen once all of them are committed."""
+        writes: Writes = {}
+        for kind, id in self._dirty:
+            key, row = f"{kind.__name__}/{id}", self._rows[kind].get(id)
+            text = writes[key] = None if row is None else _encode(row).decode()
+            if key in self._long or len(text or "") > PART:
+                writes.update(dict.fromkeys(_names(key, self._long.pop(key, 0))))
+                pieces = parts(text or "")
+                writes.update(zip(_names(key, len(pieces)), pieces, strict=True))
+                if len(pieces) > 1:
+                    self._long[key] = len(pieces)
+        effects, self.effects, self._dirty = self.effects, [], {}
+        return writes, effects

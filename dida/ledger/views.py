@@ -1,0 +1,83 @@
+"""Durable runs in the form of plain ones, so that `result`, `runs` and `changes` show both alike."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import dropwhile
+
+from dida.chains.records import Assignment
+from dida.chains.run_index import RunIndex
+from dida.chains.run_record import RunRecord
+from dida.ledger import calendar
+from dida.ledger.ledger import Ledger
+from dida.ledger.rows import CANCELLED, DONE, ENDED, FAILED, QUEUED, RUNNING, Job
+from dida.wire.runs import GOING_ON, PHASES, ListRuns
+
+_PHASES = {DONE: (DONE,), FAILED: (FAILED, CANCELLED), GOING_ON: tuple(set(PHASES) - set(ENDED))}
+
+
+class Views:
+    """Snapshots of a ledger's jobs. `runs` has their children."""
+
+    def __init__(self, ledger: Ledger, runs: RunIndex) -> None:
+        self._ledger = ledger
+        self._runs = runs
+
+    def get(self, name: str, detail: bool = False) -> RunRecord | None:
+        job = self._ledger.find(name)
+        return None if job is None else self.of(job)
+
+    def newest_first(self, first: RunRecord | None, wanted: ListRuns | None) -> Iterator[RunRecord]:
+        jobs: Iterator[Job] = reversed(self._ledger.jobs.all.values())
+        if first is not None:
+            jobs = dropwhile(lambda job: job.id != first.id if first.more else job.start > first.start, jobs)
+        if wanted is not None:  # a snapshot costs far more than this test
+            phases = (wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES)
+            jobs = (job for job in jobs if job.phase in phases and wanted.queue in (None, job.queue))
+        return map(self.of, jobs)
+
+    def of(self, job: Job) -> RunRecord:
+        """Return a job as it is now."""
+        position, failure, unsaved = len(job.steps), job.failure, job in self._ledger.jobs.unsaved
+        child = self._runs.children.get(job.child)
+        worker = child.chain[0].worker if child else failure.worker if failure else ""
+        run = RunRecord(
+            id=job.id,
+            input=job.input,
+            chain=[
+                Assignment(name, at, worker if at == position else "", "", 0) for at, name in enumerate(job.operators)
+            ],
+            started=0.0,
+            ends=0.0,
+            since={},
+            after=self._ledger.after,
+            confirmed=dict.fromkeys(range(position), 0),
+            steps=list(job.steps),
+            client_id=job.client_id,
+            application=job.application,
+            traceparent=job.traceparent,
+            start=job.start,
+            code=job.code or "",
+            unsaved=unsaved,
+            reported=(position, *child.reported[1:]) if child and child.reported else None,
+        )
+        more = {"queue_key": job.queue_key, "priority": job.priority, "schedule": job.schedule}
+        more |= {"phase": RUNNING if unsaved else job.phase, "waiting_for": self._obstacle(job, child)}
+        run.more = {"durable": True, "queue": job.queue} | {name: value for name, value in more.items() if value}
+        if job.phase in ENDED:
+            run.state = DONE if job.phase == DONE else FAILED
+            run.ms = round(max(0.0, job.ended - job.began) * 1000, 3) if job.began else 0.0
+        if failure is not None and job.phase in ENDED:
+            run.reason, run.traceback, run.failed_at = failure.reason, failure.traceback, position
+            run.printed = {position: failure.printed}
+        return run
+
+    def _obstacle(self, job: Job, child: RunRecord | None) -> str:
+        if job.phase == QUEUED:
+            backlog = self._ledger.jobs.backlogs[job.queue]
+            if not backlog.queued[job]:
+                return f"its delay, until {calendar.shown(job.not_before)}"
+            return backlog.obstacle(job, self._ledger.around.room())
+        if child is not None and (child.waits or child.unsent):
+            return f"a worker that has {child.chain[0].operator}"
+        return "a free thread" if child is not None and child.queued is not None else ""

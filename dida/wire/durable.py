@@ -1,0 +1,71 @@
+"""The verbs for queues, schedules and retries. A durable run is started by `run` (`dida.wire.runs`)."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, Literal
+
+from msgspec import Meta
+
+from dida.permissions import Permission
+from dida.wire.messages import Name, Request
+from dida.wire.runs import MAX_DELAY, ClientId, Deadline, Priority
+
+Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
+Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
+"""0: no limit."""
+
+
+class ListQueues(Request, frozen=True):
+    usage: ClassVar[str] = "queues"
+    about: ClassVar[str] = "the queues, their limits, and how many runs are queued and running"
+    permission: ClassVar[Permission] = Permission.VIEWER
+
+
+class ChangeQueue(Request, frozen=True):
+    """`set` creates the queue if need be, and changes only the limits that are given."""
+
+    usage: ClassVar[str] = "queue ACTION NAME"
+    about: ClassVar[str] = "set {concurrency, rate: per second, per_key}, pause, resume, purge or delete a queue"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    action: Literal["set", "pause", "resume", "purge", "delete"]
+    name: Label
+    concurrency: Limit | None = None
+    rate: Annotated[float, Meta(ge=0, le=1_000_000)] | None = None
+    per_key: Limit | None = None
+
+
+class ListSchedules(Request, frozen=True):
+    usage: ClassVar[str] = "schedules"
+    about: ClassVar[str] = "the schedules, with their next times and last runs"
+    permission: ClassVar[Permission] = Permission.VIEWER
+
+
+class ChangeSchedule(Request, frozen=True):
+    usage: ClassVar[str] = "schedule ACTION NAME"
+    about: ClassVar[str] = "set {cron or every: seconds, input, operators, …}, pause, resume or delete a schedule"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    action: Literal["set", "pause", "resume", "delete"]
+    name: Label
+    input: str = ""
+    operators: Annotated[tuple[Name, ...], Meta(max_length=1000)] = ()
+    cron: ClientId = ""
+    timezone: Name = "UTC"
+    every: Annotated[float, Meta(ge=0.1, le=MAX_DELAY)] | None = None
+    overlap: Literal["skip", "queue", "allow"] = "skip"
+    catch_up: Literal["none", "last", "all"] = "last"
+    queue: ClientId = ""
+    priority: Priority = 0
+    run_deadline: Deadline | None = None
+
+
+class Retry(Request, frozen=True):
+    usage: ClassVar[str] = "retry RUN"
+    about: ClassVar[str] = "continue a failed run at its failed step: ok RUN; {fresh: true} ignores what was recorded"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    run: Name
+    fresh: bool = False
+    id: ClientId = ""
+    """Makes the request safe to repeat."""
+
+
+DURABLE = (ListQueues, ChangeQueue, ListSchedules, ChangeSchedule, Retry)
