@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict
 
 from dida.client.conversation import LOOK, Call, Conversation
@@ -27,10 +28,19 @@ class RunOptions(TypedDict, total=False):
 
     key: str | None
     """An idempotency key: the same one starts nothing again, and gives the same run."""
-    deadline: float | None
+    deadline: float | timedelta | None
     """Seconds in which the run must end."""
     application: str
     """A name by which listings find the run."""
+    durable: bool
+    """Store the run before acknowledging it. A queue, queue key, priority or delay implies this."""
+    queue: str | None
+    queue_key: str | None
+    """Runs with the same key share their queue's per-key limit."""
+    priority: int
+    """Higher priorities start first."""
+    delay: float | timedelta
+    """Seconds before the run may start."""
 
 
 def with_options(talk: Conversation, options: RunOptions) -> Conversation:
@@ -38,7 +48,8 @@ def with_options(talk: Conversation, options: RunOptions) -> Conversation:
     if unknown := options.keys() - RunOptions.__annotations__.keys():
         raise TypeError(f"there is no run option {min(unknown)}: choose from {', '.join(RunOptions.__annotations__)}")
     other = copy(talk)
-    other.options = {**talk.options, **options}
+    given = {name: each.total_seconds() if isinstance(each, timedelta) else each for name, each in options.items()}
+    other.options = {**talk.options, **given}
     return other
 
 

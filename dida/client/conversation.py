@@ -42,6 +42,7 @@ from dida.timestamps import Timestamp
 from dida.wire.grammar import structure
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
+    Error,
     ListRecords,
     Ok,
     Reply,
@@ -79,6 +80,9 @@ BACKOFF = (0.05, 0.1, 0.2, 0.4, 0.8)
 FOREVER = 1e9
 LOOK = 30.0
 """The longest wait for the end of a run in one request, in seconds."""
+STANDBY_LOOK = 3.0
+"""The same where there may be a standby, so that a silent leader is noticed soon."""
+DURABLE_OPTIONS = ("durable", "queue", "queue_key", "priority", "delay")
 
 
 class Ask(Struct, frozen=True):
@@ -277,6 +281,7 @@ class Conversation:
             wait=wait,
             run_deadline=deadline,
             client=self._ids.session if self.seen.after and not self._shared else "",
+            **{name: self.options[name] for name in DURABLE_OPTIONS if self.options.get(name)},
         )
 
     def run(
@@ -293,9 +298,13 @@ class Conversation:
         while True:
             left = max(AGAIN, ends - self._now())
             asked = request if left + AGAIN > request.deadline else replace(request, deadline=left)
+            if len(self.nodes.schedulers) > 1 or request.durable:
+                asked = replace(asked, wait=min(asked.wait, STANDBY_LOOK), deadline=min(left, STANDBY_LOOK))
             try:
                 reply = yield from self._ask_scheduler(asked, ends + request.wait)
             except DidaError as problem:
+                if problem.code == errors.LOST_UPDATE:
+                    self.seen.on_lost(problem.object)
                 lost = may_have_begun(problem)
                 if lost and not request.retry:
                     request = replace(request, retry=True)
@@ -308,12 +317,18 @@ class Conversation:
                 continue
             if "run_deadline" in reply.object.get("ignored", ()):
                 warn("the scheduler is too old for run deadlines and ignores them: upgrade it", stacklevel=1)
+            if "durable" in reply.object.get("ignored", ()):
+                raise BadRequest(
+                    "the scheduler is too old for durable runs, and started this as a plain one: upgrade it"
+                )
             if len(reply.words) > 1:
                 outcome = self._outcome(reply)
                 return Started(outcome.id, request, outcome=outcome)
             if "lost" in reply.object:
                 self.seen.on_lost(reply.object)
-            return Started(reply.words[0], request, reply.object.get("repeated", False))
+            again = None if reply.object.get("durable") else request
+            repeated, warning = reply.object.get("repeated", False), reply.object.get("warning", "")
+            return Started(reply.words[0], again, repeated, warning=warning)
 
     def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
         """Wait for the end of a run. Raises timed-out if it has not ended after `timeout` seconds, unavailable if no
@@ -326,9 +341,10 @@ class Conversation:
         dropped = False
         while run.outcome is None:
             left = max(0.0, ends - self._now())
+            look = LOOK if len(self.nodes.schedulers) < 2 and run.request else STANDBY_LOOK
             try:
                 run.outcome = self._outcome(
-                    (yield from self._ask_scheduler(Result(run.id, timeout=min(left, LOOK), detail=True), ends))
+                    (yield from self._ask_scheduler(Result(run.id, timeout=min(left, look), detail=True), ends))
                 )
             except DidaError as problem:
                 if problem.code == errors.NO_SUCH_RUN and run.request is not None and left:
@@ -389,12 +405,12 @@ class Conversation:
 
     def cancel(self, run: str) -> Call[bool]:
         """Cancel a run; return False if it had ended before."""
-        reply = yield from self._ask_scheduler(Cancel(run), self._now() + self.deadline)
+        reply = yield from self.ask_leader(Cancel(run))
         return not reply.words
 
     def runs(self, request: ListRuns) -> Call[RunPage]:
         """Return a page of runs, newest first: `runs`, and `next` if there are more."""
-        reply = yield from self._ask_scheduler(request, self._now() + self.deadline)
+        reply = yield from self.ask_leader(request)
         return RunPage(reply.object, runs=[RunInfo(run) for run in reply.object.get("runs", ())])
 
     def run_changes(self, number: int | None, wait: float, limit: int = 500) -> Call[Mapping[str, Any]]:
@@ -402,6 +418,22 @@ class Conversation:
         a `gap`. Wait so long for one."""
         reply = yield from self._ask_scheduler(Changes(number, limit=limit, deadline=wait), self._now() + wait)
         return reply.object
+
+    def ask_leader(self, request: Request) -> Call[Ok]:
+        """Return the leading scheduler's `ok` to a request that is safe to repeat; retry until the deadline."""
+        if getattr(request, "id", None) == "":
+            request = replace(request, id=f"{self._ids.session}:{next(self._numbers)}")
+        if len(self.nodes.schedulers) > 1:
+            request = replace(request, deadline=min(request.deadline, STANDBY_LOOK))
+        ends = self._now() + self.deadline
+        pauses = self._backoff(ends)
+        while True:
+            try:
+                return (yield from self._ask_scheduler(request, ends))
+            except DidaError as problem:
+                if not (may_have_begun(problem) or problem.code == errors.UNAVAILABLE) or self._now() >= ends:
+                    raise
+            yield next(pauses)
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
         """Return the scheduler's `ok`. While none can be reached, look for one, until `ends`."""
@@ -416,11 +448,29 @@ class Conversation:
                 except Unreachable as caught:
                     problem = caught
                     continue
+                except DidaError as caught:
+                    if may_have_begun(caught):
+                        yield from self._avoid(address)
+                    raise
+                leader = Address.parse(reply.object["leader"]) if "leader" in reply.object else address
+                if isinstance(reply, Error) and reply.code == errors.NOT_HERE:
+                    reply = yield Ask(leader, request, request.deadline + GRACE)
+                if self.nodes.schedulers[:1] != [leader]:
+                    self.nodes.schedulers = list(dict.fromkeys([leader, *self.nodes.schedulers]))
                 return expect_ok(reply)
             if self._now() >= ends:
                 raise problem
             yield next(pauses)
             self.nodes.schedulers = []
+
+    def _avoid(self, silent: Address) -> Call[None]:
+        """Ask the other schedulers first from now on. The storage may know of one that has started since."""
+        known = list(self.nodes.schedulers)
+        for member in self.nodes.replicas.living[:1] if len(known) == 1 else ():
+            with suppress(DidaError):
+                reply = yield Ask(member.address, System(), AGAIN)
+                known += [Address.parse(each["url"]) for each in reply.object.get("schedulers", ())]
+        self.nodes.schedulers = sorted(dict.fromkeys(known), key=silent.__eq__)
 
     # --- the storage ----------------------------------------------------------------------------
 

@@ -57,7 +57,7 @@ class RunFailed(errors.Error):
 
 
 class Started(Struct, eq=False, weakref=True):
-    """A run that was started, or that somebody else has started: then there is no `request`."""
+    """A run that was started. It has no `request` if it must not be resubmitted: it is durable, or somebody else's."""
 
     id: str
     request: Run | None = None
@@ -66,6 +66,8 @@ class Started(Struct, eq=False, weakref=True):
     outcome: Outcome | None = None
     result: Codec | None = None
     """Decodes its output, if the type of that is known."""
+    warning: str = ""
+    """What a durable run will not survive."""
 
 
 def may_have_begun(problem: DidaError) -> bool:

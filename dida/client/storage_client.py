@@ -24,6 +24,7 @@ from zope.interface import implementer
 
 from dida import errors
 from dida.addresses import Address, StorageAddress
+from dida.client.ledger import LedgerOperation
 from dida.client.operations import (
     ClientOperation,
     FenceOperation,
@@ -58,6 +59,8 @@ from dida.wire.messages import (
     Fenced,
     ListRecords,
     Member,
+    No,
+    Ok,
     Read,
     Reply,
     Request,
@@ -128,6 +131,15 @@ class StorageClient(AsyncListableStorage):
             [await self._carry_out(ListOperation(each, self.seen, start, ends, limit, prefix)) for each in groups],
             limit,
         )
+
+    def ask_ledger(self, request: Request) -> Deferred[Ok | No]:
+        """Return the reply of the ledger's group to a request that may be repeated. Raises DidaError."""
+        return self._carry_out(LedgerOperation(self.replicas.apart()[0], self._ends(request.deadline), request))
+
+    async def confirm(self, after: Timestamp, seconds: float) -> None:
+        """Return once every group has the updates of a timestamp. Raises lost-update and unavailable."""
+        for each in self.replicas.apart():
+            await self._carry_out(ListOperation(each, CausalContext(after), "", self._ends(seconds), 1, dependent=True))
 
     def drop_lost(self, seconds: float) -> Deferred[None]:
         """Drop from `after` what each group reports as lost, so that no operation fails of it any more.

@@ -17,7 +17,7 @@ from dida.chains.losses import without
 from dida.chains.run_ids import computed
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
-from dida.errors import BadRequest, DidaError, Unavailable
+from dida.errors import BadRequest, DidaError, NoSuchRun, Unavailable
 from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, ok
@@ -25,7 +25,6 @@ from dida.records import is_class_name
 from dida.scheduler.waiting import WaitingRoom
 from dida.scheduler.workers import Workers
 from dida.wire import grammar
-from dida.wire.messages import Reply
 from dida.wire.runs import Run
 
 PART = 0.9
@@ -48,8 +47,11 @@ class Admission:
         max_line: int,
         begin: Callable[[RunRecord], None],
         obstacle: Callable[[], str],
+        durable: Callable[[Run], Answer] = lambda request: None,
     ) -> None:
-        """`begin` sends a new run to its worker; `obstacle` says why none may be started now, if that is so."""
+        """`begin` sends a new run to its worker; `obstacle` says why none may be started now, if that is so.
+        `durable` submits a run to the ledger, or returns None if it is a plain one."""
+        self._durable = durable
         self._reactor = reactor
         self._runs = runs
         self._workers = workers
@@ -66,17 +68,18 @@ class Admission:
                 raise BadRequest(f"{name!r} is not a class name of an operator; expected: {Run.usage}")
         if self._known(request) is not None:
             return self._start(request)
+        if request.durable and (not self._workers.reachable or self._has_operators(request)):
+            return self._start(request)
         if self._needs_no_reports(request) and self._has_worker and self._has_operators(request):
             return self._start(request)
         return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * PART))
 
     def find(self, run: str, seconds: float) -> RunRecord | Deferred[RunRecord]:
         """Return the run; wait for an unknown one while workers may still report it. Raises no-such-run."""
-        try:
-            return self._runs[run]
-        except DidaError:
-            if self._workers.all_reported:
-                raise
+        if found := self._runs.shown(run):
+            return found
+        if self._workers.all_reported:
+            raise NoSuchRun(run)
         return Deferred.fromCoroutine(self._find(run, self._now() + max(seconds * PART, LEAST_PATIENCE)))
 
     def on_adopted(self, run: RunRecord) -> None:
@@ -114,7 +117,7 @@ class Admission:
     def _has_worker(self) -> bool:
         return bool(self._workers.reachable) and self._workers.ready
 
-    async def _start_later(self, request: Run, ends: float) -> Reply:
+    async def _start_later(self, request: Run, ends: float) -> Any:
         if request.id is not None:
             name = computed(request.id, request.input, request.operator, request.application)
             while not self._needs_no_reports(request) and self._known(request) is None:
@@ -126,7 +129,8 @@ class Admission:
             await self._for_worker.wait("", ends - self._now())
         if self._workers.reachable and self._known(request) is None and not self._has_operators(request):
             await self._ask_for_operators(request, ends)
-        return self._start(request)
+        answer = self._start(request)
+        return await answer if isinstance(answer, Deferred) else answer
 
     def _has_operators(self, request: Run) -> bool:
         return self._runs.catalog.all_found(request.operator, self._workers.reachable)
@@ -143,26 +147,26 @@ class Admission:
             raise DidaError(errors.NO_SUCH_OPERATOR, name, hint)
 
     async def _find(self, run: str, ends: float) -> RunRecord:
-        while True:
-            try:
-                return self._runs[run]
-            except DidaError:
-                if self._workers.all_reported or self._now() >= ends:
-                    raise
+        while not (found := self._runs.shown(run)):
+            if self._workers.all_reported or self._now() >= ends:
+                raise NoSuchRun(run)
             await self._for_reports.wait(run, ends - self._now())
+        return found
 
-    def _start(self, request: Run) -> Reply:
+    def _start(self, request: Run) -> Answer:
         known = self._known(request)  # it may have been started meanwhile
         if known is not None:
             return ok(known, repeated=True) if request.mark else ok(known)
-        if obstacle := self._obstacle():
-            raise Unavailable(obstacle)
-        if not self._workers.reachable:
-            raise Unavailable("no worker can be reached: start one with --scheduler URL, or name it with --worker")
         if len(request.input) + 300 * len(request.operator) > self._max_line // 8:
             size = len(grammar.encode(request)) + 400 * len(request.operator) + 1000
             if size > self._max_line:
                 raise DidaError(errors.LINE_TOO_LONG, "the input is too long for requests between workers: send less")
+        if (answer := self._durable(request)) is not None:
+            return answer
+        if obstacle := self._obstacle():
+            raise Unavailable(obstacle)
+        if not self._workers.reachable:
+            raise Unavailable("no worker can be reached: start one with --scheduler URL, or name it with --worker")
         lost = self._runs.losses.among(request.client, request.after)
         run = self._runs.on_run(
             request.input,

@@ -104,7 +104,14 @@ class Keeping:
 
     def save(self, run: RunRecord) -> Deferred[None]:
         """Save a run as it is now; fire when that has survived any crash."""
-        self._next.rows[run.id] = Row(run.id, run.state != GOING_ON, encoded(kept(run, self._reactor.seconds())))
+        return self._put(Row(run.id, run.state != GOING_ON, encoded(kept(run, self._reactor.seconds()))))
+
+    def drop(self, id: str) -> None:
+        """Keep only the id of a run that goes on elsewhere."""
+        self._put(Row(id, True, None))
+
+    def _put(self, row: Row) -> Deferred[None]:
+        self._next.rows[row.id] = row
         if self._saving is None and self._call is None:
             self._call = self._reactor.callLater(0, self._begin)
         return self._next.saved()

@@ -12,8 +12,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
@@ -35,25 +34,32 @@ from dida.chains.messages import (
     Leaving,
     Register,
     ReportTo,
+    is_child,
 )
 from dida.chains.reported import on_outcome, on_report
 from dida.chains.run_record import DOUBT, FOREVER, RunRecord
 from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
-from dida.errors import DidaError, Unavailable, UserError
+from dida.errors import DidaError, NoSuchRun, Unavailable, UserError
+from dida.ledger.effects import Surroundings
 from dida.metrics import Metric, counter, gauge
+from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, NodeCommands, ok
 from dida.protocols.links import ReconnectingClient
 from dida.scheduler.admission import Admission
 from dida.scheduler.dispatch import Dispatch
+from dida.scheduler.durable import Durable
+from dida.scheduler.election import Election
 from dida.scheduler.journals import Journals
 from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
+from dida.scheduler.routing import Router
 from dida.scheduler.verification import SUPERSEDED, Verification
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.wire import grammar
+from dida.wire.durable import Retry
 from dida.wire.messages import NODE, Debug, Epoch, Ok, Reply, Request, Status, System, vocabulary
 from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
@@ -92,6 +98,8 @@ class SchedulerNode(NodeCommands):
         timing: Timing = Timing(),
         keeping: Keeping | None = None,
         on_end: Callable[[RunRecord], None] | None = None,
+        max_backlog: int = 1_000_000,
+        failover: bool = False,
     ) -> None:
         """`keeping` saves the runs on disk; without it they are gone with the process. `on_end` gets each run that has
         ended."""
@@ -117,15 +125,23 @@ class SchedulerNode(NodeCommands):
         self._storage: tuple[str, ...] = ()
         self._storage_changed()
         deadlines = Deadlines(reactor)
-        self.results = Results(deadlines)
+        self.results = Results(deadlines, runs.shown)
         self._watching = Watching(runs, self._now)
-        self._admission = Admission(reactor, deadlines, runs, self.workers, max_line, self._begin, self._unsaveable)
         self._dispatch = Dispatch(reactor, runs, self.workers, self._request, self._tell)
+        self._journals = Journals(self.storage_client)
+        around = Surroundings(self._now, time_of_day, self._room, runs.catalog, max_backlog, 10 * runs.keep)
+        self.election = Election(reactor, me, self.storage_client, around, failover)
+        self.durable = Durable(
+            reactor, self.election, runs, self.workers, self._dispatch, self._journals, self.results, on_end, self._drop
+        )
+        self._router = Router(reactor, deadlines, self.election, runs, self.workers, self._request, self._drop)
+        self._admission = Admission(
+            reactor, deadlines, runs, self.workers, max_line, self._begin, self._unsaveable, self.durable.submit
+        )
         self._keeping = keeping
         self._warned = False
-        self._presence = Presence(me, self._links)
+        self._presence = Presence(me, self._links, self.election.on_presence)
         self._verification = Verification(reactor, runs, self.storage_client)
-        self._journals = Journals(self.storage_client)
         self._progressed: set[RunRecord] = set()
         """Runs with steps that have finished since they were saved."""
         self._ticking = LoopingCall(self._tick)
@@ -138,6 +154,7 @@ class SchedulerNode(NodeCommands):
             self._keeping.start()
         self.storage_client.start()
         self.workers.start()
+        self._presence.tick(self._now())
         self._ticking.start(TICK, now=False)
 
     def stop(self) -> Deferred[None] | None:
@@ -145,6 +162,9 @@ class SchedulerNode(NodeCommands):
         if self._ticking.running:
             self._ticking.stop()
         self._verification.stop()
+        self.election.stop()
+        self.durable.stop()
+        self._router.stop()
         self.storage_client.stop()
         self.workers.stop()
         stopped = Unavailable("the scheduler is shutting down")
@@ -157,6 +177,9 @@ class SchedulerNode(NodeCommands):
     # --- verbs for clients ----------------------------------------------------------------------
 
     def cmd_run(self, request: Run) -> Answer:
+        return self._router.route(request, self._run)
+
+    def _run(self, request: Run) -> Answer:
         ends = self._now() + request.wait
         answer = self._admission.admit(request)
         if isinstance(answer, Deferred):
@@ -175,32 +198,73 @@ class SchedulerNode(NodeCommands):
 
     def _outcome(self, started: Any, ends: float) -> Any:
         """Return the outcome of the run that was started; `started` if it goes on then, or is not kept any more."""
+        if (run := self.runs.shown(started.words[0])) is None or "warning" in started.object:
+            return started
         try:
-            reply = self.results.of(self.runs[started.words[0]], max(0.0, ends - self._now()))
+            reply = self.results.of(run, max(0.0, ends - self._now()))
         except DidaError:
             return _goes_on(Failure(), started)
         return reply.addErrback(_goes_on, started) if isinstance(reply, Deferred) else reply
 
     def cmd_result(self, request: Result) -> Answer:
-        return self._about(request, partial(self.results.of, detail=request.detail))
+        return self._about(request, self._result)
 
-    def _about(self, request: Result | Cancel, answer: Callable[[RunRecord, float], Answer]) -> Answer:
-        """Answer a request about a run; `answer` is called with the run and the seconds that are left."""
+    def _result(self, run: RunRecord, request: Result, seconds: float) -> Answer:
+        if run.more and request.detail and (not seconds or run.state != GOING_ON):
+            run = self.runs.shown(run.id, detail=True) or run
+        return self.results.of(run, seconds, request.detail)
+
+    def _about(self, request: Result | Cancel | Retry, answer: Callable[[RunRecord, Any, float], Answer]) -> Answer:
+        """Answer a request about a run; `answer` is called with the run, the request and the seconds that are left."""
         ends = self._now() + request.deadline
-        run = self._admission.find(request.run, request.deadline)
-        if isinstance(run, RunRecord):
-            return answer(run, request.deadline)
 
-        async def later() -> Any:
-            reply = answer(await run, max(0.0, ends - self._now()))
-            return await reply if isinstance(reply, Deferred) else reply
+        def found(run: RunRecord) -> Any:
+            if run.more:
+                self.election.ledger()
+            return answer(run, request, max(0.0, ends - self._now()))
 
-        return Deferred.fromCoroutine(later())
+        def here(request: Result | Cancel | Retry) -> Any:
+            run = self.runs.shown(request.run)
+            return found(run) if run else Deferred.fromCoroutine(self._find(request.run, ends)).addCallback(found)
+
+        own = self.runs.shown(request.run) if self.election.standby and not isinstance(request, Retry) else None
+        if own and (own.state != GOING_ON or own.life == self.runs.life):
+            return cast(Answer, found(own))
+        return self._router.route(request, here)
+
+    async def _find(self, name: str, ends: float) -> RunRecord:
+        """Return a run that workers may still report, or that may be in a ledger which is not loaded yet."""
+        try:
+            if self.election.active:
+                self.election.ledger()
+            found = self._admission.find(name, max(0.0, ends - self._now()))
+            return found if isinstance(found, RunRecord) else await found
+        except NoSuchRun:
+            if await self.election.has_ledger():
+                self.election.ledger()
+            if run := self.runs.shown(name):
+                return run
+            raise
+
+    def cmd_retry(self, request: Retry) -> Answer:
+        return self._about(request, lambda run, request, seconds: self.durable.retry(run, request))
+
+    def cmd_queue(self, request: Request) -> Answer:
+        return self._router.route(request, self.durable.answer)
+
+    cmd_schedule = cmd_queue
+
+    def cmd_queues(self, request: Request) -> Answer:
+        return self._router.route(request, lambda request: Deferred.fromCoroutine(self.durable.read(request)))
+
+    cmd_schedules = cmd_permit = cmd_queues
 
     def cmd_cancel(self, request: Cancel) -> Answer:
         return self._about(request, self._cancelled)
 
-    def _cancelled(self, run: RunRecord, seconds: float) -> Answer:
+    def _cancelled(self, run: RunRecord, request: Cancel, seconds: float) -> Answer:
+        if run.more:
+            return self.durable.answer(request)
         step = run.current
         if run.state != GOING_ON:
             return self._when_saved(Ok(("ended",)), run.id)
@@ -211,6 +275,11 @@ class SchedulerNode(NodeCommands):
         return self._when_saved(Ok(), run.id)
 
     def cmd_runs(self, request: ListRuns) -> Answer:
+        return self._router.route(request, self._list)
+
+    def _list(self, request: ListRuns) -> Answer:
+        if self.election.active:
+            self.election.ledger()
         if not request.from_:
             return self._listed(request, None)
         run = self._admission.find(request.from_, request.deadline)
@@ -222,7 +291,7 @@ class SchedulerNode(NodeCommands):
         return Ok((), self.runs.listing(request, first))
 
     def cmd_changes(self, request: Changes) -> Answer:
-        return self._watching.watch(request)
+        return self._router.route(request, self._watching.watch)
 
     def cmd_workers(self, request: ListWorkers) -> Answer:
         loads = self.runs.policy.loads
@@ -245,7 +314,7 @@ class SchedulerNode(NodeCommands):
 
     def cmd_system(self, request: System) -> Answer:
         workers = [NodeAddress(worker.id, worker.address) for worker in self.workers if worker.there]
-        return whole(self.storage_client.replicas.living, [self.me], workers)
+        return whole(self.storage_client.replicas.living, self.election.schedulers, workers)
 
     def cmd_debug(self, request: Debug) -> Answer:
         self.debug = request.switch == "on"
@@ -265,13 +334,14 @@ class SchedulerNode(NodeCommands):
             awaited=[worker.id for worker in workers if not worker.reached],
             policy=self.runs.policy.name,
             runs=self.runs.started,
-            going_on=self.runs.going_on,
+            going_on=self.runs.going_on + self.durable.open,
             done=self.runs.done,
             failed=self.runs.failed,
             adopted=self.runs.adopted,
             reassigned=self.runs.reassigned,
             dropped=self.runs.dropped,
-            notes=self._notes,
+            notes=self._notes + self.election.notes,
+            **self.election.status(),
             debug=self.debug,
             **self.about_port(),
         )
@@ -281,7 +351,8 @@ class SchedulerNode(NodeCommands):
         runs = self.runs
         outcomes = [({"outcome": "done"}, runs.done), ({"outcome": "failed"}, runs.failed)]
         yield Metric("runs_total", "Finished runs.", outcomes, counter=True)
-        yield gauge("runs_active", "Active runs.", runs.going_on)
+        yield gauge("runs_active", "Active runs.", runs.going_on + self.durable.open)
+        yield from self.durable.metrics()
         took = [({"outcome": state}, durations) for state, durations in runs.durations.items()]
         yield Metric("run_duration_seconds", "Time from the start of a run to its end.", took)
         yield counter("steps_reassigned_total", "Steps that were given to another worker.", runs.reassigned)
@@ -297,6 +368,8 @@ class SchedulerNode(NodeCommands):
         return on_report(self.runs, request, self.workers.reachable, self._now())
 
     def cmd_reassign(self, request: Request) -> Answer:
+        if self._is_stale(getattr(request, "run", "")):
+            return Ok()
         return on_report(self.runs, request, self.workers.reachable, self._now())
 
     cmd_returned = cmd_superseded = cmd_holding = cmd_reassign
@@ -308,7 +381,7 @@ class SchedulerNode(NodeCommands):
     def cmd_adopt(self, request: Adopt) -> Answer:
         unknown = request.request.meta.run not in self.runs
         run = self.runs.on_adopt(request.request, self._now(), request.ago, request.late)
-        if run is not None:
+        if run is not None and run.parent is None:
             self._admission.on_adopted(run)
             if unknown:
                 self._save(run)
@@ -320,9 +393,15 @@ class SchedulerNode(NodeCommands):
             self._tell(run)
             return Ok() if run is not None else SUPERSEDED
 
+        if self._is_stale(request.run):
+            return Ok()
         return self._verification.take(self.runs.reported(request.run), request.epoch, request.mark, take)
 
     cmd_failed = cmd_ended
+
+    def _is_stale(self, run: str) -> bool:
+        """Return True for a child that this scheduler does not wait for. Workers keep outcomes for the next leader."""
+        return is_child(run) and run not in self.runs
 
     # --- runs -----------------------------------------------------------------------------------
 
@@ -340,12 +419,22 @@ class SchedulerNode(NodeCommands):
         return self.runs.request(run, str(self.me.address), self._storage, view, self._now())
 
     def _save(self, run: RunRecord) -> None:
-        if self._keeping is not None:
+        if self._keeping is not None and run.parent is None:
             self._keeping.save(run)
+
+    def _drop(self, run: RunRecord) -> None:
+        """Forget a plain run that the ledger or another scheduler has taken over."""
+        if run.state == GOING_ON:
+            self.runs.abandon(run, self._now())
+        self.runs.remove(run)
+        if self._keeping is not None:
+            self._keeping.drop(run.id)
 
     def _tell(self, run: RunRecord | None) -> None:
         """Reply to the clients that wait for a run that has ended, when that is on disk."""
-        if run is not None and self._keeping is not None:
+        if run is not None and run.parent is not None:
+            self.durable.on_child_end(run)
+        elif run is not None and self._keeping is not None:
             run.unsaved = True
             self._keeping.save(run).addCallback(lambda saved: self._tell_saved(run))
         elif run is not None:
@@ -367,6 +456,9 @@ class SchedulerNode(NodeCommands):
     def _now(self) -> float:
         now: float = self._reactor.seconds()
         return now
+
+    def _room(self) -> int:
+        return sum(self.runs.catalog.threads.get(id, 0) for id in self.workers.reachable)
 
     @property
     def _notes(self) -> list[str]:
@@ -426,6 +518,8 @@ class SchedulerNode(NodeCommands):
             self.workers.tick()
             self._warn()
             self._presence.tick(now)
+            self._router.tick(now)
+            self.durable.tick()
             self._begin_waiting(now)
             self._watching.look()
             self._execute_again(now)
@@ -443,8 +537,7 @@ class SchedulerNode(NodeCommands):
         for run in self.runs.waiting:
             if run.ends == FOREVER:
                 run.started, run.limit, run.ends = now, self.runs.deadline, now + self.runs.deadline
-            operators = [step.operator for step in run.chain[len(run.confirmed) :]]
-            if begun < AT_ONCE and self.runs.catalog.all_found(operators, workers.reachable):
+            if begun < AT_ONCE and self.runs.can_begin(run, workers.reachable):
                 begun += 1
                 self._each(run, self._start_again)
 
@@ -483,4 +576,4 @@ class SchedulerNode(NodeCommands):
 def _goes_on(failure: Failure, started: Reply) -> Any:
     """Return the reply to the start of a run whose outcome is not known here."""
     failure.trap(DidaError)
-    return started if failure.value.code in (errors.TIMED_OUT, errors.NO_SUCH_RUN) else failure  # type: ignore[union-attr]
+    return started if failure.check(errors.TimedOut, NoSuchRun, Unavailable) else failure

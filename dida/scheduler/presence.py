@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dida.addresses import NodeAddress
 from dida.chains.messages import HOP_TIMEOUT
 from dida.protocols.links import ReconnectingClient, ignored
-from dida.wire.messages import SchedulerAt
+from dida.wire.messages import Reply, SchedulerAt
 
 ANNOUNCE_EVERY = 2.0
 """Interval between two messages to a node, in seconds."""
@@ -16,7 +16,13 @@ ANNOUNCE_EVERY = 2.0
 class Presence:
     """The announcements of the scheduler `me`; `links` returns the connections to the nodes that it uses."""
 
-    def __init__(self, me: NodeAddress, links: Callable[[], Iterable[ReconnectingClient]]) -> None:
+    def __init__(
+        self,
+        me: NodeAddress,
+        links: Callable[[], Iterable[ReconnectingClient]],
+        on_reply: Callable[[Reply], None] = lambda reply: None,
+    ) -> None:
+        self._on_reply = on_reply
         self._announcement = SchedulerAt(me.id, str(me.address))
         self._links = links
         self._announced: dict[str, float] = {}
@@ -29,4 +35,4 @@ class Presence:
         for address, link in links.items():
             if now >= self._announced.get(address, now - ANNOUNCE_EVERY) + ANNOUNCE_EVERY:
                 self._announced[address] = now
-                link.ask(self._announcement, HOP_TIMEOUT).addErrback(ignored)
+                link.ask(self._announcement, HOP_TIMEOUT).addCallbacks(self._on_reply, ignored)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from twisted.internet.defer import Deferred
 
 from dida import errors
@@ -16,7 +18,9 @@ from dida.wire.runs import DONE, GOING_ON
 class Results:
     """The clients that wait for the results of a scheduler's runs, each with its deadline."""
 
-    def __init__(self, deadlines: Deadlines) -> None:
+    def __init__(self, deadlines: Deadlines, find: Callable[[str, bool], RunRecord | None] = lambda *_: None) -> None:
+        """`find` returns a run as it is now: that of a durable run is a snapshot."""
+        self._find = find
         self._deadlines = deadlines
         self._waiting: dict[str, dict[Deferred[Reply], Deadline]] = {}
 
@@ -35,7 +39,7 @@ class Results:
 
         def too_late() -> None:
             del waiting[answer]
-            answer.errback(_still_going_on(run, detail))
+            answer.errback(_still_going_on(self._find(run.id, detail) or run, detail))
 
         def cancelled(answer: Deferred[Reply]) -> None:
             if answer in waiting:
@@ -70,6 +74,7 @@ def _still_going_on(run: RunRecord, detail: bool) -> DidaError:
     step = run.current
     at = f", at {step.operator} at position {step.position}" if step is not None else ""
     at += f" on {step.worker}" if step is not None and step.worker else ""  # unknown after a restart
+    at += f", waiting for {run.more['waiting_for']}" if "waiting_for" in run.more else ""
     text = f"run {run.id} is still running{at}: ask again, or use a longer timeout"
     return DidaError(
         errors.TIMED_OUT, text, object={"state": GOING_ON, "phase": run.phase, **outcome(run)} if detail else None

@@ -160,6 +160,8 @@ class Workers:
         """True once all workers have reported the runs of earlier schedulers, or had the time to do so."""
         self._reactor = reactor
         self._report = report
+        self._reporting = 0
+        """The rounds of `introduce` that are under way."""
         self._policy = policy
         self._catalog = catalog
         self._asking: list[Deferred[bool]] = []
@@ -264,6 +266,19 @@ class Workers:
             if worker.there or worker.silent:
                 worker.link.ask(request, HOP_TIMEOUT).addErrback(ignored)
 
+    def introduce(self, report: ReportTo) -> None:
+        """Tell the workers of this scheduler's new role, and wait for their reports again."""
+
+        def reported(result: object) -> None:
+            self._reporting -= 1
+            self.look()
+
+        self._report, self.all_reported = report, False
+        self._reporting += 1
+        connected = [worker for worker in self if worker.link.client is not None]
+        asked = {each: each.link.ask(report, self.timing.report_timeout).addErrback(ignored) for each in connected}
+        DeferredList([asked[each] for each in connected if each.there]).addCallback(reported)
+
     def look(self) -> None:
         """Work out which workers get operators."""
         oldest = self._now() - self.start_deadline
@@ -276,7 +291,11 @@ class Workers:
         now = self._now()
         patience = min(REPORT_PATIENCE, self.start_deadline)
         come = now >= self._began + min(self.timing.registration, self.start_deadline)
-        return come and all(worker.reported or worker.declared + patience <= now for worker in self)
+        return (
+            come
+            and not self._reporting
+            and all(worker.reported or worker.declared + patience <= now for worker in self)
+        )
 
     def tick(self) -> None:
         """Ping the workers whose time has come, and ask them for their operators."""
@@ -325,6 +344,8 @@ class Workers:
             if isinstance(operators, dict):
                 found = cast(Ok, result).object
                 others, unable = found.get("classes"), found.get("unable")
+                if "threads" in found:
+                    self._catalog.threads[worker.id] = found["threads"]
                 self._catalog.on_list(
                     worker.id,
                     operators,
@@ -359,6 +380,7 @@ class Workers:
         worker.link.stop()
         del self._all[worker.id]
         self._policy.on_gone(worker.id)
+        self._catalog.threads.pop(worker.id, None)
         self._catalog.on_unknown(worker.id)
         _log.info("{id} is forgotten", id=worker.id)
 
@@ -372,6 +394,7 @@ class Workers:
         worker.silent = worker.leaving = worker.left = worker.stranger = False
         worker.name = ""
         self._catalog.on_unknown(worker.id)
+        self._catalog.threads.pop(worker.id, None)
         self._ask_for_operators(worker)
         asked = worker.link.ask(self._report, self.timing.report_timeout)
         asked.addCallbacks(self._known, self._not_known, callbackArgs=(worker,), errbackArgs=(worker,))

@@ -39,6 +39,7 @@ class Options(NodeOptions):
 
     command = "dida-scheduler"
     synopsis = "--id sc1 --url http://localhost:2000 [options]"
+    optFlags = [["failover", None, "elect a leader among the schedulers at once, not at the first durable run"]]
     optParameters = [
         ["policy", None, "least-active", f"policy that chooses the next worker: {_CHOICE}"],
         [
@@ -49,6 +50,7 @@ class Options(NodeOptions):
             number(0.1, 86_400, "seconds", float),
         ],
         ["keep-runs", None, 10_000, "number of runs whose outcomes are kept", number(1, 10_000_000, "runs")],
+        ["max-backlog", None, 1_000_000, "number of unfinished durable runs", number(1, 100_000_000, "runs")],
         ["data", None, None, "directory for persistent runs; default: memory only"],
         ["start-deadline", None, 30.0, "timeout for a worker to start, in s", number(0, 86_400, "seconds", float)],
     ]
@@ -101,6 +103,8 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         debug=bool(options["debug"]),
         keeping=_keeping(options, runs, reactor) if options["data"] is not None else None,
         on_end=tracing(options["id"], reactor),
+        max_backlog=int(options["max-backlog"]),
+        failover=bool(options["failover"]),
     )
     return serve(node, options, reactor)
 

@@ -342,8 +342,13 @@ class StorageNode(NodeCommands):
         return Ok((), {**me, **self.replica.status(now), **disk, **self.about_port()})
 
     def cmd_scheduler(self, request: SchedulerAt) -> LineAnswer:
-        self._schedulers.note(request.where, self._reactor.seconds())
-        return Ok()
+        """Reply with the membership mode once the data is loaded, and with all schedulers if there is a ledger."""
+        now, replica = self._reactor.seconds(), self.replica
+        self._schedulers.note(request.where, now)
+        if replica.context.view is None:
+            return Ok()
+        ledger = {"ledger": list(map(str, self._schedulers.living(now)))} if replica.state.store.ledger_rows else {}
+        return Ok((), {"membership": "majority" if replica.config.majority else "available", **ledger})
 
     def cmd_system(self, request: System) -> LineAnswer:
         return whole(self.replica.directory.pool(), self._schedulers.living(self._reactor.seconds()))

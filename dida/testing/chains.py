@@ -332,7 +332,7 @@ async def _output(request: Execute, kind: type[Any], storage: _Mortal) -> str | 
     link = StepLink(request.assignment.attempt, request.start)
     operator = instantiate(kind, _Awaited(storage) if asynchronous else storage, link)
     try:
-        output = operator.process_record(request.meta.of_step(request.next), request.input, request.previous_output)
+        output = operator.process_record(request.step_meta(), request.input, request.previous_output)
         if asynchronous and getattr(kind, "loop", "") == "asyncio":
             with ThreadPoolExecutor(1) as thread:  # a separate loop, whatever runs here
                 output = thread.submit(asyncio.run, _closing_resources(output)).result()

@@ -276,8 +276,7 @@ class Operators:
 
         def call() -> Any:
             operator = instantiate(kind, shown, link)
-            meta = request.meta.of_step(request.next)
-            return operator.process_record(meta, request.input, request.previous_output)
+            return operator.process_record(request.step_meta(), request.input, request.previous_output)
 
         def call_in_thread() -> Any:
             printing = printed.enter()
@@ -317,7 +316,7 @@ class Operators:
         if isinstance(output, TimedOut):
             limit = limit if budget.exempt else min(limit, budget.granted)
             late = StepFailed(self._lateness(output, policy.own_thread(asynchronous), policy, limit, left))
-            late.final = is_final(kind, TimeoutError())
+            late.final, late.error = is_final(kind, TimeoutError()), ("TimeoutError", str(late))
             raise late
         if storage.unanswered:
             raise StepFailed(f"returned before {storage.unanswered} of its storage calls were answered: await them")
@@ -561,5 +560,6 @@ def _end(result: Any) -> tuple[Any, BaseException | None]:
 def _has_raised(problem: Raised, final: bool, hint: str = "") -> StepFailed:
     failed = StepFailed(problem.reason + hint)
     failed.final = final
+    failed.error = (problem.kind, problem.text) if problem.kind else None
     failed.trace = problem.trace if problem.kind else ""
     return failed

@@ -79,7 +79,7 @@ def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
     return {
         "operator": request.assignment.operator,
         "module": module,
-        "meta": grammar.unstructure(request.meta.of_step(request.next)),
+        "meta": grammar.unstructure(request.step_meta()),
         "input": request.input,
         "previous_output": request.previous_output,
         "deadline": deadline,

@@ -11,7 +11,6 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from dida.addresses import Address
 from dida.chains.messages import HOP_TIMEOUT, Execute, Failed, Returned, Superseded
 from dida.chains.worker.effects import (
     Ask,
@@ -79,7 +78,7 @@ class StepDriver:
                 _log.info("run {run}: {reason}: back to position {at}", run=run, reason=reason, at=at)
             case Superseded(run=run, position=at, by=by):
                 _log.info("run {run}: position {at} is executed elsewhere, in epoch {by}", run=run, at=at, by=by)
-        self.reports.tell(Address.parse(report.request.meta.scheduler), report.message, report.request, report.soon)
+        self.reports.tell(self.state.leader.address_of(report.request), report.message, report.request, report.soon)
 
 
 class StepTask:
@@ -87,7 +86,8 @@ class StepTask:
 
     def __init__(self, driver: StepDriver, request: Execute) -> None:
         self._driver = driver
-        self._printed = driver.operators.log.of(request.meta.run, request.assignment.operator, request.next)
+        run, position = request.place
+        self._printed = driver.operators.log.of(run, request.assignment.operator, position)
         self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
         self._work = self._machine.run()
         self._waiting: Deferred[Any] | None = None
@@ -138,7 +138,7 @@ class StepTask:
                 except DidaError as problem:
                     return succeed(Error(problem.code, problem.words))
             case Ask(message, seconds):
-                scheduler = Address.parse(self._machine.request.meta.scheduler)
+                scheduler = driver.state.leader.address_of(self._machine.request)
                 driver.pool.send(scheduler.host, scheduler.port, message, seconds, self.resume)
             case Secure():
                 return Deferred.fromCoroutine(self._secure(effect))
@@ -162,9 +162,9 @@ class StepTask:
             elif problem.trace and self in driver.tasks:
                 _log.warn(
                     "run {run}: {operator} at position {position} raised:\n{trace}",
-                    run=request.meta.run,
+                    run=request.place[0],
                     operator=request.assignment.operator,
-                    position=request.next,
+                    position=request.place[1],
                     trace=problem.trace,
                 )
             raise

@@ -43,6 +43,7 @@ class HeldSteps:
         self._per_line = max(1, max_line // ENTRY_BYTES)
         self._cancel = cancel
         self._steps = state.budgets
+        self._leader = state.leader
         self._latest = ""
         self._timer: IDelayedCall | None = None
         self._looked = 0.0
@@ -55,7 +56,7 @@ class HeldSteps:
 
     async def announce(self, request: Execute, seconds: float) -> None:
         """Report a long timeout before the operator starts: if it holds the GIL, no snapshot gets out."""
-        to = Address.parse(request.meta.scheduler)
+        to = self._leader.address_of(request)
         with suppress(DidaError):
             await self._pool.ask(to.host, to.port, Holding(self._me, ((request.meta.run, seconds, False),)), 1.0)
 
@@ -90,7 +91,7 @@ class HeldSteps:
         held: dict[str, list[tuple[Budget, Execute]]] = {}
         for budget, request in self._steps.items():
             if budget.changed or (budget.link and budget.link.progress):
-                held.setdefault(request.meta.scheduler, []).append((budget, request))
+                held.setdefault(self._leader.scheduler_of(request), []).append((budget, request))
         for url, steps in held.items():
             to = Address.parse(url)
             for first in range(0, len(steps), self._per_line):

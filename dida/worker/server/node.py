@@ -228,6 +228,8 @@ class WorkerNode(NodeCommands):
             scheduler = Address.parse(request.url)
         except UserError as problem:
             raise BadRequest(str(problem)) from None
+        self.state.leader.on_report(request)
+        self.reports.redirect(self.state.leader.address_of)
         for report in self.state.on_scheduler(str(scheduler)):
             self._driver.report(report)
         self.reports.tell_outcomes(scheduler, request.life)
@@ -259,7 +261,11 @@ class WorkerNode(NodeCommands):
     async def _list(self, detail: bool) -> Ok:
         names = await self.operators.names(detail)
         more = {"classes": names.classes, "unable": names.unable, "hints": names.hints, "details": names.details}
-        return ok(operators=names.operators, **{name: value for name, value in more.items() if value})
+        return ok(
+            operators=names.operators,
+            threads=self.operators.threads.size,
+            **{name: value for name, value in more.items() if value},
+        )
 
     def cmd_scheduler(self, request: SchedulerAt) -> Answer:
         self._schedulers.note(request.where, self._reactor.seconds())

@@ -130,10 +130,7 @@ class ReportQueue:
         if scheduler is None:
             scheduler = self._schedulers[address] = _Scheduler(address)
         if len(self._waiting) >= self.max_waiting:
-            oldest = next(iter(self._waiting))
-            del self._waiting[oldest]
-            oldest.to.unsent.pop(oldest, None)
-            self._forget(oldest)
+            self._drop(next(iter(self._waiting)))
             self.undelivered += 1
         at = self._reactor.seconds() if at is None else at
         report = Report(next(self._numbers), scheduler, message, request, at)
@@ -144,6 +141,19 @@ class ReportQueue:
             self._send(scheduler)
         elif scheduler.sending is None:
             scheduler.sending = self._reactor.callLater(0, self._send_waiting, scheduler)
+
+    def redirect(self, address_of: Callable[[Execute], Address]) -> None:
+        """Move reports and kept outcomes to the scheduler that now has their runs."""
+        self._outcomes = {run: (address_of(each.request), each) for run, (_, each) in self._outcomes.items()}
+        for report in list(self._waiting):
+            if (to := address_of(report.request)) != report.to.address:
+                self._drop(report)
+                self.tell(to, report.message, report.request, at=report.at)
+
+    def _drop(self, report: Report) -> None:
+        self._waiting.pop(report, None)
+        report.to.unsent.pop(report, None)
+        self._forget(report)
 
     def tell_outcomes(self, scheduler: Address, life: str) -> None:
         """Send a scheduler the outcomes that an earlier one, with another `life`, has acknowledged."""

@@ -1,0 +1,130 @@
+"""Brings clients' requests to the leader. A standby forwards them, so that telnet and older clients work there too."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.python.failure import Failure
+
+from dida import errors
+from dida.addresses import Address
+from dida.chains.messages import HOP_TIMEOUT, Adopt, Execute
+from dida.chains.run_record import DOUBT, RunRecord
+from dida.chains.runs import Runs
+from dida.errors import DidaError, Unavailable, UnknownOutcome, Unreachable
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.lines import Answer
+from dida.protocols.link_pool import ConnectionPool
+from dida.scheduler.election import Election, NotLeading
+from dida.scheduler.waiting import WaitingRoom
+from dida.scheduler.workers import Workers
+from dida.wire.messages import Error, Ok, Reply, Request, System
+from dida.wire.runs import Result, Run
+
+MAX_WAITING = 10_000
+"""The most requests that wait for a leader."""
+AGAIN = 0.25
+LEAST_PATIENCE = 0.5
+SYNC_EVERY = 1.0
+
+
+def repeatable(request: Request) -> bool:
+    """Return False for a request that could have an id, and has none."""
+    return bool(getattr(request, "id", True))
+
+
+class Router:
+    """`request` builds a plain run's request, and `drop` forgets such a run once the leader has it."""
+
+    def __init__(
+        self,
+        reactor: Any,
+        deadlines: Deadlines,
+        election: Election,
+        runs: Runs,
+        workers: Workers,
+        request: Callable[[RunRecord], Execute],
+        drop: Callable[[RunRecord], None],
+    ) -> None:
+        self._now = reactor.seconds
+        self._election = election
+        self._runs = runs
+        self._workers = workers
+        self._request = request
+        self._drop = drop
+        self._pool = ConnectionPool(reactor)
+        self._waiting = WaitingRoom(deadlines, MAX_WAITING, "too many requests are waiting for a leader: try again")
+        self._synced = float("-inf")
+        election.on_role += [self._pool.stop, self._waiting.call_all]
+
+    def stop(self) -> None:
+        """Fail the requests that are waiting."""
+        self._pool.stop()
+        self._waiting.close(Unavailable("the scheduler is shutting down"))
+
+    def route(self, request: Request, here: Callable[[Any], Answer]) -> Answer:
+        """Answer with `here`, or through the leader. If `here` raises NotLeading, wait for a leader and try again."""
+        ends = self._now() + max(LEAST_PATIENCE, 0.9 * request.deadline)
+        if not self._election.standby:
+            with suppress(NotLeading):
+                answer = here(request)
+                return answer.addErrback(self._again, request, here, ends) if isinstance(answer, Deferred) else answer
+        return Deferred.fromCoroutine(self._persist(request, here, ends))
+
+    def _again(self, failure: Failure, request: Request, here: Callable[[Any], Answer], ends: float) -> Any:
+        return Deferred.fromCoroutine(self._persist(request, here, ends)) if failure.check(NotLeading) else failure
+
+    async def _persist(self, request: Request, here: Callable[[Any], Any], ends: float) -> Reply:
+        while True:
+            leader = self._election.standby
+            try:
+                reply: Reply = await (self._forward(request, leader) if leader else maybeDeferred(here, request))
+                return reply
+            except (NotLeading, Unreachable):
+                if self._now() >= ends:
+                    raise
+            await self._waiting.wait("", min(AGAIN, ends - self._now()))
+            if isinstance(request, Result):
+                request = replace(request, timeout=max(0.0, min(request.deadline, ends - self._now())))
+            elif isinstance(request, Run):
+                request = replace(request, wait=0.0)
+
+    async def _forward(self, request: Request, leader: str) -> Reply:
+        to = Address.parse(leader)
+        try:
+            reply = await self._pool.ask(to.host, to.port, request, request.deadline + LEAST_PATIENCE)
+        except (Unavailable, errors.TimedOut) as problem:
+            text = f"the leader {leader} did not reply"
+            first_try = isinstance(request, Run) and not (request.retry or request.durable)
+            if isinstance(problem, Unreachable) or (repeatable(request) and not first_try):
+                raise NotLeading(f"{text}: try again") from None
+            raise UnknownOutcome(f"{text}: repeat the request with an id") from None
+        if isinstance(reply, Error) and reply.code == errors.FORBIDDEN:  # a node cannot act for an admin
+            reply = Error(errors.NOT_HERE, (f"this scheduler is a standby: ask the leader, {leader}",))
+        return replace(reply, object={**reply.object, "leader": leader})
+
+    def tick(self, now: float) -> None:
+        """As a standby, learn the leader's workers, and give it the plain runs that they now report there."""
+        leader = self._election.state.leader
+        if leader is None or not self._election.standby or now < self._synced + SYNC_EVERY:
+            return
+        self._synced, to = now, Address.parse(leader.url)
+        self._pool.send(to.host, to.port, System(), HOP_TIMEOUT, self._learn_workers)
+        for run in list(self._runs.open) if self._election.url in leader.urls else ():
+            if run.life != self._runs.life and run.current and not run.waits:
+                adopt = Adopt(request=self._request(run), late=DOUBT)
+                self._pool.send(to.host, to.port, adopt, HOP_TIMEOUT, partial(self._handed_over, run))
+
+    def _learn_workers(self, reply: Reply | DidaError) -> None:
+        for worker in reply.object.get("workers", ()):
+            with suppress(DidaError):
+                self._workers.register(worker["id"], Address.parse(worker["url"]))
+
+    def _handed_over(self, run: RunRecord, reply: Reply | DidaError) -> None:
+        if isinstance(reply, Ok):
+            self._drop(run)
