@@ -165,6 +165,8 @@ class Coordinator:
     """There is something for the members: `flush` sends it, in few messages."""
     _starting: deque[_Transaction] = Factory(deque)
     """Those whose turn has come while another one, the first here, was started."""
+    _yielding: list[_Transaction] = Factory(list)
+    """Those that wait, within a turn, for the plain writes queued behind the previous lock, which would else starve."""
     _last: int = 0
     durations: Durations = Factory(Durations)
     """Of the transactions, from when they may begin to their replies."""
@@ -203,7 +205,17 @@ class Coordinator:
         self._last += 1
         txn.number = self._last
         self._running[txn.number] = txn
-        self._begin_rounds(txn, now)
+        if self.locks.has_writes_waiting(txn.keys):
+            self._yielding.append(txn)
+        else:
+            self._begin_rounds(txn, now)
+
+    def after_writes(self, now: float) -> None:
+        """Begin the transactions that have let plain writes go first."""
+        yielding, self._yielding = self._yielding, []
+        for txn in yielding:
+            if txn.state == QUEUED and self.context.serving:
+                self._begin_rounds(txn, now)
 
     def _begin_rounds(self, txn: _Transaction, now: float) -> None:
         """Begin with PREPARE where this home has the value `old`, and else with locks alone."""
@@ -774,6 +786,7 @@ class Coordinator:
         for part in (self._queues, self._open, self._running, self._by_id, self._blocked, self._releases):
             part.clear()
         self._outcomes.clear()
+        self._yielding.clear()
         self._told.clear()
         self._telling.clear()
         self._gathered = []

@@ -228,6 +228,10 @@ class Locks:
         """Who has locked something here."""
         return {lock.home for lock in self._held}
 
+    def has_writes_waiting(self, keys: Sequence[str]) -> bool:
+        """Return True if plain writes are queued behind a lock on these keys, or were just released."""
+        return bool(self.resumed) or any(self.keys[key].queue for key in keys if key in self.keys)
+
     def queue_write(self, waiting: PendingRequest) -> bool:
         """Hold a plain write back while its key is locked; False when it is not locked."""
         lock = self.keys.get(waiting.op.key)

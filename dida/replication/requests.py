@@ -462,6 +462,7 @@ class Requests:
             resumed, self.locks.resumed = self.locks.resumed, []
             for waiting in resumed:
                 self.attempt(waiting, now)
+            self.commit.after_writes(now)
 
     def refuse_all(self, refusal: Error) -> None:
         """Refuse everything that waits."""

@@ -229,3 +229,14 @@ def test_a_full_store_refuses_a_whole_commit_and_keeps_a_reserve_for_the_ledger(
     assert hand.answer(1, LedgerCommit(writes={"more": "v"})).code == "storage-full"
     assert isinstance(hand.answer(1, LedgerCommit(writes={"more": "v", "old": None})), Ok)
     assert isinstance(hand.answer(1, Commit(writes={"a": None, "b": None})), Ok)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_stream_of_commits_does_not_starve_a_plain_write(number):
+    hand = opened()
+    for value in "234":
+        hand.ask(1, Commit(writes={"a": value, "b": value}))
+    hand.deliver(*hand.under_way("prepare"))
+    hand.ask(number, Write("b", "plain"))
+    hand.pass_on()
+    assert hand.stored(3, "b") == ["4", "3", "plain", "2", "1"]
