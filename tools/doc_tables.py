@@ -85,6 +85,8 @@ SHAPES: dict[str, tuple[type[Any], ...]] = {
     "PCS": (control_messages.NodeEntry, control_messages.Elsewhere),
     "peers": (
         peer_messages.Wanted,
+        peer_messages.Transaction,
+        peer_messages.Row,
         peer_messages.Prepared,
         peer_messages.Grant,
         peer_messages.Ended,
