@@ -39,6 +39,9 @@ BANK = {
 """A busy bank without faults."""
 OVERTAKING = BANK | {"replicas": "5", "late": "0.03", "faults": "15"}
 RESTARTS = BANK | {"disks": "yes", "crash": "0.5", "sync": "0.005", "tellers": "2", "faults": "10"}
+KILLS = BANK | {"disks": "yes", "sync": "0.001", "faults": "10"}
+KILLS |= {"armed": ",".join(f"prepare.receive=kill@{hit}" for hit in range(50, 2000, 53))}
+"""Members die with a prepared record whose outcome is about to arrive."""
 
 
 def _around(owner: Any, name: str, wrapper: Callable[..., Any]) -> tuple[Patch]:
@@ -140,7 +143,7 @@ TRANSACTION_BUGS = tuple(
         ("watches see one key", _around(Recent, "note", _first_key_is_reported), BANK),
         ("one key settles", _around(ReplicaState, "_apply_rows", _first_entry_settles), BANK),
         ("a returning member gets one key", _around(ReplicaState, "_apply_rows", _first_key_has_changed), RESTARTS),
-        ("one key counts as unconfirmed", ((ReplicaState, "unsure", _first_keys_are_unsure),), RESTARTS),
+        ("one key counts as unconfirmed", ((ReplicaState, "unsure", _first_keys_are_unsure),), KILLS),
         ("a retry runs again", _around(operations, "_commit", _retried_without_id), BANK | {"stray": "0.1"}),
     )
 )

@@ -62,7 +62,7 @@ class Bank:
         self.accounts, self.rates = self.keys("account", 4), self.keys("rate", 2)
         self.history: list[Observation] = []
         self.written: dict[str, set[str]] = {}
-        """Tag of a commit to the keys that it gives a value."""
+        """Tag of a commit to the accounts that it gives a value."""
         self.refused: set[str] = set()
         """Tags that must never be stored."""
         self.stopping = False
@@ -170,7 +170,9 @@ class Teller:
         target, source = sorted(pair, key=amounts.__getitem__)
         if amounts[source]:
             moved = self.rng.randint(1, amounts[source])
-            yield from self.commit(checks, {source: amounts[source] - moved, target: amounts[target] + moved}, ledger)
+            (receipt,) = bank.keys(f"receipt-{self.tag}", 1)  # no later write repairs a member that misses this key
+            writes = {source: amounts[source] - moved, target: amounts[target] + moved, receipt: moved}
+            yield from self.commit(checks, writes, ledger)
         else:  # the bank may not be open yet
             yield from self.commit(dict.fromkeys(bank.accounts), dict.fromkeys(bank.accounts[:3], TOTAL // 3), ledger)
 
@@ -229,7 +231,7 @@ class Teller:
     def commit(self, checks: Checks, amounts: dict[str, int], ledger: bool = False) -> Script[bool]:
         """Return True if it was applied. A refusal counts as an atomic read of all checked keys."""
         writes = {key: f"{amount} {self.tag}" if amount else None for key, amount in amounts.items()}
-        self.bank.written[self.tag] = {key for key in writes if writes[key]}
+        self.bank.written[self.tag] = {key for key in writes if writes[key] and key in self.bank.accounts}
         invoked = self.bank.cluster.now
         reply = yield from self.ask((LedgerCommit if ledger else Commit)(checks, writes))
         stale, versions = (
