@@ -316,6 +316,7 @@ class Place:
             free = [line for line in lines if line.startswith(("ready", "run "))]
             return [line for line in lines if line not in free] + sorted(free, key=lambda line: plain(line))
 
+        got = re.sub(r" +the PCS at localhost:10000 serves another puppetmaster\n", "", got)  # that of a parallel test
         said, came = ordered(expected), ordered(got)
         assert len(said) == len(came), got
         for one, other in zip(said, came, strict=True):

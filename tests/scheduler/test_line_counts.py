@@ -12,6 +12,7 @@ from twisted.internet.defer import gatherResults
 from dida.chains.worker.timing import Timing
 from dida.wire.grammar import LineBuffer
 from dida.wire.messages import Ok
+from tests.support.fakes import until
 from tests.support.schedulers import System
 
 OPERATORS = """
@@ -70,9 +71,15 @@ async def test_lines_of_a_chain(
     patient = Timing(choose_after=5.0)  # after a longer step the scheduler is asked who executes the next one
     system.start(0, tuple(system.worker(id, timing=patient) for id in ("w1", "w2")))
     line = f'run a {operator} {operator} {operator} {{"wait": 10}}'
-    assert isinstance(await system.ask(line), Ok)  # from now on all are connected
+
+    async def run_alone():
+        """The run's end can overtake the report of a worker that is still connecting to the scheduler."""
+        assert isinstance(await system.ask(line), Ok)
+        await until(lambda: not any(node.reports.waiting for node in system.nodes if node is not system.scheduler))
+
+    await run_alone()  # from now on all are connected
     alone = Counted(monkeypatch)
-    await system.ask(line)
+    await run_alone()
     counted = {verb: alone.lines[verb] for verb in (*BETWEEN_NODES, "several", "read", "write")}
     assert counted == {**BETWEEN_NODES, "several": 0, "read": 0, "write": 0, **storage}
     assert alone.bytes < most_bytes
