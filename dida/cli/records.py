@@ -130,7 +130,7 @@ def commit(
     Repeat the options, or give {"checks": {KEY: VERSION}, "writes": {KEY: VALUE}} as JSON, @FILE or standard input;
     null means absent. If a check fails, nothing changes and the exit status is 1.
     """
-    from dida.wire.commits import conflict_text, parse_transaction
+    from dida.console.commits import conflict_text, parse_transaction
 
     if json is None:
         json = "{}" if check or write or delete or sys.stdin.isatty() else "-"

@@ -15,9 +15,9 @@ from attrs import frozen
 
 from dida.addresses import Address
 from dida.console import fields
+from dida.console.commits import NewTransaction, parse_transaction
 from dida.errors import UserError, shown
 from dida.versions import Version
-from dida.wire.commits import NewTransaction, parse_transaction
 
 
 @frozen

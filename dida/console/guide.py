@@ -30,7 +30,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "replace": ("replace 13 4.1 2",),
     "create": ("create 13 1",),
     "delete": ("delete 13", "delete 13 4.1"),
-    "commit": ('commit {"checks": {"a": "4.1", "b": null}, "writes": {"a": "1", "c": null}}',),
+    "commit": ('commit {"writes": {"a": "1", "b": "2"}}', 'commit {"checks": {"a": "4.1"}}'),
     "versions": ("versions 13",),
     "list": ("list", "list orders/"),
     "watch": ("watch 13", "watch orders/*"),
@@ -74,7 +74,7 @@ DETAILS: dict[str, str] = {
     "stop": "A worker finishes its steps, a storage node hands over its state; the others know that it leaves."
     " The node can be started again with its id.",
     "read": "Sees what this console and populate have written before.",
-    "commit": "A null check requires that the record is absent, and a null write deletes it.",
+    "commit": "JSON has checks, writes or both. A null check means absent, and a null write deletes.",
     "updateif": "Executed by all storage nodes of the key at once. If the value is not OLD, it is shown.",
     "pause": "The other nodes consider it dead after a while.",
     "resume": "It finds out whether the others considered it dead.",

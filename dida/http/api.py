@@ -18,6 +18,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from dida import errors
 from dida.client.conversation import Call
+from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, problem_response
@@ -25,7 +26,6 @@ from dida.http.idempotency import commit_once
 from dida.http.relay import NodeLine, pass_line
 from dida.records import Record
 from dida.versions import Version
-from dida.wire.commits import NewTransaction, conflict_text
 from dida.wire.messages import Commit, Create, Delete, ListRecords, Read, Replace, Versions, Write
 from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ListRuns, Operators
 

@@ -10,6 +10,7 @@ from attrs import astuple
 
 from dida.console import commands
 from dida.console.commands import PopulateCommand, ReadCommand
+from dida.console.commits import conflict_text
 from dida.console.data_files import Row, parse_data
 from dida.console.tables import counted, printable
 from dida.errors import NoSuchRecord
@@ -20,7 +21,6 @@ from dida.puppetmaster.files import read_file
 from dida.puppetmaster.populate import populate
 from dida.puppetmaster.script_state import ScriptState
 from dida.wire import messages
-from dida.wire.commits import conflict_text
 
 ACCESS_TIME = 10.0
 """Time-out for one access to a record, in seconds."""

@@ -6,9 +6,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from dida.errors import BadRequest, UserError, shown
+from dida.errors import UserError, shown
 from dida.versions import Version
-from dida.wire.grammar import structure
 
 EXAMPLE = '{"checks": {"a": "4.1", "b": null}, "writes": {"a": "1", "c": null}}'
 
@@ -20,12 +19,16 @@ class NewTransaction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     writes: dict[str, str | None] = {}
 
 
+def _version(kind: type, value: object) -> Version:
+    if not isinstance(value, str):
+        raise TypeError("a version must be a string")
+    return Version.parse(value)
+
+
 def parse_transaction(text: str) -> NewTransaction:
     """Parse JSON, or raise UserError."""
     try:
-        return structure(msgspec.json.decode(text), NewTransaction, "invalid commit")
-    except BadRequest as problem:
-        raise UserError(f"{problem.words[0]}: write it like {EXAMPLE}") from None
+        return msgspec.json.decode(text, type=NewTransaction, dec_hook=_version)
     except (ValueError, RecursionError) as problem:
         raise UserError(f"invalid commit: {problem}: write it like {EXAMPLE}") from None
 
