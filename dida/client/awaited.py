@@ -15,6 +15,7 @@ from dida.client import calls
 from dida.client.calls import P, R, RunOptions
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.outcomes import Outcome, Started
+from dida.client.queues import QueuesAndSchedules
 from dida.client.results import NodeInfo, OperatorInfo, RunPage, RunStatus, WorkerInfo
 from dida.client.streams import Map, Watch
 from dida.errors import DidaError
@@ -102,8 +103,12 @@ class Run(Generic[R]):
         """Cancel the run; return False if it had ended before."""
         return self._drive(self._talk.cancel(self.id))
 
+    def retry(self, fresh: bool = False) -> Awaitable[Run[R]]:
+        """Continue a failed, cancelled or parked run, and return it. `fresh` ignores what was recorded."""
+        return self._drive(calls.retry(self._talk, self._started, fresh, self))
 
-class Client:
+
+class Client(QueuesAndSchedules):
     """A client of a system. `close` it at the end, or use it in an `async with` statement."""
 
     def __init__(self, talk: Conversation, drive: Drive, close: Callable[[], Awaitable[None]]) -> None:

@@ -7,10 +7,13 @@ from copy import copy
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict
 
-from dida.client.conversation import LOOK, Call, Conversation
+from dida.client.conversation import DURABLE_OPTIONS, LOOK, Call, Conversation
 from dida.client.outcomes import Started
 from dida.client.results import RunStatus
 from dida.functions.encoding import codec
+from dida.wire.durable import Retry
+from dida.wire.runs import Run
+from dida.wire.settings import Duration, build
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -39,8 +42,10 @@ class RunOptions(TypedDict, total=False):
     """Runs with the same key share their queue's per-key limit."""
     priority: int
     """Higher priorities start first."""
-    delay: float | timedelta
-    """Seconds before the run may start."""
+    delay: Duration | None
+    """Time before the run may start: seconds, or a text such as `10m`."""
+    wait_parked: bool
+    """False: waiting for a flow that is parked ends as for a failed run. By default it waits for a retry."""
 
 
 def with_options(talk: Conversation, options: RunOptions) -> Conversation:
@@ -49,6 +54,9 @@ def with_options(talk: Conversation, options: RunOptions) -> Conversation:
         raise TypeError(f"there is no run option {min(unknown)}: choose from {', '.join(RunOptions.__annotations__)}")
     other = copy(talk)
     given = {name: each.total_seconds() if isinstance(each, timedelta) else each for name, each in options.items()}
+    if durable := {name: given[name] for name in DURABLE_OPTIONS if name in given}:
+        checked = build(Run, input="", operator=["any"], **durable)
+        given |= {name: getattr(checked, name) for name in durable}
     other.options = {**talk.options, **given}
     return other
 
@@ -86,3 +94,10 @@ def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:
 def status(talk: Conversation, run: Started) -> Call[RunStatus]:
     """Return a run's status without waiting."""
     return RunStatus(run.outcome.shown if run.outcome else (yield from talk.progress(run.id, 0.0)))
+
+
+def retry(talk: Conversation, run: Started, fresh: bool, handle: R) -> Call[R]:
+    """Queue a failed run again, forget its outcome, and return `handle`."""
+    reply = yield from talk.ask_leader(build(Retry, run=run.id, fresh=fresh))
+    run.id, run.outcome, run.request = reply.words[0], None, None
+    return handle

@@ -36,6 +36,7 @@ from dida.client.results import NodeInfo, OperatorInfo, RunInfo, RunPage, Worker
 from dida.client.sessions import CausalContext, RequestIds
 from dida.errors import FORBIDDEN, TLS_REQUIRED, BadRequest, DidaError, Unavailable, Unreachable, UserError
 from dida.functions.transactions import Backoff
+from dida.permissions import Permission
 from dida.placement import Shards
 from dida.records import Change, Page
 from dida.timestamps import Timestamp
@@ -112,6 +113,10 @@ class Nodes(Struct, eq=False):
     """Role to the ids and URLs of all but the storage nodes."""
 
 
+def _parked(status: Mapping[str, Any]) -> str:
+    return f"parked: {status.get('reason') or status.get('waiting_for')}"
+
+
 class Conversation:
     """What one client knows of a system, and its calls. `deadline`: time-out for one call, in seconds."""
 
@@ -130,6 +135,9 @@ class Conversation:
         self._now = now
         self.options: Mapping[str, Any] = {}
         """Defaults for its runs (`dida.client.calls.RunOptions`)."""
+        self.token = ""
+        """In a gateway, the caller's token. It is sent with admin verbs, which a gateway may not use itself."""
+        self._warned: set[str] = set()
         self._shared = False
         """True if the session is shared by many clients, as in a gateway."""
 
@@ -147,13 +155,14 @@ class Conversation:
 
     # --- the system -----------------------------------------------------------------------------
 
-    def find(self, everywhere: bool = False) -> Call[None]:
+    def find(self, everywhere: bool = False, timeout: float = FIND) -> Call[None]:
         """Ask the nodes for each other, until storage nodes and a scheduler are known, or (`everywhere`) all have.
 
         Raises unavailable if none replies.
         """
         todo = [*self.nodes.urls, *(each.address for each in self.nodes.replicas.living), *self.nodes.schedulers]
         asked: set[Address] = set()
+        silent: set[Address] = set()
         problem = DidaError(errors.UNAVAILABLE, "no node is known")
         schedulers: dict[Address, None] = {}
         while todo and (everywhere or not (schedulers and len(self.nodes.replicas))):
@@ -162,10 +171,11 @@ class Conversation:
                 continue
             asked.add(address)
             try:
-                reply = yield Ask(address, System(), min(FIND, self.deadline))
+                reply = yield Ask(address, System(), min(timeout, self.deadline))
                 nodes = structure(expect_ok(reply).object, KnownNodes)
             except DidaError as caught:
                 problem = caught
+                silent.add(address)
                 continue
             for member in nodes.storage:
                 self.nodes.replicas.add(StorageAddress(member.replica, member.id, Address.parse(member.url)))
@@ -175,7 +185,7 @@ class Conversation:
                 found.update((node.id, node.url) for node in getattr(nodes, role))
             todo += [*schedulers, *(each.address for each in self.nodes.replicas.living)]
         if schedulers:
-            self.nodes.schedulers = list(schedulers)
+            self.nodes.schedulers = sorted(schedulers, key=silent.__contains__)
         if not (self.nodes.schedulers or len(self.nodes.replicas)):
             urls = " ".join(map(str, self.nodes.urls))
             if isinstance(problem, DidaError) and problem.code in (FORBIDDEN, TLS_REQUIRED):
@@ -211,7 +221,7 @@ class Conversation:
 
     def workers(self) -> Call[list[WorkerInfo]]:
         """Return the workers as the scheduler sees them."""
-        reply = yield from self._ask_scheduler(ListWorkers(), self._now() + self.deadline)
+        reply = yield from self.ask_leader(ListWorkers())
         return [WorkerInfo(worker) for worker in reply.object["workers"]]
 
     def operators(self) -> Call[list[OperatorInfo]]:
@@ -338,7 +348,7 @@ class Conversation:
         """
         ends = self._now() + (FOREVER if timeout is None else timeout)
         pauses = self._backoff(ends)
-        dropped = False
+        dropped, tries = False, 0
         while run.outcome is None:
             left = max(0.0, ends - self._now())
             look = LOOK if len(self.nodes.schedulers) < 2 and run.request else STANDBY_LOOK
@@ -355,8 +365,12 @@ class Conversation:
                     run.id, dropped = again.id, again.repeated
                 elif problem.code not in (errors.TIMED_OUT, errors.UNAVAILABLE):
                     raise
+                elif problem.object.get("phase") == "parked" and not self.options.get("wait_parked", True):
+                    return Outcome(run.id, "failed", "", _parked(problem.object), problem.object)
                 elif self._now() >= ends:
                     if "state" not in problem.object:
+                        if (tries := tries + 1) < len(self.nodes.schedulers):
+                            continue
                         raise Unavailable(f"no reply from the scheduler about run {run.id}: try again later") from None
                     text = f"run {run.id} has not ended after {timeout:g} s: ask for it again, or cancel it"
                     raise DidaError(errors.TIMED_OUT, text, object=problem.object) from None
@@ -437,6 +451,7 @@ class Conversation:
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
         """Return the scheduler's `ok`. While none can be reached, look for one, until `ends`."""
+        token = self.token if request.permission is Permission.ADMIN else ""
         pauses = self._backoff(ends)
         while True:
             if not self.nodes.schedulers:
@@ -444,7 +459,7 @@ class Conversation:
             problem: DidaError = Unavailable("this system has no scheduler: start one, or try dida up")
             for address in self.nodes.schedulers:
                 try:
-                    reply = yield Ask(address, request, request.deadline + GRACE)
+                    reply = yield Ask(address, request, request.deadline + GRACE, token)
                 except Unreachable as caught:
                     problem = caught
                     continue
@@ -454,14 +469,23 @@ class Conversation:
                     raise
                 leader = Address.parse(reply.object["leader"]) if "leader" in reply.object else address
                 if isinstance(reply, Error) and reply.code == errors.NOT_HERE:
-                    reply = yield Ask(leader, request, request.deadline + GRACE)
+                    reply = yield Ask(leader, request, request.deadline + GRACE, token)
                 if self.nodes.schedulers[:1] != [leader]:
                     self.nodes.schedulers = list(dict.fromkeys([leader, *self.nodes.schedulers]))
+                if "warning" in reply.object:
+                    self._warn_once(reply.object["warning"])
                 return expect_ok(reply)
             if self._now() >= ends:
                 raise problem
             yield next(pauses)
             self.nodes.schedulers = []
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            import logging  # slow to import
+
+            self._warned.add(text)
+            logging.getLogger("dida").warning("dida: warning: %s", text)
 
     def _avoid(self, silent: Address) -> Call[None]:
         """Ask the other schedulers first from now on. The storage may know of one that has started since."""

@@ -41,7 +41,8 @@ class Outcome(Struct, frozen=True, weakref=True):
         """The outcome as a JSON-compatible dictionary."""
         text = {"output": self.output} if not self.reason else {"reason": self.reason}
         rest = {name: value for name, value in self.members.items() if name not in ("run", "after")}
-        return {"run": self.id, "state": self.state, **text, **rest, "phase": final_phase(self.state, self.reason)}
+        phase = "parked" if rest.get("phase") == "parked" else final_phase(self.state, self.reason)
+        return {"run": self.id, "state": self.state, **text, **rest, "phase": phase}
 
 
 class RunFailed(errors.Error):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal
 
-Phase = Literal["queued", "running", "done", "failed", "cancelled"]
+Phase = Literal["queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"]
 
 
 class _Members(dict[str, Any]):
@@ -45,6 +45,8 @@ class RunInfo(_Members):
     ms: float
     reason: str | None
     application: str | None
+    queue: str | None
+    waiting_for: str | None
 
 
 class RunStatus(_Members):
@@ -58,6 +60,8 @@ class RunStatus(_Members):
     progress: dict[str, float | None] | None
     output: str | None
     reason: str | None
+    queue: str | None
+    waiting_for: str | None
 
 
 class RunPage(_Members):
@@ -66,6 +70,38 @@ class RunPage(_Members):
     runs: list[RunInfo]
     next: str | None
     dropped: int
+
+
+class QueueInfo(_Members):
+    """A queue. A limit that is not set is None; `rate` is per second, and `oldest_wait` in seconds."""
+
+    name: str
+    concurrency: int | None
+    rate: float | None
+    per_key: int | None
+    paused: bool
+    queued: int
+    running: int
+    oldest_wait: float
+
+
+class ScheduleInfo(_Members):
+    """A schedule. `next` has its next times in ISO 8601; `problem` says why it cannot start runs."""
+
+    name: str
+    input: str
+    operators: list[str]
+    cron: str
+    timezone: str
+    every: float | None
+    overlap: str
+    catch_up: str
+    queue: str
+    paused: bool
+    next: list[str]
+    last_run: str | None
+    skipped: int
+    problem: str | None
 
 
 class NodeInfo(_Members):

@@ -20,10 +20,11 @@ from dida.addresses import Address
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.sessions import RequestIds
 from dida.client.system_client import Connections
+from dida.errors import TimedOut, Unavailable
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
 from dida.timestamps import Timestamp
-from dida.wire.messages import DEFAULT_DEADLINE, Ok, Request, expect_ok
+from dida.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request, expect_ok
 from dida.wire.runs import DONE, ListRuns, Result, Run
 
 MAX_APPLICATION = 200
@@ -61,7 +62,17 @@ class _Direct(Conversation):
 class _OneLink(Connections):
     """Keeps only the connection to the address that was used last."""
 
-    current: ReconnectingClient | None = None
+    def __init__(self, reactor: Any, avoid: Callable[[Address], None]) -> None:
+        super().__init__(reactor)
+        self.current: ReconnectingClient | None = None
+        self._avoid = avoid
+
+    async def ask(self, step: Ask) -> Reply:
+        try:
+            return await super().ask(step)
+        except (TimedOut, Unavailable):
+            self._avoid(step.address)
+            raise
 
     def link(self, address: Address) -> ReconnectingClient:
         if self.current is None or self.current.address != f"{address.host}:{address.port}":
@@ -75,13 +86,20 @@ class SchedulerClient:
     """A Twisted client of one scheduler. `deadline` is the timeout for starting a run, in seconds.
 
     `find` is called before each request. It returns the scheduler's current address, or raises `Unreachable`.
+    `avoid` is called with an address that did not reply.
     """
 
-    def __init__(self, reactor: Any, find: Callable[[], Address], deadline: float = DEFAULT_DEADLINE) -> None:
+    def __init__(
+        self,
+        reactor: Any,
+        find: Callable[[], Address],
+        deadline: float = DEFAULT_DEADLINE,
+        avoid: Callable[[Address], None] = lambda address: None,
+    ) -> None:
         self.deadline = deadline
         self._find = find
         self._talk = _Direct(find, reactor.seconds)
-        self._driver = _OneLink(reactor)
+        self._driver = _OneLink(reactor, avoid)
         self._ids = RequestIds(uuid.uuid4().hex[:16])
         self._count = 0
 
@@ -144,7 +162,8 @@ class SchedulerClient:
 
     def ask(self, request: Request) -> Deferred[Ok]:
         """Send a request and return its `ok` reply. Raises `Unreachable` if there is no scheduler."""
-        return self._driver.link(self._find()).ask_ok(request, request.deadline + 2 * GRACE)
+        step = Ask(self._find(), request, request.deadline + 2 * GRACE)
+        return Deferred.fromCoroutine(self._driver.ask(step)).addCallback(expect_ok)
 
     def stop(self) -> Deferred[None]:
         """Close the connection; requests in flight end with Unavailable."""

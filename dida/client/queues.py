@@ -1,0 +1,134 @@
+"""The methods for queues and schedules, defined once for the blocking and the awaitable client."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, cast, overload
+
+from dida.client.conversation import Call, Conversation, Operator
+from dida.client.results import QueueInfo, ScheduleInfo
+from dida.functions.encoding import encode
+from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
+from dida.wire.messages import Ok, Request
+from dida.wire.settings import Duration, build
+
+if TYPE_CHECKING:
+    from dida.client import awaited, sync
+
+P = ParamSpec("P")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class _Method(Protocol[P, T_co]):
+    """For type checkers: a method that blocks or is awaited, depending on its client."""
+
+    @overload
+    def __get__(self, client: sync.Client, owner: object, /) -> Callable[P, T_co]: ...
+    @overload
+    def __get__(self, client: awaited.Client, owner: object, /) -> Callable[P, Awaitable[T_co]]: ...
+
+
+def _driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
+    @wraps(call)
+    def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        return self._drive(call(self, *args, **kwargs))
+
+    return cast("_Method[P, T_co]", method)
+
+
+class QueuesAndSchedules:
+    """Part of every client. Changes need the admin role, and raise `BadRequest` for a bad name or value."""
+
+    _talk: Conversation
+
+    def _change(self, kind: type[Request], action: str, name: str, **settings: Any) -> Call[Ok]:
+        return self._talk.ask_leader(build(kind, action=action, name=name, **settings))
+
+    @_driven
+    def queues(self) -> Call[list[QueueInfo]]:
+        """Return the queues, with their limits and how many runs are queued and running."""
+        reply = yield from self._talk.ask_leader(ListQueues())
+        return list(map(QueueInfo, reply.object["queues"]))
+
+    @_driven
+    def set_queue(
+        self, name: str, *, concurrency: int | None = None, rate: float | str | None = None, per_key: int | None = None
+    ) -> Call[QueueInfo]:
+        """Create a queue, or change the given limits; 0 removes one. `rate` is per second, or a text like `100/m`."""
+        reply = yield from self._change(ChangeQueue, "set", name, concurrency=concurrency, rate=rate, per_key=per_key)
+        return QueueInfo(reply.object)
+
+    @_driven
+    def pause_queue(self, name: str) -> Call[None]:
+        """Stop starting a queue's runs. It still accepts new ones."""
+        yield from self._change(ChangeQueue, "pause", name)
+
+    @_driven
+    def resume_queue(self, name: str) -> Call[None]:
+        """Start a paused queue's runs again."""
+        yield from self._change(ChangeQueue, "resume", name)
+
+    @_driven
+    def purge_queue(self, name: str) -> Call[int]:
+        """Cancel the runs that have not started, and return their number."""
+        return int((yield from self._change(ChangeQueue, "purge", name)).object["purged"])
+
+    @_driven
+    def delete_queue(self, name: str) -> Call[None]:
+        """Delete an empty queue."""
+        yield from self._change(ChangeQueue, "delete", name)
+
+    @_driven
+    def schedules(self) -> Call[list[ScheduleInfo]]:
+        """Return the schedules, with their next times."""
+        reply = yield from self._talk.ask_leader(ListSchedules())
+        return list(map(ScheduleInfo, reply.object["schedules"]))
+
+    @_driven
+    def set_schedule(
+        self,
+        name: str,
+        input: Any,
+        operators: Sequence[Operator] | Operator,
+        *,
+        cron: str | None = None,
+        timezone: str | None = None,
+        every: Duration | None = None,
+        overlap: Literal["skip", "queue", "allow"] = "skip",
+        catch_up: Literal["none", "last", "all"] = "last",
+        queue: str | None = None,
+        priority: int | None = None,
+        deadline: Duration | None = None,
+    ) -> Call[None]:
+        """Create or replace a schedule, with either `cron` or `every`. An `input` that is not a `str` becomes JSON."""
+        yield from self._change(
+            ChangeSchedule,
+            "set",
+            name,
+            input=encode(input, "the input"),
+            operators=self._talk.names([operators] if isinstance(operators, str) or callable(operators) else operators),
+            cron=cron,
+            timezone=timezone,
+            every=every,
+            overlap=overlap,
+            catch_up=catch_up,
+            queue=queue,
+            priority=priority,
+            run_deadline=deadline,
+        )
+
+    @_driven
+    def pause_schedule(self, name: str) -> Call[None]:
+        """Pause a schedule. Times that pass meanwhile are not caught up on."""
+        yield from self._change(ChangeSchedule, "pause", name)
+
+    @_driven
+    def resume_schedule(self, name: str) -> Call[None]:
+        """Resume a schedule at its next time."""
+        yield from self._change(ChangeSchedule, "resume", name)
+
+    @_driven
+    def delete_schedule(self, name: str) -> Call[None]:
+        """Delete a schedule. Runs that it has started continue."""
+        yield from self._change(ChangeSchedule, "delete", name)
