@@ -304,7 +304,7 @@ def route_table() -> list[str]:
             if kind is not None
         } | {"headers": list(route.headers)}
         parameters = "; ".join(f"{where}: `{'`, `'.join(each)}`" for where, each in names.items() if each)
-        path = route.path.replace("*", "{run}" if "/runs/" in route.path else "{key}")
+        path = route.template
         lines.append(row(f"`{route.method} {path}`", route.about, route.permission, parameters))
     return lines
 

@@ -11,28 +11,29 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from dida import errors
-from dida.client.conversation import Call
+from dida.client.calls import with_options
+from dida.client.conversation import DURABLE_OPTIONS, Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
+from dida.http import durable
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, problem_response
-from dida.http.idempotency import commit_once
+from dida.http.idempotency import KEY_HEADER, commit_once, key_of
 from dida.http.relay import NodeLine, pass_line
 from dida.records import Record
 from dida.versions import Version
-from dida.wire.messages import Commit, Create, Delete, ListRecords, Read, Replace, Versions, Write
-from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ListRuns, Operators
+from dida.wire.messages import Commit, Create, Delete, ListRecords, Name, Read, Replace, Versions, Write
+from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ClientId, Delay, ListRuns, Operators, Phase, Priority
+from dida.wire.settings import build
 
 MAX_WAIT = 50.0
 """The longest time that a request waits for the end of a run, in seconds."""
-MAX_KEY = 200
-"""Characters in the id of a run."""
 CONFLICT = 409
 MOVED_ON = 412
 ETAG = r'^"[1-9][0-9]{0,14}\.[0-9]{1,9}"$'
@@ -54,6 +55,12 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     """Seconds for the run to be accepted."""
     run_deadline: Annotated[float, Meta(ge=0.001, le=MAX_DEADLINE)] | None = None
     """Seconds for the whole run, queueing included."""
+    durable: bool = False
+    queue: ClientId | None = None
+    queue_key: ClientId | None = None
+    priority: Priority = 0
+    delay: Delay | str = 0.0
+    """Seconds, or a text like `10m`."""
 
 
 class NewValue(Struct, forbid_unknown_fields=True):
@@ -69,6 +76,9 @@ class WaitQuery(Query):
 
 class RunsQuery(Query):
     state: Literal["going on", "done", "failed"] | None = None
+    phase: Phase | None = None
+    queue: Name | None = None
+    operator: Name | None = None
     application: Annotated[str, Meta(max_length=200)] | None = None
     since: Annotated[float, Meta(ge=0, le=1e12)] | None = None
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -102,44 +112,38 @@ def _wait_of(headers: Mapping[str, str]) -> float:
     return 0.0
 
 
-def _key_of(request: Exchange) -> str | None:
-    """Return the client's idempotency key; each token has its own."""
-    key = request.headers.get("idempotency-key")
-    if key is None:
-        return None
-    prefix = f"{request.caller.name}/" if request.caller.name else ""
-    if not 0 < len(key) <= MAX_KEY - len(prefix):
-        raise BadRequest(f"an Idempotency-Key has 1 to {MAX_KEY - len(prefix)} characters")
-    return prefix + key
-
-
 def start_run(request: Exchange) -> Call[Response]:
     body: NewRun = request.body
     application = body.application if isinstance(body.application, str) else ""
     if isinstance(body.operators, tuple) == bool(application):
         raise BadRequest("expected either operators or application")
     operators = body.operators if isinstance(body.operators, tuple) else request.applications(application)
-    key = _key_of(request)
+    key = key_of(request)
     wait = _wait_of(request.headers)
     trace = request.headers.get("traceparent", "")
     if re.fullmatch(TRACE_PARENT, trace) is None:
         trace = ""  # as the standard wants it: who is served does not depend on it
-    new = request.talk.request(body.input, operators, key, application, deadline=body.run_deadline)
+    options: Any = {name: value for name in DURABLE_OPTIONS if (value := getattr(body, name))}
+    talk = with_options(request.talk, options) if options else request.talk
+    new = talk.request(body.input, operators, key, application, deadline=body.run_deadline)
     run = yield from request.talk.start(
         msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     )
     headers = {"Location": f"/v1/runs/{run.id}"}
     if run.repeated:
         headers["Idempotent-Replayed"] = "true"
+    warning = {"warning": run.warning} if run.warning else {}
     if not wait:
-        return Response(201, {"run": run.id}, headers)
+        return Response(201, {"run": run.id, **warning}, headers)
     try:
         outcome = yield from request.talk.result(run, wait)
     except DidaError as problem:
         if problem.code != errors.TIMED_OUT:
             raise
-        return Response(202, {"run": run.id, "state": "going on"}, headers)
-    return Response(200, outcome.shown, headers)
+        names = ("phase", "waiting_for") if problem.object.get("durable") else ()
+        status = {name: problem.object[name] for name in names if name in problem.object}
+        return Response(202, {"run": run.id, "state": "going on", **status, **warning}, headers)
+    return Response(200, outcome.shown | warning, headers)
 
 
 def read_run(request: Exchange) -> Call[Response]:
@@ -163,17 +167,9 @@ def follow_all(request: Exchange) -> Call[Response]:
 
 
 def list_runs(request: Exchange) -> Call[Response]:
-    query: RunsQuery = request.query
-    found = yield from request.talk.runs(
-        ListRuns(
-            limit=query.limit,
-            state=query.state,
-            application=query.application,
-            since=query.since,
-            record=query.record,
-            from_=query.cursor,
-        )
-    )
+    filters = msgspec.structs.asdict(request.query)
+    filters["from"] = filters.pop("cursor")
+    found = yield from request.talk.runs(build(ListRuns, **filters))
     return Response(200, {"runs": found["runs"], **_cursor(found.get("next"))})
 
 
@@ -265,7 +261,7 @@ def _exists(status: int, key: str, record: Record) -> Response:
 
 
 def commit_transaction(request: Exchange) -> Call[Response]:
-    commit, key = Commit(request.body.checks, request.body.writes), _key_of(request)
+    commit, key = Commit(request.body.checks, request.body.writes), key_of(request)
     if key is None or not commit.writes:
         result, repeated = (yield from request.talk.call(commit)), False
     else:
@@ -342,7 +338,7 @@ ROUTES = (
             202: "the run is still in progress",
             422: "the idempotency key belongs to another run",
         },
-        headers={"Prefer": r"^wait=[0-9]{1,2}$", "Idempotency-Key": r"^[!-~]{1,200}$"},
+        headers={"Prefer": r"^wait=[0-9]{1,2}$", **KEY_HEADER},
     ),
     Route(
         "GET",
@@ -372,6 +368,7 @@ ROUTES = (
         form=EVENT_STREAM,
     ),
     Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still running"}),
+    *durable.ROUTES,
     Route(
         "GET",
         "/v1/records",
@@ -427,7 +424,7 @@ ROUTES = (
             CONFLICT: "a check failed (code `no`, with the `stale` keys), or the outcome is not known",
             422: "the idempotency key belongs to another transaction",
         },
-        headers={"Idempotency-Key": r"^[!-~]{1,200}$"},
+        headers=KEY_HEADER,
     ),
     Route("GET", "/v1/nodes", "Every node and its state.", list_nodes, statuses={200: "the nodes"}),
     Route(

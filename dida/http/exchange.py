@@ -79,10 +79,20 @@ class Route:
     """True if the response does not end. It is not in the OpenAPI document, whose readers wait for the end."""
     open: bool = False
     """True if everybody may ask."""
+    admin: bool = False
+    optional_body: bool = False
+    """True if an empty body counts as `{}`."""
+
+    @property
+    def template(self) -> str:
+        """The path with a name in place of each star."""
+        return self.path.replace("runs/*", "runs/{run}").replace("records/*", "records/{key}").replace("*", "{name}")
 
     @property
     def permission(self) -> Permission:
         """Return what a client needs."""
+        if self.admin:
+            return Permission.ADMIN
         if self.open:
             return Permission.NONE
         return Permission.VIEWER if self.method == "GET" else Permission.RUNNER

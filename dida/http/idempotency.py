@@ -1,4 +1,4 @@
-"""Commits under an `Idempotency-Key`, at whichever gateway they arrive.
+"""The `Idempotency-Key` header, and commits under one, at whichever gateway they arrive.
 
 The key becomes the commit's update id, so the storage answers a retry with the first reply. It would also do so for a
 different body. To detect that, a probe goes first: a commit that is always refused, because it checks the version of an
@@ -14,9 +14,26 @@ from msgspec.structs import replace
 
 from dida.chains.journal import commit_text
 from dida.client.conversation import Call, Conversation
+from dida.errors import BadRequest
+from dida.http.exchange import Exchange
 from dida.records import Committed
 from dida.versions import Version
 from dida.wire.messages import Commit
+
+MAX_KEY = 200
+"""Characters in the id of a run."""
+KEY_HEADER = {"Idempotency-Key": r"^[!-~]{1,200}$"}
+
+
+def key_of(request: Exchange) -> str | None:
+    """Return the client's idempotency key; each token has its own."""
+    key = request.headers.get("idempotency-key")
+    if key is None:
+        return None
+    prefix = f"{request.caller.name}/" if request.caller.name else ""
+    if not 0 < len(key) <= MAX_KEY - len(prefix):
+        raise BadRequest(f"an Idempotency-Key has 1 to {MAX_KEY - len(prefix)} characters")
+    return prefix + key
 
 
 def commit_once(talk: Conversation, commit: Commit, key: str) -> Call[tuple[Committed | None, bool]]:

@@ -48,8 +48,7 @@ def document() -> dict[str, Any]:
     }
     paths: dict[str, Any] = {}
     for route in (each for each in ROUTES if not each.endless):
-        name = "run" if "/runs/" in route.path else "key"
-        paths.setdefault(route.path.replace("*", f"{{{name}}}"), {})[route.method.lower()] = _operation(route, name)
+        paths.setdefault(route.template, {})[route.method.lower()] = _operation(route)
     return {
         "openapi": "3.1.0",
         "info": {"title": "DIDA", "version": __version__, "description": "Chains of operators over replicated state."},
@@ -58,9 +57,9 @@ def document() -> dict[str, Any]:
     }
 
 
-def _operation(route: Route, name: str) -> dict[str, Any]:
+def _operation(route: Route) -> dict[str, Any]:
     parameters: list[dict[str, Any]] = []
-    if "*" in route.path:
+    for name in re.findall(r"{(\w+)}", route.template):
         schema = {"type": "string", "minLength": 1, **({"maxLength": 200} if name == "run" else {})}
         parameters.append({"name": name, "in": "path", "required": True, "schema": schema})
     if route.query is not None:
@@ -80,11 +79,11 @@ def _operation(route: Route, name: str) -> dict[str, Any]:
         responses[str(status)] = {"description": text, **form}
     operation = {
         "summary": route.about,
-        "operationId": re.sub(r"\W+", "-", f"{route.method.lower()}{route.path.replace('*', name)}").strip("-"),
+        "operationId": re.sub(r"\W+", "-", f"{route.method.lower()}{route.template}").strip("-"),
         "parameters": parameters,
         "responses": responses,
     }
     if route.body is not None:
         schema = {"$ref": f"#/components/schemas/{route.body.__name__}"}
-        operation["requestBody"] = {"required": True, "content": {JSON: {"schema": schema}}}
+        operation["requestBody"] = {"required": not route.optional_body, "content": {JSON: {"schema": schema}}}
     return operation

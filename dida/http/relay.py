@@ -12,13 +12,13 @@ from msgspec import Meta, Struct
 
 from dida import errors
 from dida.addresses import Address, NodeAddress
-from dida.client.conversation import GRACE, Ask, Call, Conversation
+from dida.client.conversation import FIND, GRACE, Ask, Call, Conversation
 from dida.errors import BadRequest, DidaError, Unreachable, plain
 from dida.http.exchange import Exchange, Response, problem_response
 from dida.http.guard import lacking
 from dida.pcs.messages import Output
 from dida.permissions import Permission
-from dida.wire import grammar, messages, runs
+from dida.wire import durable, grammar, messages, runs
 from dida.wire.messages import Error, Reply, System, vocabulary
 from dida.wire.whole import whole
 
@@ -27,7 +27,9 @@ VERBS = vocabulary(
     *(messages.Create, messages.Delete, messages.ListRecords, messages.Versions, messages.WatchKey),
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
     *(messages.Commit, messages.Watch, messages.Crash, Output),
+    *durable.DURABLE,
 )
+NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"  # noqa: S105
 
 
 class NodeLine(Struct, forbid_unknown_fields=True):
@@ -55,13 +57,12 @@ def pass_line(request: Exchange) -> Call[Response]:
         except Unreachable as problem:
             return problem_response(503, errors.UNAVAILABLE, plain(problem), sent=False)
     elif isinstance(asked, System):
-        yield from request.talk.find(everywhere=True)
+        yield from request.talk.find(everywhere=True, timeout=FIND / 3)  # the client waits for FIND
         reply = _system(request.talk)
     else:
         raise BadRequest("missing node: write its HOST:PORT, or ask for system")
     if isinstance(reply, Error) and reply.code == errors.FORBIDDEN:
-        text = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"
-        return problem_response(403, errors.FORBIDDEN, text)
+        return problem_response(403, errors.FORBIDDEN, NEEDS_TOKEN)
     return Response(200, {"line": grammar.encode_reply(reply).decode()})
 
 
@@ -75,5 +76,5 @@ def _system(talk: Conversation) -> Reply:
     def others(role: str) -> list[NodeAddress]:
         return [NodeAddress(id, Address.parse(url)) for id, url in talk.nodes.others.get(role, {}).items()]
 
-    roles = ("schedulers", "workers", "pcs", "http")
-    return whole(talk.nodes.replicas.living, *(others(role) for role in roles))
+    schedulers = sorted(others("schedulers"), key=lambda each: each.address not in talk.nodes.schedulers[:1])
+    return whole(talk.nodes.replicas.living, schedulers, others("workers"), others("pcs"), others("http"))

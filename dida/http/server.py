@@ -381,11 +381,13 @@ class _Api(Resource):
             for name, values in request.requestHeaders.getAllRawHeaders()
         }
         query = _query(request)
-        body = None
-        if route.body is not None:
+        talk.token = caller.token
+        content = cast(Any, request.content).read()
+        body: Any = {}
+        if route.body is not None and (content or not route.optional_body):
             if headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
                 return problem_response(415, "bad-request", f"the body must be JSON: set Content-Type: {JSON}")
-            body = _json(cast(Any, request.content).read())
+            body = _json(content)
         asked = Exchange(
             talk,
             words,

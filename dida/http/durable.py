@@ -1,0 +1,101 @@
+"""The routes for queues, schedules, retries and flows."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from dida.client.conversation import Call
+from dida.errors import FORBIDDEN, Forbidden
+from dida.http.exchange import Exchange, Response, Route, problem_response
+from dida.http.idempotency import KEY_HEADER, key_of
+from dida.http.relay import NEEDS_TOKEN
+from dida.wire.durable import ChangeQueue, ChangeSchedule, Limit, ListQueues, ListSchedules, Retry
+from dida.wire.messages import Ok, Request
+from dida.wire.runs import ClientId, Deadline, Delay, Operators, Priority
+from dida.wire.settings import build
+
+
+class QueueSettings(Struct, forbid_unknown_fields=True):
+    """Limits that are left out stay as they are; 0 removes one. `rate` is per second, or a text like `100/m`."""
+
+    concurrency: Limit | None = None
+    rate: Annotated[float, Meta(ge=0)] | str | None = None
+    per_key: Limit | None = None
+
+
+class ScheduleSettings(Struct, forbid_unknown_fields=True):
+    """A schedule has either `cron` or `every`, which is in seconds or a text like `10m`."""
+
+    operators: Operators
+    input: str = ""
+    cron: ClientId | None = None
+    timezone: ClientId = "UTC"
+    every: Delay | str | None = None
+    overlap: Literal["skip", "queue", "allow"] = "skip"
+    catch_up: Literal["none", "last", "all"] = "last"
+    queue: ClientId = ""
+    priority: Priority = 0
+    run_deadline: Deadline | None = None
+
+
+class RetryOptions(Struct, forbid_unknown_fields=True):
+    """`fresh` ignores what was recorded."""
+
+    fresh: bool = False
+
+
+def _response(reply: Ok, **members: object) -> Response:
+    return Response(200, members | {name: value for name, value in reply.object.items() if name != "leader"})
+
+
+def _list(verb: Request, request: Exchange) -> Call[Response]:
+    return _response((yield from request.talk.ask_leader(verb)))
+
+
+def _change(kind: type[Request], action: str, request: Exchange) -> Call[Response]:
+    (name,) = request.words
+    verb = build(kind, action=action, name=name, **asdict(request.body) if request.body else {})
+    try:
+        return _response((yield from request.talk.ask_leader(verb)), name=name)
+    except Forbidden:
+        return problem_response(403, FORBIDDEN, NEEDS_TOKEN)
+
+
+def _retry(request: Exchange) -> Call[Response]:
+    verb = build(Retry, run=request.words[0], fresh=request.body.fresh, id=key_of(request))
+    reply = yield from request.talk.ask_leader(verb)
+    return _response(reply, run=reply.words[0])
+
+
+def _admin(line: str, kind: type[Request], action: str, about: str, body: type[Struct] | None = None) -> Route:
+    method, path = line.split()
+    return Route(method, path, about, partial(_change, kind, action), body=body, statuses={200: "done"}, admin=True)
+
+
+ROUTES = (
+    Route(
+        "POST",
+        "/v1/runs/*/retry",
+        "Continue a failed run at its failed step.",
+        _retry,
+        body=RetryOptions,
+        optional_body=True,
+        statuses={200: "the run is queued again"},
+        headers=KEY_HEADER,
+    ),
+    Route("GET", "/v1/queues", "List queues.", partial(_list, ListQueues()), statuses={200: "the queues"}),
+    _admin("PUT /v1/queues/*", ChangeQueue, "set", "Create a queue, or change its limits.", QueueSettings),
+    _admin("DELETE /v1/queues/*", ChangeQueue, "delete", "Delete an empty queue."),
+    _admin("POST /v1/queues/*/pause", ChangeQueue, "pause", "Pause a queue."),
+    _admin("POST /v1/queues/*/resume", ChangeQueue, "resume", "Resume a queue."),
+    _admin("POST /v1/queues/*/purge", ChangeQueue, "purge", "Cancel the runs that have not started."),
+    Route("GET", "/v1/schedules", "List schedules.", partial(_list, ListSchedules()), statuses={200: "the schedules"}),
+    _admin("PUT /v1/schedules/*", ChangeSchedule, "set", "Create or replace a schedule.", ScheduleSettings),
+    _admin("DELETE /v1/schedules/*", ChangeSchedule, "delete", "Delete a schedule."),
+    _admin("POST /v1/schedules/*/pause", ChangeSchedule, "pause", "Pause a schedule."),
+    _admin("POST /v1/schedules/*/resume", ChangeSchedule, "resume", "Resume a schedule."),
+)
