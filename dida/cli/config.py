@@ -37,6 +37,7 @@ class Project(Struct, frozen=True, rename="kebab"):
     data: NonEmpty | None = None
     storage_nodes: Count = 3
     worker_nodes: Count = 2
+    scheduler_nodes: Annotated[int, Meta(ge=1, le=9)] = 1
     operators: NonEmpty | None = None
     ports: Annotated[int, Meta(ge=1024, le=65_000)] | None = None
     http: Annotated[int, Meta(ge=1, le=65_535)] | None = None
@@ -45,13 +46,15 @@ class Project(Struct, frozen=True, rename="kebab"):
     worker: dict[str, Any] = {}
     scheduler: dict[str, Any] = {}
     gateway: dict[str, Any] = {}
+    queues: dict[str, Any] = {}
+    schedules: dict[str, Any] = {}
 
 
 def load(path: Path, kind: type[S]) -> S:
     """Read a TOML file; a missing file gives the defaults. Raises UserError for an unknown or invalid setting."""
     try:
         table = tomllib.loads(decode_text(path.read_bytes(), str(path)))
-        return msgspec.convert(_known(table, kind.__struct_encode_fields__, str(path)), kind)
+        return msgspec.convert(known_settings(table, kind.__struct_encode_fields__, str(path)), kind)
     except FileNotFoundError:
         return kind()
     except tomllib.TOMLDecodeError as problem:
@@ -61,7 +64,7 @@ def load(path: Path, kind: type[S]) -> S:
         raise UserError(f"{path}: invalid {name}: {what.lower().replace('object', 'table')}") from None
 
 
-def _known(table: Mapping[str, Any], names: Collection[str], where: str) -> dict[str, Any]:
+def known_settings(table: Mapping[str, Any], names: Collection[str], where: str) -> dict[str, Any]:
     """Check a table's keys against `names`, reading underscores as hyphens."""
     settings = {}
     for key, value in table.items():
@@ -78,6 +81,13 @@ def _known(table: Mapping[str, Any], names: Collection[str], where: str) -> dict
 
 def node_options(project: Project, file: str) -> list[str]:
     """Return the project's node options as `ROLE.NAME[=VALUE]`, validated by each node's own option parser."""
+    if project.scheduler_nodes > 1:
+        for table, name, needed in (("storage", "membership", "majority"), ("scheduler", "failover", True)):
+            settings = {name: needed, **getattr(project, table)}
+            if settings[name] != needed:
+                text = f"a standby needs {name} = {msgspec.json.encode(needed).decode()}"
+                raise UserError(f"{file} [{table}]: {text}: remove this setting, or use one scheduler")
+            project = msgspec.structs.replace(project, **{table: settings})
     return [
         f"{role}.{option}"
         for table, role in ROLES.items()
@@ -96,7 +106,7 @@ def _role_options(role: str, settings: Mapping[str, Any], where: str) -> list[st
         if key in MANAGED:
             raise UserError(f"{where}: {key} is set by dida up: remove it")
     options = []
-    for name, given in _known(settings, takes_value.keys() - MANAGED, where).items():
+    for name, given in known_settings(settings, takes_value.keys() - MANAGED, where).items():
         for value in given if isinstance(given, list) else [given]:
             if type(value) not in ((str, int, float) if takes_value[name] else (bool,)):
                 expected = "a string or a number" if takes_value[name] else "true or false"

@@ -43,10 +43,10 @@ def urls_of(given: str | None) -> list[str]:
         if state.tls:
             os.environ.setdefault("DIDA_TLS", state.tls)
         if running_pid(root / FOLDER) is not None:
-            _identify(state.urls, state.project, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
-        elif not _identify(state.urls, str(root), IDENTIFY_TIMEOUT):
+            own = _identify(state.urls, state.project, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
+        elif not (own := _identify(state.urls, str(root), IDENTIFY_TIMEOUT)):
             raise Unavailable(f"the system of {root} is not running: start it with dida up, or give --url")
-        return state.urls
+        return sorted(state.urls, key=lambda url: url not in own)
     profile = PROFILE.expanduser()
     if profile.is_file():
         from dida.cli.config import Profile, load
@@ -60,8 +60,8 @@ def urls_of(given: str | None) -> list[str]:
     return [DEFAULT]
 
 
-def _identify(urls: list[str], project: str, timeout: float, guessed: bool = False) -> bool:
-    """Return whether any of these nodes belongs to `project`. Raises Unavailable if one belongs to another project.
+def _identify(urls: list[str], project: str, timeout: float, guessed: bool = False) -> list[str]:
+    """Return the nodes that reply and belong to `project`. Raises Unavailable if one belongs to another project.
 
     A `guessed` node is refused if it does not answer, and named on standard error if it has no project.
     """
@@ -70,7 +70,7 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
     from dida.security.client import Access
     from dida.wire.messages import Status
 
-    found = False
+    found = []
     with closing(Connections(Access.given())) as connections:
         for url in urls:
             try:
@@ -86,7 +86,8 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
                     f"{url} belongs to another project's system ({owner}), and this project's is not running there:"
                     " start it with dida up, or give --url"
                 )
-            found = found or owner == project
+            if owner == project:
+                found.append(url)
     return found
 
 

@@ -20,6 +20,7 @@ from typing import IO, Any
 import click
 from msgspec import json, structs
 
+import dida
 from dida.cli.config import Project, load, node_options
 from dida.cli.down import DISCARDED, STOP_TIMEOUT
 from dida.cli.inputs import read_input
@@ -72,6 +73,7 @@ def _is_free(port: int) -> bool:
 @click.argument("script", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--storage-nodes", type=click.IntRange(1, 99), help="number of storage nodes (default 3)")
 @click.option("--worker-nodes", type=click.IntRange(1, 99), help="number of workers (default 2)")
+@click.option("--scheduler-nodes", type=click.IntRange(1, 9), help="number of schedulers; 2 adds a standby (default 1)")
 @click.option("--operators", type=click.Path(exists=True, file_okay=False), help="directory of operator files")
 @click.option("--data", type=click.Path(file_okay=False), help="directory for persistent data")
 @click.option("--memory", is_flag=True, help="keep data in memory only, even if dida.toml names a data directory")
@@ -87,7 +89,10 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
 
     State and logs are kept in .dida.
     """
+    from dida.cli.declared import Declared
+
     project = _settings(flags, memory)
+    declared = Declared(project)
     options = node_options(project, CONFIG)
     folder = Path(FOLDER).absolute()
     options += [f"{role}.project={folder.parent}" for role in ("storage", "scheduler")]
@@ -99,8 +104,8 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
     storage = [f"localhost:{free.take('storage')}" for _ in range(project.storage_nodes)]
     lines = [f"storage s{number} {url} 0" for number, url in enumerate(storage, 1)]
     lines += [f"worker w{number} localhost:{free.take('worker')} 0" for number in range(1, project.worker_nodes + 1)]
-    scheduler = f"localhost:{free.take('scheduler')}"
-    lines.append(f"scheduler sc1 {scheduler}")
+    schedulers = [f"localhost:{free.take('scheduler')}" for _ in range(project.scheduler_nodes)]
+    lines += [f"scheduler sc{number} {url}{' standby' * (number > 1)}" for number, url in enumerate(schedulers, 1)]
     if project.http and not _is_free(project.http):
         raise UserError(f"port {project.http} is in use or not permitted: choose another --http")
     gateway = project.http or free.take("http")
@@ -141,8 +146,13 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
             raise KeyboardInterrupt
         pcs = _await_ready(process.stdout, len(lines))
         page = f"{'https' if project.tls else 'http'}://localhost:{gateway}"
-        urls = [scheduler, *storage, *pcs]
+        urls = [*schedulers, *storage, *pcs]
         state = SystemState(urls, os.getpid(), page, str(certificate or ""), str(folder.parent), not project.data)
+        if declared.queues or declared.schedules or len(schedulers) > 1:
+            with dida.connect(*urls, tls=state.tls or None, deadline=START) as client:
+                client.queues()  # waits for a leader
+                for line in declared.apply(client):
+                    click.echo(line)
         _report_data(project.data, folder)
         if script is not None and detach:
             click.echo(f"script   continues in the background; its results go to {FOLDER}/up.log")

@@ -24,6 +24,8 @@ COMMANDS = {
     "local": ("up", "check", "play"),
     "down": ("down",),
     "runs": ("run", "map", "runs", "show", "cancel"),
+    "retry": ("retry",),
+    "queues": ("queue", "schedule"),
     "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),
     "nodes": ("status", "workers", "operators", "drain", "top"),
     "data": ("backup", "restore", "data"),
@@ -33,7 +35,7 @@ COMMANDS = {
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 SECTIONS = {
     "Project": ("start", "local", "down"),
-    "Runs": ("runs",),
+    "Runs": ("runs", "retry", "queues"),
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Administration": ("data", "protect"),

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import reduce
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from dida.cli.connection import asks, system
+from dida.cli.connection import F, asks, system
 from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
 from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
     from dida.client.sync import Client, Run
     from dida.console.style import Page
+    from dida.wire.runs import ListRuns
 
 FAILED = 1
 """Exit status when a run has failed."""
@@ -28,17 +29,44 @@ WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
-SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+PHASES = ("queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled")
 
+
+def _options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
+
+
+with_queue = click.option("--queue", metavar="NAME", help="queue to wait in (default: default)")
+with_priority = click.option("--priority", type=int, help="higher priorities start first (default 0)")
+with_durability = _options(
+    click.option("--durable", is_flag=True, help="store the run first; implied by the next four options"),
+    with_queue,
+    click.option("--queue-key", metavar="KEY", help="key for the queue's --per-key limit"),
+    with_priority,
+    click.option("--delay", metavar="DURATION", help="start no sooner than this: 30s, 10m, 2d"),
+)
+with_waiting = _options(
+    click.option("--detach", is_flag=True, help="print the run's id without waiting"),
+    click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues"),
+)
+with_filters = _options(
+    click.option("--state", type=click.Choice(["going on", "done", "failed"]), help="filter by state"),
+    click.option("--phase", type=click.Choice(PHASES), help="filter by phase"),
+    click.option("--queue", help="filter by queue"),
+    click.option("--app", help="filter by application or schedule"),
+    click.option("--operator", help="filter by operator"),
+    click.option("--since", help="maximum age: 90s, 10m, 1h, 2d"),
+)
 with_deadline = click.option(
     "--deadline",
     type=click.FloatRange(0.001),
     metavar="SECONDS",
-    help="fail a run that has not finished in this time, queueing included (default: the scheduler's limit)",
+    help="fail a run that has not finished in this time; a durable run's time in its queue does not count"
+    " (default: the scheduler's limit)",
 )
 
 
-def _chain(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], str]:
+def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], str]:
     """Return the operators of a run, and its application's name."""
     if (app is None) == (not operators):
         raise click.UsageError("expected either operators or --app FILE")
@@ -64,9 +92,9 @@ def _report(outcome: Outcome, page: Page) -> list[str]:
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
 @click.option("--key", "--idempotency-key", "key", help="idempotency key: repeating the command starts no second run")
-@click.option("--detach", is_flag=True, help="print the run's id without waiting")
-@click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues")
+@with_waiting
 @with_deadline
+@with_durability
 @asks
 def run(
     input: str,
@@ -78,30 +106,41 @@ def run(
     deadline: float | None,
     url: str | None,
     form: str,
+    **options: Any,
 ) -> None:
     """Run a chain of OPERATORS and print its output (verb: run).
 
     INPUT can be `-` for standard input, or `@FILE`.
     """
-    chain, application = _chain(operators, app)
+    chain, application = chain_of(operators, app)
     with system(url, deadline=STARTING if timeout is None else min(STARTING, max(1.0, timeout))) as d:
-        started = d.run(argument_text(input), chain, key, application, deadline)
-        if detach:
-            emit(form, {"run": started.id}, lambda page: [started.id], [started.id])
-            return
-        try:
-            outcome = _wait(started) if timeout is None else started.outcome(timeout)
-        except DidaError as problem:
-            if problem.code not in (TIMED_OUT, UNAVAILABLE):
-                raise
-            raise DidaError(problem.code, f"{problem.words[0]}: dida show {started.id}") from None
-        except KeyboardInterrupt:
-            click.echo(f"\nrun {started.id} is still running: dida cancel {started.id} stops it", err=True, nl=False)
+        started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application, deadline)
+        follow(started, detach, timeout, form)
+
+
+def wait_for(run: Run, timeout: float | None) -> Outcome:
+    """Return a run's outcome. If the wait ends early, say how to find the run again."""
+    try:
+        return _wait(run) if timeout is None else run.outcome(timeout)
+    except DidaError as problem:
+        if problem.code not in (TIMED_OUT, UNAVAILABLE):
             raise
+        raise DidaError(problem.code, f"{problem.words[0]}: dida show {run.id}") from None
+    except KeyboardInterrupt:
+        click.echo(f"\nrun {run.id} is still running: dida cancel {run.id} stops it", err=True, nl=False)
+        raise
+
+
+def follow(run: Run, detach: bool, timeout: float | None, form: str) -> None:
+    """Print a run's id, or wait and print its output. Exit if it fails or is parked."""
+    if detach:
+        emit(form, {"run": run.id}, lambda page: [run.id], [run.id])
+        return
+    outcome = wait_for(run, timeout)
     if outcome.reason:
         if form in ("json", "ndjson"):
             emit(form, outcome.shown, lambda page: [])
-        warn(f"run {outcome.id} failed: {outcome.reason}")
+        warn(f"run {outcome.id} {'is' if outcome.shown['phase'] == 'parked' else 'failed:'} {outcome.reason}")
         sys.exit(FAILED)
     emit(form, outcome.shown, lambda page: [displayed(outcome.output)], [outcome.output])
 
@@ -130,16 +169,20 @@ def _wait(run: Run) -> Outcome:
     default=50,
     help="maximum concurrent runs (default 50)",
 )
+@click.option("--detach", is_flag=True, help="queue durable runs and print their ids without waiting")
 @with_deadline
+@with_durability
 @asks
 def map_(
     inputs: str,
     operators: tuple[str, ...],
     app: str | None,
     at_once: int,
+    detach: bool,
     deadline: float | None,
     url: str | None,
     form: str,
+    **options: Any,
 ) -> None:
     """Run OPERATORS on each line of the file INPUTS.
 
@@ -149,14 +192,27 @@ def map_(
     from dida.console.tables import counted, printable
     from dida.protocols.clock import monotonic
 
-    chain, application = _chain(operators, app)
+    chain, application = chain_of(operators, app)
     lines = parse_inputs(read_input(inputs, MAX_INPUT), input_name(inputs))
     _shrink_threads()
     failed: list[tuple[int, str, str]] = []
     begun, number = monotonic(), 0
-    with system(url) as d:
-        outcomes = d.map([input for _, input in lines], chain, at_once, application, deadline)
+    options["durable"] |= detach
+    with system(url) as connected:
+        d = connected.options(wait_parked=False, **options)
         try:
+            if detach or options["delay"] or options["queue_key"]:  # all are queued now, and in input order
+                started = []
+                for line, input in lines:
+                    started.append(d.run(input, chain, None, application, deadline))
+                    if detach:
+                        number = line
+                        follow(started[-1], detach, None, form)
+                if detach:
+                    return
+                outcomes: Iterator[Outcome] = map(_wait, started)
+            else:
+                outcomes = d.map([input for _, input in lines], chain, at_once, application, deadline)
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
                 if outcome.reason:
                     failed.append((number, input, outcome.reason))
@@ -208,29 +264,31 @@ def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
             yield outcome
 
 
-@click.command()
-@click.option("--state", type=click.Choice(["going on", "done", "failed"]), help="filter by state")
-@click.option("--app", help="filter by application")
-@click.option("--operator", help="filter by operator")
-@click.option("--since", help="maximum age: 90s, 10m, 1h, 2d")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=20, help="maximum number of runs (default 20)")
-@asks
-def runs(
-    state: str | None, app: str | None, operator: str | None, since: str | None, limit: int, url: str | None, form: str
-) -> None:
-    """List the runs, newest first (verb: runs)."""
-    from dida.console.tables import runs_table
+def selection(app: str | None, since: str | None, **filters: Any) -> ListRuns:
+    """Return the request for the runs that match the options of `with_filters`."""
     from dida.protocols.clock import time_of_day
     from dida.wire.runs import ListRuns
+    from dida.wire.settings import build, parse_duration
 
-    begun = None
-    if since is not None:
-        match = re.fullmatch(r"(\d{1,9})([smhd])", since)
-        if match is None:
-            raise click.UsageError(f"--since {since}: write a number and s, m, h or d, as in 10m")
-        begun = time_of_day() - int(match[1]) * SECONDS[match[2]]
+    begun = None if since is None else max(0.0, time_of_day() - parse_duration(since, "--since"))
+    return build(ListRuns, application=app, since=begun, **filters)
+
+
+@click.command()
+@with_filters
+@click.option("--limit", type=click.IntRange(1, 10_000), default=20, help="maximum number of runs (default 20)")
+@asks
+def runs(url: str | None, form: str, **filters: Any) -> None:
+    """List the runs, newest first (verb: runs)."""
+    request = selection(**filters)
     with system(url) as d:
-        found = d.runs(ListRuns(state=state, application=app, operator=operator, since=begun, limit=limit))
+        emit_runs(form, d.runs(request))
+
+
+def emit_runs(form: str, found: Mapping[str, Any]) -> None:
+    """Print a page of runs."""
+    from dida.console.tables import runs_table
+
     shown = found["runs"]
     emit(
         form,

@@ -18,6 +18,16 @@ worker-nodes = 2
 #
 # [worker]
 # threads = 64
+
+# dida up and dida deploy apply queues and schedules:
+#
+# [queues.mail]
+# rate = "5/s"
+#
+# [schedules.morning]
+# cron = "0 8 * * *"
+# input = "Ada"
+# operators = ["Greet"]
 """,
     "operators/greet.py": '''"""Each function is an operator. Workers reload this file when it changes."""
 

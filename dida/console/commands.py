@@ -49,9 +49,9 @@ class SchedulerCommand(NodeCommand):
     usage: ClassVar[str] = "scheduler ID URL"
     about: ClassVar[str] = "start the scheduler"
     role: ClassVar[str] = "scheduler"
-    parsers = (fields.node_id, fields.address, fields.ignored_number)
-    ignored: str = ""
-    """Scripts in the wild have a further number here."""
+    parsers = (fields.node_id, fields.address, fields.scheduler_mode)
+    mode: str = ""
+    """`standby` allows it beside another scheduler. Scripts in the wild have a number here, which is ignored."""
 
 
 @frozen

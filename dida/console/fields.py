@@ -50,9 +50,9 @@ def data_format(word: str) -> str:
     return word
 
 
-def ignored_number(word: str) -> str:
-    """Accept the further number that scripts in the wild have."""
-    if not (word.isascii() and word.isdigit()):
+def scheduler_mode(word: str) -> str:
+    """Accept `standby`, or the further number that scripts in the wild have."""
+    if word != "standby" and not (word.isascii() and word.isdigit()):
         raise UserError(f"unexpected {shown(word)} after the scheduler's URL: only a number may follow")
     return word
 

@@ -31,13 +31,26 @@ class Outcome:
     printed: str = ""
     """Output of the step that failed."""
     traceback: str = ""
+    phase: str = ""
+    queue: str = ""
+    queue_key: str = ""
+    priority: int = 0
+    schedule: str = ""
+    waiting_for: str = ""
 
 
 def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDTH) -> list[str]:
     """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended."""
     ended = state != "going on"
-    lines = [f"run      {short_id(outcome.run)}  {state}{f', {outcome.ms:.1f} ms' if ended else ''}"]
+    label = outcome.phase if outcome.queue else state
+    lines = [f"run      {short_id(outcome.run)}  {label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
     lines += _paragraph("input", outcome.input, width)
+    if outcome.queue:
+        more = {"key": outcome.queue_key, "priority": outcome.priority, "schedule": outcome.schedule}
+        details = (f"{name} {value}" for name, value in more.items() if value)
+        lines += _paragraph("queue", ", ".join([outcome.queue, *details]), width)
+    if outcome.waiting_for:
+        lines += _paragraph("waiting", f"for {outcome.waiting_for}", width)
     if ended:
         lines += _paragraph("output" if state == "done" else "reason", text, width)
     lines += [INDENT + printable(line) for line in outcome.traceback.splitlines()]

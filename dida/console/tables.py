@@ -194,9 +194,14 @@ def runs_table(runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, pal
     rows = [["run", "state", "ms", "input", "operators"]]
     for run in runs:
         ms = "" if run["state"] == "going on" else f"{run['ms']:.{0 if run['ms'] >= 100 else 1}f}"
-        rows.append([short_id(run["run"]), run["state"], ms, run["input"], " ".join(run["operators"])])
+        state = run["phase" if run.get("durable") else "state"]
+        rows.append([short_id(run["run"]), state, ms, run["input"], " ".join(run["operators"])])
+    for member in ("queue", "waiting_for"):
+        cells = [run.get(member, "") for run in runs]
+        if set(cells) - {"", "default"}:
+            rows = [[*row, cell] for row, cell in zip(rows, [member.replace("_", " "), *cells], strict=True)]
     tones = {"failed": BAD, "going on": ODD}
-    return table(rows, width, palette, {at: tones.get(row[1], "") for at, row in enumerate(rows)}, right=(2,))
+    return table(rows, width, palette, {at: tones.get(run["state"], "") for at, run in enumerate(runs, 1)}, right=(2,))
 
 
 def progress_bar(name: str, done: int, failed: int, size: int, width: int) -> str:
@@ -270,6 +275,8 @@ def _status_row(node: NodeState, host: str, groups: bool) -> list[str]:
     alive, dead = len(says.get("alive", ())), len(says.get("dead", ()))
     lag = str(sum(says["lag"].values())) if "lag" in says else ""
     did = [] if says.get("ready") else ["not serving yet"]
+    if "leading" in says:
+        did.append("leader" if says["leading"] else "standby")
     hidden = (*_SHOWN_ELSEWHERE, *_HIDDEN.get(node.role, ()))
     did += [_did(name, value) for name, value in says.items() if name not in hidden and value]
     return [node.id, node.role, at, node.state, view, f"{alive}/{alive + dead}", lag, ", ".join(did)]
@@ -278,7 +285,7 @@ def _status_row(node: NodeState, host: str, groups: bool) -> list[str]:
 _SHOWN_ELSEWHERE = (
     *("id", "role", "url", "ready", "alive", "dead", "view", "group", "replica", "component", "membership", "lag"),
     *("notes", "log", "policy", "gossip_delay", "sessions", "pid", "memory", "max_memory", "metrics"),
-    *("auth", "identity", "certificate_ends", "project"),
+    *("auth", "identity", "certificate_ends", "project", "leading", "leader", "term"),
 )
 _HIDDEN = {"storage": ("executed",)}
 """By role, what says nothing to a person."""

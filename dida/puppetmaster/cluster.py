@@ -85,7 +85,7 @@ class Cluster:
             reactor, pcs, self, name=name or owner, owner=owner, local_pcs=local_pcs, private=private_pcs
         )
         self.calls = NodeCalls(reactor)
-        self.scheduler = SchedulerClient(reactor, self.nodes.scheduler_address, deadline)
+        self.scheduler = SchedulerClient(reactor, self.nodes.scheduler_address, deadline, self.nodes.avoid)
         self._listener = listener
         self._debug_url = debug_url
         self._debugging = False
@@ -117,7 +117,7 @@ class Cluster:
         """Add nodes that run already: as if commands had started them, but they are left running."""
         pcs = {address: self.pcs_directory.take(address, status) for address, status in found.pcs.items()}
         for each in found.nodes.values():
-            command: NodeCommand = SchedulerCommand(each.id, each.address)
+            command: NodeCommand = SchedulerCommand(each.id, each.address, "standby" if self.nodes.scheduler else "")
             if each.role == "storage":
                 command = StorageCommand(each.id, each.address, each.gossip_delay)
             elif each.role == "worker":
@@ -157,7 +157,7 @@ class Cluster:
             node.pcs_sought = Deferred.fromCoroutine(self.pcs_directory.pcs_of(command.address))
             node.pcs = await node.pcs_sought
             self._warn_of_loopback()
-            if command.role == "scheduler":
+            if command.role == "scheduler" and node is self.nodes.scheduler:
                 self._known_to_scheduler = {other.id for other in self.nodes if other.there}
             node.pid = await node.pcs.start(self._start_request(node))
             if node.state == FAILED:
@@ -234,11 +234,15 @@ class Cluster:
             if node.state != READY:
                 self._listener.node_failed(node)
                 return
-            for scheduler in self.nodes.named("scheduler"):
-                await scheduler.settled.wait() if scheduler is not node else None
-                known = node.id in self._known_to_scheduler or node.role in ("scheduler", "http")
-                if scheduler.state == READY and not known:
+            for scheduler in self.nodes.named("scheduler") if node.role != "scheduler" else ():
+                await scheduler.settled.wait()
+                known = node.id in self._known_to_scheduler or node.role == "http"
+                if scheduler.state != READY or known:
+                    continue
+                if scheduler is self.nodes.scheduler:
                     await self.scheduler.ask(_announcement(node))
+                elif not scheduler.paused:
+                    await self.calls.tell(scheduler, _announcement(node))
             if self._debugging and node.role == "worker":
                 await self._debug(node)
             self._tell_pcs()

@@ -98,6 +98,7 @@ class Nodes:
     def __init__(self) -> None:
         self._nodes: dict[str, Node] = {}
         self._replicas = 0
+        self._silent: list[Address] = []
 
     def __getitem__(self, id: str) -> Node:
         return self._nodes[id]
@@ -166,14 +167,21 @@ class Nodes:
     def scheduler_address(self) -> Address:
         """Return the address of the scheduler that is ready; Unreachable when there is none."""
         try:
-            return self.ready("scheduler")[0].address
+            return min(self.ready("scheduler"), key=self._rank).address
         except UserError as problem:
             raise Unreachable(str(problem)) from None
 
     @property
     def scheduler(self) -> Node | None:
         """The scheduler that runs, or is to run."""
-        return next((node for node in self if node.role == "scheduler" and node.there), None)
+        return min((node for node in self if node.role == "scheduler" and node.there), key=self._rank, default=None)
+
+    def avoid(self, silent: Address) -> None:
+        """Prefer other schedulers to one that did not reply."""
+        self._silent = [*(each for each in self._silent if each != silent), silent]
+
+    def _rank(self, node: Node) -> tuple[bool, int]:
+        return node.paused, self._silent.index(node.address) if node.address in self._silent else -1
 
 
 def _short(problem: str) -> str:

@@ -24,7 +24,11 @@ def clash(command: NodeCommand, there: Iterable[NodeCommand]) -> str | None:
             return f"already in use: the id {node.id}, by a {node.role} at {node.address}: choose another id"
         if (node.address.port, node.address.machine) == (command.address.port, command.address.machine):
             return f"already in use: {node.address}, by {node.id}: choose another port"
-        if isinstance(command, SchedulerCommand) and isinstance(node, SchedulerCommand):
+        if (
+            isinstance(command, SchedulerCommand)
+            and isinstance(node, SchedulerCommand)
+            and "standby" not in (command.mode, node.mode)
+        ):
             return f"already started: the scheduler {node.id} at {node.address}, one is enough"
     return None
 

@@ -1,0 +1,76 @@
+"""The queues and schedules in `dida.toml`. Applying them deletes none, and leaves paused ones paused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from dida.cli.config import Project, known_settings
+from dida.cli.state import CONFIG
+from dida.errors import BadRequest, UserError
+from dida.functions.encoding import encode
+from dida.ledger import calendar
+from dida.protocols.clock import time_of_day
+from dida.wire.durable import ChangeQueue, ChangeSchedule
+from dida.wire.settings import build
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
+
+QUEUE = ("concurrency", "rate", "per-key")
+SCHEDULE = ("input", "operators", "cron", "timezone", "every", "overlap", "catch-up", "queue", "priority", "deadline")
+
+
+class Declared:
+    """A project's queues and schedules. Creating it validates them without a system, and raises UserError."""
+
+    def __init__(self, project: Project) -> None:
+        self.queues = _tables("queues", project.queues, QUEUE, concurrency=0, rate=0, per_key=0)
+        self.schedules = _tables("schedules", project.schedules, SCHEDULE, input="")
+        for name, settings in self.queues.items():
+            with _located("queues", name):
+                build(ChangeQueue, action="set", name=name, **settings)
+        for name, settings in self.schedules.items():
+            if isinstance(settings.get("operators"), str):
+                settings["operators"] = settings["operators"].replace(",", " ").split()
+            with _located("schedules", name):
+                _check_schedule(name, **settings)
+
+    def apply(self, client: Client) -> list[str]:
+        """Create or update them all, and return a line for each."""
+        for name, settings in self.queues.items():
+            with _located("queues", name):
+                client.set_queue(name, **settings)
+        for name, settings in self.schedules.items():
+            with _located("schedules", name):
+                client.set_schedule(name, **settings)
+        return [f"queue    {name}" for name in self.queues] + [f"schedule {name}" for name in self.schedules]
+
+
+def _check_schedule(name: str, input: Any, deadline: Any = None, **settings: Any) -> None:
+    spec = build(
+        ChangeSchedule, action="set", name=name, input=encode(input, "input"), run_deadline=deadline, **settings
+    )
+    if bool(spec.cron) == bool(spec.every) or not spec.operators:
+        raise BadRequest("set operators, and either cron or every")
+    calendar.zone(spec.timezone)
+    calendar.following(spec, time_of_day())
+
+
+def _tables(kind: str, tables: dict[str, Any], names: tuple[str, ...], **defaults: Any) -> dict[str, dict[str, Any]]:
+    found = {}
+    for name, table in tables.items():
+        if not isinstance(table, dict):
+            raise UserError(f"{CONFIG} [{kind}]: {name} is not a table: put the settings under [{kind}.NAME]")
+        settings = known_settings(table, names, f"{CONFIG} [{kind}.{name}]")
+        found[name] = defaults | {key.replace("-", "_"): value for key, value in settings.items()}
+    return found
+
+
+@contextmanager
+def _located(kind: str, name: str) -> Iterator[None]:
+    try:
+        yield
+    except BadRequest as problem:
+        raise UserError(f"{CONFIG} [{kind}.{name}]: {problem.words[0]}") from None

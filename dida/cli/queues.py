@@ -1,0 +1,166 @@
+"""`dida queue` and `dida schedule`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dida.cli.connection import asks, system
+from dida.cli.inputs import TakesNumbers, argument_text
+from dida.cli.output import emit, warn
+from dida.cli.runs import chain_of, with_deadline, with_priority, with_queue
+
+if TYPE_CHECKING:
+    from dida.client.results import QueueInfo, ScheduleInfo
+
+
+def _emit(form: str, found: Mapping[str, Any], rows: list[list[str]], member: str = "") -> None:
+    from dida.console.tables import table
+
+    names = [row[0] for row in rows[1:] if row[0]]
+    emit(form, found, lambda page: table(rows, page.width, page.paint) if names else ["  none"], names, member)
+
+
+def _rate(per_second: float) -> str:
+    rates = [(round(per_second * size, 9), unit) for unit, size in (("s", 1), ("m", 60), ("h", 3600), ("d", 86_400))]
+    return "{:g}/{}".format(*next((rate for rate in rates if rate[0] % 1 == 0), rates[0]))
+
+
+def _duration(seconds: float) -> str:
+    units = (("d", 86_400), ("h", 3600), ("m", 60))
+    return next((f"{seconds / size:g}{unit}" for unit, size in units if seconds % size == 0), f"{seconds:g}s")
+
+
+def _queue_rows(queues: Sequence[QueueInfo]) -> list[list[str]]:
+    rows = [["queue", "state", "queued", "running", "concurrency", "rate", "per key", "oldest wait"]]
+    for each in queues:
+        limits = each.concurrency, each.rate and _rate(each.rate), each.per_key
+        row = [each.name, "paused" if each.paused else "active", str(each.queued), str(each.running)]
+        rows.append([*row, *(str(limit or "-") for limit in limits), f"{each.oldest_wait:.0f} s"])
+    return rows
+
+
+def _schedule_rows(schedules: Sequence[ScheduleInfo]) -> list[list[str]]:
+    rows = [["schedule", "when", "next", "skipped", "operators"]]
+    for each in schedules:
+        when = f"every {_duration(each.every)}" if each.every else f"{each.cron} {each.timezone}"
+        first, *later = each.next or ["paused" if each.paused else "blocked"]
+        rows.append([each.name, when, first, str(each.skipped), " ".join(each.operators)])
+        rows += [["", "", time, "", ""] for time in later]
+    return rows
+
+
+def _add_actions(group: click.Group, **summaries: str) -> None:
+    """Add commands that take a name and call the client's method `ACTION_GROUP`."""
+
+    def act(name: str, url: str | None, form: str) -> None:
+        action = click.get_current_context().command.name
+        with system(url) as d:
+            getattr(d, f"{action}_{group.name}")(name)
+        emit(form, {"name": name, f"{action}d": True}, lambda page: [f"{action}d {group.name} {name}"], [name])
+
+    for action, summary in summaries.items():
+        group.command(action, help=summary)(click.argument("name")(asks(act)))
+
+
+@click.group()
+def queue() -> None:
+    """Manage queues and their limits (verb: queue)."""
+
+
+@queue.command("set")
+@click.argument("name")
+@click.option("--concurrency", type=int, help="maximum concurrent runs")
+@click.option("--rate", help="maximum starts, retries included: 5/s, 100/m, 1000/h")
+@click.option("--per-key", type=int, help="maximum concurrent runs with the same --queue-key")
+@asks
+def set_queue(name: str, url: str | None, form: str, **limits: Any) -> None:
+    """Create a queue, or change its limits; 0 removes a limit."""
+    with system(url) as d:
+        found = d.set_queue(name, **limits)
+    _emit(form, found, _queue_rows([found]))
+
+
+@queue.command("list")
+@asks
+def list_queues(url: str | None, form: str) -> None:
+    """List the queues."""
+    with system(url) as d:
+        found = d.queues()
+    _emit(form, {"queues": found}, _queue_rows(found), "queues")
+
+
+@queue.command()
+@click.argument("name")
+@asks
+def purge(name: str, url: str | None, form: str) -> None:
+    """Cancel a queue's runs that have not started."""
+    from dida.console.tables import counted
+
+    with system(url) as d:
+        count = d.purge_queue(name)
+    line = f"purged queue {name}: {counted(count, 'run')} cancelled"
+    emit(form, {"name": name, "purged": count}, lambda page: [line], [str(count)])
+
+
+@click.group()
+def schedule() -> None:
+    """Manage recurring runs (verb: schedule)."""
+
+
+@schedule.command("set", cls=TakesNumbers)
+@click.argument("name")
+@click.argument("input")
+@click.argument("operators", nargs=-1)
+@click.option("--app", help="application file with the operators")
+@click.option("--cron", metavar="EXPR", help="cron expression, such as '0 3 * * *'")
+@click.option("--timezone", metavar="ZONE", help="time zone of --cron, such as Europe/Lisbon (default UTC)")
+@click.option("--every", metavar="DURATION", help="interval: 30s, 10m, 1h")
+@click.option(
+    "--overlap",
+    type=click.Choice(["skip", "queue", "allow"]),
+    default="skip",
+    help="what to do while the previous run is unfinished (default skip)",
+)
+@click.option(
+    "--catch-up",
+    type=click.Choice(["none", "last", "all"]),
+    default="last",
+    help="which missed times to run after an outage (default last)",
+)
+@with_queue
+@with_priority
+@with_deadline
+@asks
+def set_schedule(
+    name: str, input: str, operators: tuple[str, ...], app: str | None, url: str | None, form: str, **settings: Any
+) -> None:
+    """Create or replace a schedule that runs OPERATORS on INPUT."""
+    if (settings["cron"] is None) == (settings["every"] is None):
+        raise click.UsageError("expected either --cron EXPR or --every DURATION")
+    chain, _ = chain_of(operators, app)
+    with system(url) as d:
+        d.set_schedule(name, argument_text(input), chain, **settings)
+        for found in d.schedules():
+            if found.name == name:
+                _emit(form, found, _schedule_rows([found]))
+        if missing := set(chain) - {each.operator for each in d.operators() if each.workers}:
+            warn(f"warning: no worker has {', '.join(sorted(missing))} now: see dida operators")
+
+
+@schedule.command("list")
+@asks
+def list_schedules(url: str | None, form: str) -> None:
+    """List the schedules and their next times."""
+    with system(url) as d:
+        found = d.schedules()
+    _emit(form, {"schedules": found}, _schedule_rows(found), "schedules")
+    for each in found:
+        if each.problem:
+            warn(f"schedule {each.name} is blocked: {each.problem}")
+
+
+_add_actions(queue, pause="Stop starting a queue's runs.", resume="Resume a queue.", delete="Delete an empty queue.")
+_add_actions(schedule, pause="Pause a schedule.", resume="Resume a schedule.", delete="Delete a schedule.")

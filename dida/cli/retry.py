@@ -1,0 +1,97 @@
+"""`dida retry`: continue one failed run, or all that match a filter."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dida.cli.connection import asks, system
+from dida.cli.output import emit, warn
+from dida.cli.runs import FAILED, emit_runs, follow, selection, wait_for, with_filters, with_waiting
+from dida.errors import BadRequest, NoSuchRun
+
+if TYPE_CHECKING:
+    from dida.client.results import RunInfo
+    from dida.client.sync import Client, Run
+
+
+@click.command()
+@click.argument("run", required=False)
+@click.option("--fresh", is_flag=True, help="ignore what was recorded; earlier writes remain and may be repeated")
+@click.option("--failed", is_flag=True, help="retry all failed runs that match the filters, oldest first")
+@click.option("--dry-run", is_flag=True, help="with --failed: only list the runs")
+@with_filters
+@click.option("--limit", type=click.IntRange(1), help="with --failed: only the newest N runs")
+@with_waiting
+@asks
+def retry(
+    run: str | None,
+    fresh: bool,
+    failed: bool,
+    dry_run: bool,
+    limit: int | None,
+    detach: bool,
+    timeout: float | None,
+    url: str | None,
+    form: str,
+    **filters: Any,
+) -> None:
+    """Continue a failed run at its failed step (verb: retry)."""
+    if failed == (run is not None):
+        raise click.UsageError("expected either RUN or --failed")
+    if not failed and (dry_run or limit or any(filters.values())):
+        raise click.UsageError("--dry-run and the filters need --failed")
+    if filters["phase"] not in (None, "failed", "cancelled", "parked"):
+        raise click.UsageError("only failed, cancelled and parked runs can be retried: change --phase")
+    with system(url) as connected:
+        d = connected.options(wait_parked=False)
+        if run is not None:
+            follow(d.find(run).retry(fresh), detach, timeout, form)
+            return
+        found = _matching(d, {**filters, "phase": filters["phase"] or "failed"}, limit)
+        if dry_run:
+            emit_runs(form, {"runs": found})
+        else:
+            _retry_all([d.find(each.run) for each in reversed(found)], fresh, detach, timeout, form)
+
+
+def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[RunInfo]:
+    from msgspec.structs import replace
+
+    page = d.runs(request := selection(**filters))
+    found = page.runs
+    while page.next and (limit is None or len(found) < limit):
+        page = d.runs(replace(request, from_=page.next))
+        found += page.runs
+    return found[:limit]
+
+
+def _retry_all(runs: list[Run], fresh: bool, detach: bool, timeout: float | None, form: str) -> None:
+    from dida.console.tables import counted
+    from dida.protocols.clock import monotonic
+
+    started: list[Run] = []
+    results: dict[str, dict[str, str]] = {}
+    try:
+        for run in runs:
+            try:
+                started.append(run.retry(fresh))
+                results[run.id] = {"state": "going on", "phase": "queued"}
+            except (BadRequest, NoSuchRun) as problem:
+                results[run.id] = {"state": "failed", "phase": "failed", "reason": problem.words[-1]}
+        ends = monotonic() + (timeout or 0)
+        for run in () if detach else started:
+            shown = wait_for(run, timeout and round(max(0.0, ends - monotonic()), 1)).shown
+            results[run.id] = {name: shown[name] for name in ("state", "phase", "output", "reason") if name in shown}
+    finally:  # an interrupted command still reports what it has done
+        rows = [{"run": id, **result} for id, result in results.items()]
+        lines = [f"{row['run']}  {row['phase']}" for row in rows]
+        emit(form, {"runs": rows}, lambda page: lines, [run.id for run in started], "runs")
+        failures = [row for row in rows if "reason" in row]
+        for row in failures:
+            warn(f"{row['run']}: {row['reason']}")
+        warn(f"retried {len(started)} of {counted(len(runs), 'run')}, {len(failures) or 'none'} failed", "")
+    if failures:
+        sys.exit(FAILED)
