@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from dida.client.outcomes import Outcome, RunFailed
     from dida.client.sync import Client, Run, connect
     from dida.errors import DidaError, Error, InvalidValue, NonRetryable
+    from dida.flows.api import Flow
+    from dida.flows.definition import flow
+    from dida.flows.errors import Cancelled, StepFailed
     from dida.functions.context import AsyncContext, Context
     from dida.functions.definition import Stop, operator
     from dida.functions.resources import resource
@@ -34,12 +37,14 @@ __all__ = [
     "AsyncContext",
     "AsyncState",
     "AsyncStorage",
+    "Cancelled",
     "Change",
     "Client",
     "Committed",
     "Context",
     "DidaError",
     "Error",
+    "Flow",
     "InvalidValue",
     "NonRetryable",
     "Outcome",
@@ -48,6 +53,7 @@ __all__ = [
     "Run",
     "RunFailed",
     "State",
+    "StepFailed",
     "StepMeta",
     "Stop",
     "Storage",
@@ -55,6 +61,7 @@ __all__ = [
     "aio",
     "connect",
     "errors",
+    "flow",
     "operator",
     "resource",
 ]
@@ -69,6 +76,9 @@ _EXPORTS = {
     "errors": ("DidaError", "Error", "InvalidValue", "NonRetryable"),
     "functions.context": ("AsyncContext", "Context"),
     "functions.definition": ("Stop", "operator"),
+    "flows.api": ("Flow",),
+    "flows.definition": ("flow",),
+    "flows.errors": ("Cancelled", "StepFailed"),
     "functions.resources": ("resource",),
     "records": ("Change", "Committed", "Page", "Record"),
     "versions": ("Version",),

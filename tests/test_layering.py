@@ -35,6 +35,7 @@ without some of its members: it must be higher than any before, of which nobody 
 DATES = {
     "dida.functions.context",
     "dida.client.calls",
+    "dida.flows.api",
     "dida.ledger.calendar",
     "dida.cli.protect",
     "dida.security.authority",

@@ -29,6 +29,7 @@ class _List:
     """All classes that may be operators."""
     unable: Mapping[str, str]
     """Operators that the worker can't execute, with the reasons."""
+    flows: frozenset[str]
 
 
 class Catalog:
@@ -36,6 +37,8 @@ class Catalog:
 
     def __init__(self) -> None:
         self._lists: dict[str, _List] = {}
+        self.ever: set[str] = set()
+        """The operators that any worker has listed, up to MAX_NAMES."""
         self.threads: dict[str, int] = {}
         """Of the workers that can execute durable steps; older releases do not announce theirs."""
 
@@ -45,6 +48,7 @@ class Catalog:
         operators: Collection[str],
         others: Iterable[str] = (),
         unable: Mapping[str, str] = MappingProxyType({}),
+        flows: Iterable[str] = (),
     ) -> None:
         """Take note of a worker's operators, of other classes that may be operators, and of those that it can't
         execute, with the reasons."""
@@ -52,7 +56,8 @@ class Catalog:
         if len(classes) > MAX_NAMES:
             self.on_unknown(worker)
         else:
-            self._lists[worker] = _List(frozenset(operators), classes, unable)
+            self._lists[worker] = _List(frozenset(operators), classes, unable, frozenset(flows))
+            self.ever.update(operators if len(self.ever) < MAX_NAMES else ())
 
     def on_unknown(self, worker: str) -> None:
         """Forget a worker's operators."""
@@ -62,6 +67,14 @@ class Catalog:
         """Return the workers that are not known to lack the operator."""
         lacking = {id for id in workers if (known := self._lists.get(id)) and operator not in known.classes}
         return {id: place for id, place in workers.items() if id not in lacking} if lacking else workers
+
+    def is_flow(self, name: str, code: str = "") -> bool | None:
+        """Return whether an operator is a flow; None if no worker lists it."""
+        return max((name in known.flows for known in self._lists.values() if name in known.operators), default=None)
+
+    def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
+        """Return the workers that have a flow."""
+        return [id for id in workers if (known := self._lists.get(id)) and name in known.flows]
 
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute durable steps."""

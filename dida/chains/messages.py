@@ -12,6 +12,7 @@ from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Pos
 from dida.permissions import Permission
 from dida.wire import messages
 from dida.wire.durable import DURABLE
+from dida.wire.flows import Turn
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.runs import Cancel, Changes, ClientId, Drain, ListOperators, ListRuns, ListWorkers, Result, Run
 
@@ -399,6 +400,8 @@ class CancelStep(Request, frozen=True):
     usage: ClassVar[str] = "cancel RUN"
     about: ClassVar[str] = "cancel the run's steps and start no more"
     run: Name
+    gently: bool = False
+    """True: a running attempt sees `ctx.cancelled` and is not retried, but its outcome still counts."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -443,7 +446,7 @@ class StepCall(Request, frozen=True):
         return "StepCall(…)"  # logs must not have the ticket
 
 
-WORKER = (Execute, CancelStep, Drain, ReportTo, ListOperators, WorkerDebug, SchedulerAt, StepCall, Several)
+WORKER = (Execute, Turn, CancelStep, Drain, ReportTo, ListOperators, WorkerDebug, SchedulerAt, StepCall, Several)
 
 
 # --- where debug output is collected ------------------------------------------------------------

@@ -23,7 +23,7 @@ MAX_LOOKED = 10_000
 class DurableRuns(Protocol):
     """Snapshots of the runs in the ledger."""
 
-    def get(self, name: str, detail: bool = False) -> RunRecord | None:
+    def get(self, name: str) -> RunRecord | None:
         """Return the run with that id or short id."""
 
     def newest_first(self, first: RunRecord | None, wanted: ListRuns | None) -> Iterator[RunRecord]:
@@ -56,12 +56,12 @@ class RunIndex:
             raise DidaError(NO_SUCH_RUN, id)
         return run
 
-    def shown(self, name: str, detail: bool = False) -> RunRecord | None:
+    def shown(self, name: str) -> RunRecord | None:
         """Return the plain or durable run that a client means."""
         if name in self._all and not is_child(name):
             return self._all[name]
         plain = self._all.get(f"{name}-{self.life}") or self.ids.in_short(name)
-        durable = self.durable.get(name, detail) if self.durable else None
+        durable = self.durable.get(name) if self.durable else None
         return max(filter(None, (plain, durable)), key=lambda run: run.start, default=None)
 
     def add_waiting(self, run: RunRecord) -> None:

@@ -19,6 +19,8 @@ from dida.ledger.ledger import Ledger
 from dida.ledger.rows import RUNNING, Failure, Job
 from dida.wire.messages import FIRST, Epoch, Fenced
 
+UNKNOWN_CALL = 3.0
+"""Seconds after which a flow's call fails if no worker has ever listed its operator."""
 FRESH_HINT = ": dida retry --fresh runs the step from the start, and repeats its changes"
 
 
@@ -36,7 +38,7 @@ class Children:
         run = RunRecord(
             id=launch.child,
             input=job.input,
-            chain=[Assignment(job.operators[len(job.steps)], 0, "", "", 0)],
+            chain=[Assignment(job.operator, 0, "", "", 0)],
             started=now,
             ends=now + left,
             limit=job.deadline or 0.0,
@@ -64,21 +66,30 @@ class Children:
             self._runs.begin_again(run, workers, now)
         return run
 
-    def interrupt(self, child: str) -> RunRecord | None:
-        """Fail a child whose job is cancelled, unless it has ended. It must be fenced next."""
-        return self._runs.on_failed(child, "cancelled", self._ledger.around.now()) if child in self._runs else None
+    def interrupt(self, child: str, gently: bool = False) -> RunRecord | None:
+        """Fail a child whose job is cancelled, and return it to be fenced. `gently`: not if a worker may have it."""
+        run = self._runs.children.get(child)
+        if run is None or (gently and not (run.waits and run.sealed)):
+            return None
+        return self._runs.on_failed(child, "cancelled", self._ledger.around.now())
 
     def resume(self, workers: Places) -> Iterator[RunRecord]:
         """Yield waiting children that must be sent now, or have failed. Call it once all workers have reported."""
         runs, now = self._runs, self._ledger.around.now()
         for run in [run for run in runs.children.values() if run.waits]:
             name = run.chain[0].operator
-            if runs.can_begin(run, workers):
+            job = self.job_of(run)
+            if job and runs.catalog.is_flow(name, run.code):  # no worker had said so when it was launched
+                runs.abandon(run, now)
+                self._ledger.jobs.launch(job)
+            elif runs.can_begin(run, workers):
                 runs.begin_again(run, workers, now)
                 yield run
             elif not runs.catalog.missing([name], workers):
                 run.started = now
-            elif now >= run.started + runs.deadline:
+            elif now >= run.started + (
+                UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
+            ):
                 runs.on_failed(run.id, f"no worker has the operator {name}: {runs.catalog.hint(name, workers)}", now)
                 yield run
 

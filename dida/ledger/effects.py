@@ -38,9 +38,10 @@ class Launch(Struct, frozen=True):
 
 
 class Interrupt(Struct, frozen=True):
-    """Cancel a step that is being executed."""
+    """Cancel a step that is being executed. `gently`: only ask it to stop, and wait for its outcome."""
 
     child: str
+    gently: bool = False
 
 
 class Release(Struct, frozen=True):

@@ -43,7 +43,7 @@ class Jobs:
         queues = {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}
         self.backlogs = {name: Backlog(queue, around.now()) for name, queue in queues.items()}
         self._timers = SortedSet()
-        """Of (time, run)."""
+        """Of (time, run), and of (time, run, command) for flows."""
         self._load()
 
     def _load(self) -> None:
@@ -56,7 +56,7 @@ class Jobs:
             if job.phase not in ENDED:
                 self._opened(job)
         for job in sorted((job for job in jobs if job.phase in ENDED), key=lambda job: job.ended):
-            self._retain(job)
+            self.retention.add(job, self._size(job))
 
     def backlog(self, name: str) -> Backlog:
         """Return a queue. Raises BadRequest."""
@@ -87,7 +87,7 @@ class Jobs:
         backlog = self.backlogs[job.queue]
         if job.phase != QUEUED:
             backlog.hold(job)
-            self._launch(job, inherited=True)
+            self.launch(job, inherited=True)
         elif job.not_before and job.not_before > self.around.wall():
             backlog.queued[job] = 0
             self._timers.add((job.not_before, job.id))
@@ -112,7 +112,7 @@ class Jobs:
                 free -= 1
                 job.began, job.code = wall, self.code if job.code is None else job.code
                 self._enter(job, RUNNING)
-                self._launch(job)
+                self.launch(job)
         for job in self.retention.expire(wall, self.crowded):
             self._dropped(job)
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
@@ -121,10 +121,11 @@ class Jobs:
     def _fire(self, time: float, id: str) -> None:
         self.backlogs[self.all[id].queue].offer(self.all[id])
 
-    def _launch(self, job: Job, inherited: bool = False) -> None:
+    def launch(self, job: Job, inherited: bool = False) -> None:
+        """Have the job's current step executed."""
         self.table.effects.append(Launch(job, job.child, inherited))
         if job.cancelling:
-            self.table.effects.append(Interrupt(job.child))
+            self._interrupt(job)
 
     def on_saved(self, change: Changed) -> None:
         """Note that a change of phase is committed."""
@@ -133,8 +134,12 @@ class Jobs:
             if not self.unsaved[change.job]:
                 del self.unsaved[change.job]
 
-    def _retain(self, job: Job) -> None:
-        self.retention.add(job)
+    def _size(self, job: Job) -> int:
+        """Return the bytes of other rows that are kept with a job."""
+        return 0
+
+    def _interrupt(self, job: Job) -> None:
+        self.table.effects.append(Interrupt(job.child))
 
     def _dropped(self, job: Job) -> None:
         if job.updates:
@@ -151,7 +156,7 @@ class Jobs:
             self._end(job, CANCELLED)
         else:
             self.table.put(job)
-            self._launch(job)
+            self.launch(job)
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
         """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""
@@ -167,7 +172,7 @@ class Jobs:
 
     def _end(self, job: Job, phase: str) -> None:
         if phase == CANCELLED:
-            job.failure = Failure(f"cancelled, at {job.operators[len(job.steps)]} at position {len(job.steps)}")
+            job.failure = Failure(f"cancelled, at {job.operator} at position {len(job.steps)}")
         job.ended, job.cancelling = self.around.wall(), False
         self.open -= 1
         self.scheduled[job.schedule] -= 1
@@ -175,23 +180,22 @@ class Jobs:
         self._timers.discard((job.not_before, job.id))
         self.backlogs[job.queue].remove(job)
         self._enter(job, phase)
-        self._retain(job)
+        self.retention.add(job, self._size(job))
 
     def cancel(self, job: Job) -> bool:
         """Cancel a run; a running one ends when its step is fenced. Return False if it has ended."""
         if job.phase in ENDED:
             return False
+        self._cancel(job)
+        return True
+
+    def _cancel(self, job: Job) -> None:
         if job.phase == QUEUED:
             self._end(job, CANCELLED)
         else:
             job.cancelling = True
             self.table.put(job)
-            self.table.effects.append(Interrupt(job.child))
-        return True
-
-    def purge(self, backlog: Backlog) -> int:
-        """Cancel the queued runs of a queue, and return their number."""
-        return sum(map(self.cancel, list(backlog.queued)))
+            self._interrupt(job)
 
     def retry(self, job: Job, fresh: bool) -> None:
         """Queue a failed run again, at its failed step and for the current code. Raises BadRequest and Unavailable."""
@@ -199,9 +203,16 @@ class Jobs:
             raise BadRequest(f"run {job.id} is {job.phase}: only a failed or cancelled run can be retried")
         self.backlog(job.queue)
         self.check_room()
+        self._requeue(job, fresh)
+
+    def _revive(self, job: Job) -> None:
+        self.retention.remove(job)
+        job.queue = job.queue if job.queue in self.backlogs else DEFAULT_QUEUE
+
+    def _requeue(self, job: Job, fresh: bool) -> None:
         if fresh and job.updates:
             self._abandon_journal(job)
-        self.retention.remove(job)
+        self._revive(job)
         job.failure, job.code, job.began, job.ended = None, None, 0.0, 0.0
         self._enter(job, QUEUED)
         self._opened(job)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import count
 from typing import Any
 
 from dida import errors
@@ -12,13 +13,15 @@ from dida.chains.run_ids import LENGTH, computed
 from dida.chains.run_record import RunRecord
 from dida.errors import BadRequest, DidaError
 from dida.ledger.effects import Surroundings
-from dida.ledger.jobs import Jobs
+from dida.ledger.flows import Flows
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.rows import DEFAULT_QUEUE, Job, Queue, Schedule
 from dida.ledger.schedules import Schedules
 from dida.ledger.table import Table
+from dida.ledger.tree import tree
+from dida.ledger.turns import Turns
 from dida.timestamps import Timestamp, merge_into
-from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Retry
+from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Retry, Signal, Tree
 from dida.wire.messages import Ok, Request
 from dida.wire.runs import FAILED, Cancel, Run
 
@@ -42,7 +45,9 @@ class Ledger:
         self.lost = lost
         self.storage: Mapping[str, Any] = {}
         """What the storage said with the last commit."""
-        self.jobs = Jobs(table, around)
+        self.jobs = Flows(table, around)
+        self.turns = Turns(self.jobs, term)
+        self._signals = count()
         self.schedules = Schedules(self.jobs)
 
     def tick(self) -> float:
@@ -59,7 +64,7 @@ class Ledger:
         jobs = self.jobs.all
         if name in jobs or len(name.partition("-")[2]) >= LENGTH:
             return jobs.get(name)
-        near = (id for id in reversed(jobs) if id.startswith(name))
+        near = (id for id in reversed(jobs) if id.startswith(name) and ("-" in name or not jobs[id].parent))
         return next((jobs[id] for id in near if name in (short_id(id), id.partition("-")[0])), None)
 
     def job(self, name: str) -> Job:
@@ -80,7 +85,14 @@ class Ledger:
                 if not request.id or job.retry_id != request.id:
                     self.jobs.retry(job, request.fresh)
                     job.retry_id = request.id
+                    self.table.put(job)
                 return Ok((job.id,))
+            case Signal():
+                job, id = self.job(request.run), request.id or f"{self.term}:{next(self._signals)}"
+                self.jobs.signal(job, request.name, request.value, id)
+                return Ok((), {"run": job.id, "id": id})
+            case Tree():
+                return Ok((), tree(self.jobs, self.job(request.run), request))
             case Permit():
                 return Ok((str(self.jobs.backlog(self.job(request.run).queue).reserve(self.around.now())),))
             case ChangeQueue():

@@ -19,7 +19,7 @@ _Entry = tuple[int, int, Job]
 
 
 def _key(job: Job) -> tuple[bool, str]:
-    return job.serial, job.schedule if job.serial else job.queue_key
+    return job.serial, (job.schedule or job.parent) if job.serial else job.queue_key
 
 
 class Backlog:
@@ -116,7 +116,7 @@ class Backlog:
         if not room:
             return "a worker"
         if self._is_blocked(job):
-            return "the previous run of its schedule" if job.serial else f"key {job.queue_key} in queue {settings.id}"
+            return "the run before it" if job.serial else f"key {job.queue_key} in queue {settings.id}"
         if settings.rate and len(self.running) < (settings.concurrency or room):
             return f"the rate limit of queue {settings.id}"
         return f"a free slot in queue {settings.id}"

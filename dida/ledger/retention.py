@@ -26,6 +26,8 @@ class Retention:
         self._keep = keep
         self._ended: OrderedDict[Job, int] = OrderedDict()
         self._bytes = 0
+        self._calls: deque[Job] = deque()
+        """Those that are successful calls of flows. They go first, so that a large `map` displaces nothing else."""
         self._keys = deque(sorted(table[Key].values(), key=lambda key: key.until))
 
     def add(self, job: Job, more: int = 0) -> None:
@@ -33,6 +35,8 @@ class Retention:
         size = 400 + more + len(job.input) + len(str(job.failure))
         size += sum(200 + len(step.output) + len(step.printed) + 100 * len(step.records) for step in job.steps)
         self._ended[job] = size
+        if job.parent and not (more or job.failure):
+            self._calls.append(job)
         self._bytes += size
 
     def remove(self, job: Job) -> None:
@@ -49,7 +53,11 @@ class Retention:
         for _ in range(min(AT_ONCE, len(self._ended))):
             job = next(iter(self._ended))
             young = now < job.ended + (CROWDED_AGE if crowded else MAX_AGE)
-            if young and len(self._ended) <= self._keep and self._bytes <= MAX_BYTES:
+            full = len(self._ended) > self._keep or self._bytes > MAX_BYTES
+            if self._calls and (full or self._calls[0] is job and not young or len(self._calls) > self._keep // 10):
+                if (job := self._calls.popleft()) not in self._ended:
+                    continue
+            elif young and not full:
                 break
             self.remove(job)
             self._table.remove(job)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec import Struct
 
 from dida.chains.records import Step
 from dida.wire.durable import ChangeSchedule
+from dida.wire.flows import Event
 
 DEFAULT_QUEUE = "default"
 QUEUED, RUNNING, DONE, FAILED, CANCELLED = "queued", "running", "done", "failed", "cancelled"
+WAITING, PARKED, COMPENSATING = "waiting", "parked", "compensating"
 ENDED = (DONE, FAILED, CANCELLED)
 
 
@@ -53,7 +57,7 @@ class Job(Row, eq=False):
     """Seconds from `began`."""
     schedule: str = ""
     serial: bool = False
-    """True if it waits for the earlier runs of its schedule."""
+    """True if it waits for the earlier runs of its schedule, or the earlier compensations of its parent."""
     phase: str = QUEUED
     began: float = 0.0
     """When it left its queue."""
@@ -69,11 +73,80 @@ class Job(Row, eq=False):
     cancelling: bool = False
     failure: Failure | None = None
     retry_id: str = ""
+    flow: bool = False
+    """True if its current step is a flow that has begun."""
+    rewind: tuple[int, int] | None = None
+    """Where a retry cuts the history of a failed flow."""
+    fresh: bool = False
+    """True during a retry that may repeat what was recorded."""
+    parent: str = ""
+    command: int = -1
+    """The number of its call in its parent's history."""
+    undo: tuple[str, str] | None = None
+    """The operator and input of the compensation that its success makes owed."""
+    unwanted: bool = False
+    """True if a success is to be undone at once."""
+    undoing: bool = False
+    """True if it is a compensation."""
+    outcome: str = ""
+    """The phase in which it ends after compensating."""
+    compensated: bool = False
+    unpaid: tuple[str, ...] = ()
+    """The failed compensations among its descendants."""
+
+    @property
+    def operator(self) -> str:
+        """That of the current step, or of the last one."""
+        return self.operators[min(len(self.steps), len(self.operators) - 1)]
 
     @property
     def child(self) -> str:
         """The id of the current step's execution, and of its journal."""
         return f"{self.id}~{self.generation}.{len(self.steps)}"
+
+
+class Debt(Row, eq=False):
+    """A compensation that is not due. Its id will be that of its run."""
+
+    operator: str
+    input: str
+    queue: str
+    owner: str = ""
+    origin: str = ""
+    """The id of the owner's call that has left it."""
+    number: int = 0
+
+
+class Issued(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", gc=False):
+    """A `Command` in a history. `value` is a digest; `run` the id of a call's child; `until` the end of a wait."""
+
+    kind: str
+    time: float
+    name: str = ""
+    value: str = ""
+    run: str = ""
+    target: int = -1
+    until: float = 0.0
+
+
+class Memo(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc=False):
+    """An entry that is not replayed: the id of a read signal, a result from before a retry, or a compensation."""
+
+    kind: Literal["signal", "result", "compensation"]
+    id: str
+    name: str = ""
+    value: str = ""
+    input: str = ""
+
+
+Entry = Event | Issued | Memo
+
+
+class Segment(Row, eq=False):
+    """What one batch has added to a history. Its id is RUN/NUMBER."""
+
+    entries: list[Entry]
+    seen: int = 0
 
 
 class Key(Row, eq=False):
@@ -102,4 +175,4 @@ class Schedule(Row, eq=False):
     skipped: int = 0
 
 
-KINDS: dict[str, type[Row]] = {kind.__name__: kind for kind in (Job, Key, Queue, Schedule)}
+KINDS: dict[str, type[Row]] = {kind.__name__: kind for kind in (Job, Debt, Segment, Key, Queue, Schedule)}

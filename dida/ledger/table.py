@@ -58,6 +58,10 @@ class Table:
         self._rows[type(row)][row.id] = row
         self._dirty[type(row), row.id] = None
 
+    def is_dirty(self, row: Row) -> bool:
+        """Return True if the row will be written by the next flush."""
+        return (type(row), row.id) in self._dirty
+
     def remove(self, row: Row) -> None:
         """Delete a row."""
         del self._rows[type(row)][row.id]

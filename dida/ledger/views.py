@@ -9,8 +9,10 @@ from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
 from dida.chains.run_record import RunRecord
 from dida.ledger import calendar
+from dida.ledger.flows import ACTIVE
 from dida.ledger.ledger import Ledger
-from dida.ledger.rows import CANCELLED, DONE, ENDED, FAILED, QUEUED, RUNNING, Job
+from dida.ledger.rows import CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, WAITING, Job
+from dida.ledger.tree import awaited_signals, waiting_for
 from dida.wire.runs import GOING_ON, PHASES, ListRuns
 
 _PHASES = {DONE: (DONE,), FAILED: (FAILED, CANCELLED), GOING_ON: tuple(set(PHASES) - set(ENDED))}
@@ -23,7 +25,7 @@ class Views:
         self._ledger = ledger
         self._runs = runs
 
-    def get(self, name: str, detail: bool = False) -> RunRecord | None:
+    def get(self, name: str) -> RunRecord | None:
         job = self._ledger.find(name)
         return None if job is None else self.of(job)
 
@@ -34,6 +36,8 @@ class Views:
         if wanted is not None:  # a snapshot costs far more than this test
             phases = (wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES)
             jobs = (job for job in jobs if job.phase in phases and wanted.queue in (None, job.queue))
+        if wanted is None or not (wanted.queue or wanted.operator):
+            jobs = (job for job in jobs if not job.parent or job.phase in (WAITING, PARKED))
         return map(self.of, jobs)
 
     def of(self, job: Job) -> RunRecord:
@@ -63,6 +67,12 @@ class Views:
         )
         more = {"queue_key": job.queue_key, "priority": job.priority, "schedule": job.schedule}
         more |= {"phase": RUNNING if unsaved else job.phase, "waiting_for": self._obstacle(job, child)}
+        history = self._ledger.jobs.histories.get(job.id)
+        more |= {"flow": history is not None, "parent": job.parent, "failed_compensations": job.unpaid[:100]}
+        if history is not None and job.phase in ACTIVE:
+            more["signals"] = awaited_signals(history)
+        if failure is not None and job.phase in (PARKED, COMPENSATING):
+            more["reason"] = failure.reason
         run.more = {"durable": True, "queue": job.queue} | {name: value for name, value in more.items() if value}
         if job.phase in ENDED:
             run.state = DONE if job.phase == DONE else FAILED
@@ -70,6 +80,8 @@ class Views:
         if failure is not None and job.phase in ENDED:
             run.reason, run.traceback, run.failed_at = failure.reason, failure.traceback, position
             run.printed = {position: failure.printed}
+            for each in map(self._ledger.jobs.all.get, job.unpaid[:3]):
+                run.reason += f"; a compensation failed: {each.failure.reason}" if each and each.failure else ""
         return run
 
     def _obstacle(self, job: Job, child: RunRecord | None) -> str:
@@ -78,6 +90,8 @@ class Views:
             if not backlog.queued[job]:
                 return f"its delay, until {calendar.shown(job.not_before)}"
             return backlog.obstacle(job, self._ledger.around.room())
+        if job.phase == COMPENSATING or (job.flow and job.phase not in ENDED):
+            return waiting_for(self._ledger.jobs, job)
         if child is not None and (child.waits or child.unsent):
             return f"a worker that has {child.chain[0].operator}"
         return "a free thread" if child is not None and child.queued is not None else ""

@@ -16,7 +16,7 @@ from dida.chains.messages import CancelStep, ReportTo
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.client.operations import epoch_of
-from dida.errors import DidaError, UnknownOutcome
+from dida.errors import BadRequest, DidaError, UnknownOutcome
 from dida.ledger.children import Children
 from dida.ledger.effects import Changed, Interrupt, Launch, Release
 from dida.ledger.leadership import POLL
@@ -30,11 +30,15 @@ from dida.scheduler.election import Election, NotLeading
 from dida.scheduler.journals import Journals
 from dida.scheduler.results import Results
 from dida.scheduler.routing import repeatable
+from dida.scheduler.turns import TurnSender
 from dida.scheduler.workers import Workers
 from dida.timestamps import covers
-from dida.wire.durable import ListQueues, Retry
-from dida.wire.messages import DEFAULT_DEADLINE, Reply, Request
+from dida.wire.durable import ListQueues, Retry, Signal
+from dida.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request
 from dida.wire.runs import GOING_ON, Run
+
+VERDICT = 1.0
+"""Seconds for which the reply to a signal waits for the flow to accept or reject it."""
 
 
 @define(eq=False)
@@ -48,17 +52,20 @@ class Durable:
     _dispatch: Dispatch
     _journals: Journals
     _results: Results
+    _turns: TurnSender
     _on_end: Callable[[RunRecord], None] | None
     _drop: Callable[[RunRecord], None]
     _ledger: Ledger | None = None
     _children: Children | None = None
     _held: dict[Deferred[Reply], Request] = Factory(dict)
     """The replies that wait for their batch."""
+    _asked: float = float("-inf")
     _tasks: set[Deferred[None]] = Factory(set)
 
     def __attrs_post_init__(self) -> None:
         self._election.on_role.append(self._on_role)
         self._election.on_commit.append(self._on_commit)
+        self._election.on_tick.append(self._turns.send)
 
     @property
     def open(self) -> int:
@@ -72,7 +79,9 @@ class Durable:
 
     def submit(self, request: Run) -> Deferred[Reply] | None:
         """Accept a run if it is durable, else return None. Raises DidaError."""
-        if not (request.durable or (self._ledger and request.id in self._ledger.jobs.retention.runs)):
+        jobs = self._ledger.jobs if self._ledger else None
+        flows = (self._runs.catalog.is_flow(name, jobs.code if jobs else "") for name in set(request.operator))
+        if not (request.durable or (jobs and request.id in jobs.retention.runs) or any(flows)):
             return None
         if covers(self._election.ledger().after, request.after):
             return self.answer(request)
@@ -99,6 +108,22 @@ class Durable:
         reply = ledger.take_over(run, request)
         ledger.table.effects.append(partial(self._drop, run))
         return self._hold(ledger, request, reply)
+
+    def signal(self, run: RunRecord, request: Signal) -> Deferred[Reply]:
+        """Deliver a signal. If the flow is waiting for another type, the sender gets the error."""
+        if not run.more:
+            raise BadRequest(f"run {run.id} is not a flow, so it takes no signals")
+        return Deferred.fromCoroutine(self._signal(self._election.ledger(), run.id, self.answer(request)))
+
+    async def _signal(self, ledger: Ledger, run: str, stored: Deferred[Reply]) -> Reply:
+        reply, ends = await stored, self._reactor.seconds() + VERDICT
+        while (history := ledger.jobs.histories.get(run)) and (fate := history.signals.get(reply.object["id"])):
+            if isinstance(fate, str):
+                raise BadRequest(f"{fate}; the flow is still waiting")
+            if run not in ledger.turns.in_flight or self._reactor.seconds() >= ends:
+                break
+            await self._turns.waiting.wait(run, ends - self._reactor.seconds())
+        return Ok()
 
     def _hold(self, ledger: Ledger, request: Request, reply: Reply) -> Deferred[Reply]:
         held: Deferred[Reply] = Deferred()
@@ -141,14 +166,17 @@ class Durable:
                     held.callback(reply)
                 case Release(child):
                     self._journals.release(child)
-                case Interrupt(child) if ended := self._children.interrupt(child):
-                    self.on_child_end(ended)
+                case Interrupt(child, gently):
+                    if ended := self._children.interrupt(child, gently):
+                        self.on_child_end(ended)
+                    elif gently:
+                        self._workers.tell(CancelStep(child, gently=True))
                 case partial():
                     effect()
 
     def _changed(self, change: Changed) -> None:
         runs, job = self._runs, change.job
-        runs.changed.note(job.id)
+        runs.changed.note(job.parent or job.id)
         runs.started += change.phase == QUEUED
         if change.phase in ENDED:
             runs.done += change.phase == DONE
@@ -164,7 +192,8 @@ class Durable:
         assert self._children is not None
         if run.state == DONE:
             self._children.on_done(run)
-            self._election.wake()
+            if not self._turns.send():
+                self._election.wake()
             return
         self._workers.tell(CancelStep(run.id))
         task = Deferred.fromCoroutine(self._fence(self._children, run))
@@ -176,8 +205,9 @@ class Durable:
         while True:
             epoch, shards = self._runs.seal(run), None
             try:
-                shards = await self._election.storage.fence(run.id, epoch, DEFAULT_DEADLINE)
-                break
+                if self._election.state.certain:
+                    shards = await self._election.storage.fence(run.id, epoch, DEFAULT_DEADLINE)
+                    break
             except DidaError as problem:
                 if problem.code == errors.SESSION_EXPIRED:
                     break
@@ -190,7 +220,12 @@ class Durable:
     def tick(self) -> None:
         """Start the children that were waiting for a worker."""
         self._election.wake()  # the workers' room may have changed
+        if self._ledger is not None:
+            self._ledger.turns.tick(self._workers.there)
         if self._children is not None and self._workers.all_reported and self._election.state.certain:
+            if any(run.waits for run in self._runs.children.values()) and self._reactor.seconds() > self._asked + 1:
+                self._asked = self._reactor.seconds()
+                self._workers.ask_for_operators()  # a file may have been added since they last listed theirs
             for run in self._children.resume(self._workers.reachable):
                 (self._dispatch.send if run.state == GOING_ON else self.on_child_end)(run)
 

@@ -49,6 +49,8 @@ class Election:
         self.state = Leadership(self.url, "", around)
         self.on_role: list[Callable[[], None]] = []
         self.on_commit: list[Callable[[list[object]], None]] = []
+        self.on_tick: list[Callable[[], object]] = []
+        """Called when the ledger may have fired timers or started runs."""
         self._me = me
         self._reactor = reactor
         self._eager = eager
@@ -166,6 +168,8 @@ class Election:
             else:
                 self._asked = self.storage.ask_ledger(step)
                 self._asked.addBoth(self._resume)
+            for ticked in self.on_tick:
+                ticked()
 
     def _give_up(self, why: str) -> None:
         if why and why != self._refusal:

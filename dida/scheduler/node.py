@@ -12,7 +12,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
@@ -32,6 +32,7 @@ from dida.chains.messages import (
     Execute,
     Failed,
     Leaving,
+    Reassign,
     Register,
     ReportTo,
     is_child,
@@ -55,11 +56,12 @@ from dida.scheduler.journals import Journals
 from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
+from dida.scheduler.turns import TurnSender
 from dida.scheduler.verification import SUPERSEDED, Verification
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.wire import grammar
-from dida.wire.durable import Retry
+from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.messages import NODE, Debug, Epoch, Ok, Reply, Request, Status, System, vocabulary
 from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
@@ -77,7 +79,7 @@ AT_ONCE = 500
 """The most runs that are started again in one tick."""
 
 _log = Logger()
-_T = TypeVar("_T")
+_AboutRun = Result | Cancel | Retry | Signal | Tree
 
 
 class SchedulerNode(NodeCommands):
@@ -132,7 +134,16 @@ class SchedulerNode(NodeCommands):
         around = Surroundings(self._now, time_of_day, self._room, runs.catalog, max_backlog, 10 * runs.keep)
         self.election = Election(reactor, me, self.storage_client, around, failover)
         self.durable = Durable(
-            reactor, self.election, runs, self.workers, self._dispatch, self._journals, self.results, on_end, self._drop
+            reactor,
+            self.election,
+            runs,
+            self.workers,
+            self._dispatch,
+            self._journals,
+            self.results,
+            TurnSender(deadlines, self.election, self.workers),
+            on_end,
+            self._drop,
         )
         self._router = Router(reactor, deadlines, self.election, runs, self.workers, self._request, self._drop)
         self._admission = Admission(
@@ -207,14 +218,9 @@ class SchedulerNode(NodeCommands):
         return reply.addErrback(_goes_on, started) if isinstance(reply, Deferred) else reply
 
     def cmd_result(self, request: Result) -> Answer:
-        return self._about(request, self._result)
+        return self._about(request, lambda run, request, seconds: self.results.of(run, seconds, request.detail))
 
-    def _result(self, run: RunRecord, request: Result, seconds: float) -> Answer:
-        if run.more and request.detail and (not seconds or run.state != GOING_ON):
-            run = self.runs.shown(run.id, detail=True) or run
-        return self.results.of(run, seconds, request.detail)
-
-    def _about(self, request: Result | Cancel | Retry, answer: Callable[[RunRecord, Any, float], Answer]) -> Answer:
+    def _about(self, request: _AboutRun, answer: Callable[[RunRecord, Any, float], Answer]) -> Answer:
         """Answer a request about a run; `answer` is called with the run, the request and the seconds that are left."""
         ends = self._now() + request.deadline
 
@@ -223,7 +229,7 @@ class SchedulerNode(NodeCommands):
                 self.election.ledger()
             return answer(run, request, max(0.0, ends - self._now()))
 
-        def here(request: Result | Cancel | Retry) -> Any:
+        def here(request: _AboutRun) -> Any:
             run = self.runs.shown(request.run)
             return found(run) if run else Deferred.fromCoroutine(self._find(request.run, ends)).addCallback(found)
 
@@ -248,6 +254,16 @@ class SchedulerNode(NodeCommands):
 
     def cmd_retry(self, request: Retry) -> Answer:
         return self._about(request, lambda run, request, seconds: self.durable.retry(run, request))
+
+    def cmd_signal(self, request: Signal) -> Answer:
+        return self._about(request, lambda run, request, seconds: self.durable.signal(run, request))
+
+    def cmd_tree(self, request: Tree) -> Answer:
+        def tree(run: RunRecord, request: Tree, seconds: float) -> Answer:
+            empty = ok(run=run.id, total=0, counts={}, owed=0, children=[])
+            return self.election.ledger().answer(request) if run.more else empty
+
+        return self._about(request, tree)
 
     def cmd_queue(self, request: Request) -> Answer:
         return self._router.route(request, self.durable.answer)
@@ -368,7 +384,8 @@ class SchedulerNode(NodeCommands):
         return on_report(self.runs, request, self.workers.reachable, self._now())
 
     def cmd_reassign(self, request: Request) -> Answer:
-        if self._is_stale(getattr(request, "run", "")):
+        run = getattr(request, "run", "")
+        if self._is_stale(run) or (isinstance(request, Reassign) and is_child(run) and not self.election.state.certain):
             return Ok()
         return on_report(self.runs, request, self.workers.reachable, self._now())
 
@@ -559,7 +576,8 @@ class SchedulerNode(NodeCommands):
         if losses or self.runs.doubts:
             self.runs.doubtful(lost_at, now, lambda run: self.workers.is_awaited(run.current))
         for run in self.runs.unsent:
-            self._each(run, self._dispatch.send)
+            if run.parent is None or self.election.state.certain:  # a deposed leader must not outbid its successor
+                self._each(run, self._dispatch.send)
 
     def _each(self, run: RunRecord, look: Callable[[RunRecord], RunRecord | None]) -> None:
         """Look at one of many runs; fail it if it can't go on, so that the others do."""

@@ -18,7 +18,7 @@ from dida.wire.runs import DONE, GOING_ON
 class Results:
     """The clients that wait for the results of a scheduler's runs, each with its deadline."""
 
-    def __init__(self, deadlines: Deadlines, find: Callable[[str, bool], RunRecord | None] = lambda *_: None) -> None:
+    def __init__(self, deadlines: Deadlines, find: Callable[[str], RunRecord | None] = lambda id: None) -> None:
         """`find` returns a run as it is now: that of a durable run is a snapshot."""
         self._find = find
         self._deadlines = deadlines
@@ -39,7 +39,7 @@ class Results:
 
         def too_late() -> None:
             del waiting[answer]
-            answer.errback(_still_going_on(self._find(run.id, detail) or run, detail))
+            answer.errback(_still_going_on(self._find(run.id) or run, detail))
 
         def cancelled(answer: Deferred[Reply]) -> None:
             if answer in waiting:

@@ -59,7 +59,7 @@ class Watching:
         if number is not None and number > changed.number:
             number = None  # it is another scheduler's
         found = changed.after(number or 0)
-        runs = [brief(run) for run in map(self._runs.shown, found[: request.limit]) if run]
+        runs = [brief(run) for run in map(self._runs.shown, found[: request.limit]) if run and "parent" not in run.more]
         gap = number is None or len(found) > request.limit or changed.has_gap(number)
         ended = {"done": self._runs.done, "failed": self._runs.failed}
         return ok(number=changed.number, runs=runs, **ended, **({"gap": True} if gap else {}))

@@ -356,6 +356,7 @@ class Workers:
                         if isinstance(each, dict)
                         for name, text in each.items()
                     },
+                    found.get("flows", ()),
                 )
             else:
                 self._catalog.on_unknown(worker.id)

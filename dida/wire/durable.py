@@ -1,4 +1,4 @@
-"""The verbs for queues, schedules and retries. A durable run is started by `run` (`dida.wire.runs`)."""
+"""The verbs for queues, schedules, retries and flows. A durable run is started by `run` (`dida.wire.runs`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from dida.permissions import Permission
 from dida.wire.messages import Name, Request
-from dida.wire.runs import MAX_DELAY, ClientId, Deadline, Priority
+from dida.wire.runs import MAX_DELAY, ClientId, Deadline, Phase, Priority
 
 Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
 Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
@@ -68,4 +68,25 @@ class Retry(Request, frozen=True):
     """Makes the request safe to repeat."""
 
 
-DURABLE = (ListQueues, ChangeQueue, ListSchedules, ChangeSchedule, Retry)
+class Signal(Request, frozen=True):
+    usage: ClassVar[str] = "signal RUN NAME VALUE"
+    about: ClassVar[str] = "send a value to a flow, which keeps it until it waits for that name; {id}"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    run: Name
+    name: Name
+    value: Annotated[str, Meta(max_length=100_000)]
+    id: ClientId = ""
+    """Makes the request safe to repeat."""
+
+
+class Tree(Request, frozen=True):
+    usage: ClassVar[str] = "tree RUN"
+    about: ClassVar[str] = "a flow's calls, waits and compensations, oldest first; {from, limit, phase}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    run: Name
+    from_: Annotated[int, Meta(ge=0)] = 0
+    limit: Annotated[int, Meta(ge=1, le=500)] = 100
+    phase: Phase | None = None
+
+
+DURABLE = (ListQueues, ChangeQueue, ListSchedules, ChangeSchedule, Retry, Signal, Tree)

@@ -90,12 +90,14 @@ class Attempts:
                     return outcome, history
             pause = min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
             in_time = self._budget.exempt or pause < self._budget.left(self._worker.now())
-            if tries >= failed.retries or failed.final or not in_time:
+            if tries >= failed.retries or failed.final or not in_time or self._budget.stopping:
                 failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
                 raise failed
             tries += 1
             self._worker.counts["retried"] += 1
             yield Pause(pause)
+            if self._budget.stopping:
+                raise failed
             again = replace(self.request, meta=replace(self.request.meta, versions=versions))
             self.request = again.with_step(attempt=again.assignment.attempt + 1)
             if failed.unsure:

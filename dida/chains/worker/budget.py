@@ -27,6 +27,8 @@ class Budget:
         """The time that was left when the operator last started."""
         self.changed = False
         """True once the scheduler has something to learn: the step was queued, or its clock was stopped."""
+        self.stopping = False
+        """True once the step was asked to end: it gets no further attempt."""
         self.link: StepLink | None = None
         """Of the running attempt, with the progress that it has reported."""
         self._left = request.left

@@ -75,6 +75,14 @@ class WorkerState:
             if self.leader.scheduler_of(request) == scheduler:
                 yield Report(Adopt(request=request), request)
 
+    def ask_to_stop(self, run: str) -> None:
+        """Let the run's steps know that they should end soon."""
+        for budget, request in self.budgets.items():
+            if request.meta.run == run:
+                budget.stopping = True
+                if budget.link is not None:
+                    budget.link.ended = True
+
     def anew(self, request: Execute) -> Execute:
         """Return the request as a new execution, which fences the older ones first."""
         return replace(request, epoch=Epoch(request.epoch.number + 1, self.incarnation), ask=True)

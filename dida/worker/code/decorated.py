@@ -1,4 +1,4 @@
-"""Finds the functions with `@dida.operator` in a file's syntax tree, without executing it."""
+"""Finds the functions with `@dida.operator` or `@dida.flow` in a file's syntax tree, without executing it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import ast
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
-DECORATORS = ("dida.operator",)
+DECORATORS = ("dida.operator", "dida.flow")
 
-_ROUGHLY = re.compile(r"^@(?:dida\.)?operator\b.*?^(?:async )?def (\w+)", re.MULTILINE | re.DOTALL)
+_ROUGHLY = re.compile(r"^@(?:dida\.)?(?:operator|flow)\b.*?^(?:async )?def (\w+)", re.MULTILINE | re.DOTALL)
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -21,12 +21,13 @@ def roughly(text: str) -> Iterator[str]:
 def options_of(
     function: Function, imported: Mapping[str, tuple[int, str, str]], body: Iterable[ast.stmt]
 ) -> dict[str, str] | None:
-    """Return the decorator's options that are strings, literal or constants of the module; None without a decorator."""
+    """Return the decorator's name, as "@", and its options that are constant strings; None without a decorator."""
     for decorator in function.decorator_list:
         head, _, rest = ast.unparse(decorator.func if isinstance(decorator, ast.Call) else decorator).partition(".")
         _, module, name = imported.get(head, (0, head, ""))
-        if ".".join(filter(None, (module, name, rest))) in DECORATORS:
+        if (full := ".".join(filter(None, (module, name, rest)))) in DECORATORS:
             constants = {ast.unparse(each.targets[0]): each.value for each in body if isinstance(each, ast.Assign)}
             given = ((k.arg, constants.get(ast.unparse(k.value), k.value)) for k in getattr(decorator, "keywords", ()))
-            return {key: v.value for key, v in given if isinstance(v, ast.Constant) and isinstance(v.value, str)}
+            texts = {key: v.value for key, v in given if isinstance(v, ast.Constant) and isinstance(v.value, str)}
+            return texts | {"@": full}
     return None

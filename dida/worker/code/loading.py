@@ -150,6 +150,10 @@ class OperatorFolder:
                     found[name] = file.name
         return found
 
+    def flows(self, operators: Mapping[str, str]) -> list[str]:
+        """Return those of the operators that are flows."""
+        return [name for name, file in operators.items() if self._files[file].classes[name].flow]
+
     def hints(self) -> dict[str, str]:
         """Return what to tell somebody who tries to run a function that lacks its decorator, by name."""
         plain = ((name, file.name) for file in self._files.values() for name in file.undecorated)

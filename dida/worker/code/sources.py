@@ -64,6 +64,7 @@ class Class:
     """The engine that it names itself; empty: none, or not in plain text."""
     lines: tuple[int, ...] = ()
     """Of a function: the lines of all definitions that have its operator name."""
+    flow: bool = False
 
 
 @frozen
@@ -161,7 +162,13 @@ class Outline:
                 found[name := node.name] = _class(node)
             elif (options := options_of(node, self.imported, self.tree.body)) is not None:
                 name = options.get("name", node.name)
-                found[name] = Class(True, (), options.get("engine", ""), (*lines.get(name, ()), node.lineno))
+                found[name] = Class(
+                    True,
+                    (),
+                    options.get("engine", ""),
+                    (*lines.get(name, ()), node.lineno),
+                    options["@"] == "dida.flow",
+                )
             else:
                 continue
             if not node.col_offset and found[name].processes:  # the branches of an if are alternatives

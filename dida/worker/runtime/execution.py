@@ -128,6 +128,7 @@ class OperatorNames:
     """Functions that lack the decorator, with what to do."""
     details: dict[str, dict[str, Any]]
     """The descriptions of functions, if they were asked for."""
+    flows: list[str]
 
 
 class Operators:
@@ -197,7 +198,9 @@ class Operators:
             }
             able = {name: file for name, file in operators.items() if name not in lacking}
             details = self.folder.details(able) if detail else {}
-            return OperatorNames(able, others, self.folder.broken() | unable, self.folder.hints(), details)
+            return OperatorNames(
+                able, others, self.folder.broken() | unable, self.folder.hints(), details, self.folder.flows(able)
+            )
 
         found: OperatorNames | TimedOut = await self.loading.run(look, self.timeout, self.timeout)
         if isinstance(found, TimedOut):

@@ -33,6 +33,7 @@ from dida.metrics import Metric, gauge
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire import grammar
+from dida.wire.flows import Turn
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
@@ -45,6 +46,7 @@ from dida.worker.server.holding import HeldSteps
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.turns import Turns
 
 MAX_STEPS = 10_000
 """Default for the most unfinished steps of a worker, those that wait for a thread included."""
@@ -97,6 +99,7 @@ class WorkerNode(NodeCommands):
         """True while they begin, in this turn of the reactor or the next one."""
         self._later: IDelayedCall | None = None
         self._schedulers = Schedulers()
+        self._turns = Turns(reactor, operators)
         self.registration = Registration(reactor, me, schedulers, timing.register_every)
         self._pool = ConnectionPool(reactor, max_line)
         self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
@@ -149,6 +152,7 @@ class WorkerNode(NodeCommands):
         self.reports.stop()
         self._driver.cancel()
         self._held.stop()
+        self._turns.stop()
         self.storage_client.stop()
         self.operators.stop()
         self._pool.stop()
@@ -219,9 +223,15 @@ class WorkerNode(NodeCommands):
             self._beginning = self._later is not None and self._later.active()
 
     def cmd_cancel(self, request: CancelStep) -> Answer:
-        self.steps.cancel(request.run)
-        self._driver.cancel(request.run)
+        if request.gently:
+            self.state.ask_to_stop(request.run)
+        else:
+            self.steps.cancel(request.run)
+            self._driver.cancel(request.run)
         return Ok()
+
+    def cmd_turn(self, request: Turn) -> Answer:
+        return Deferred.fromCoroutine(self._turns.answer(request))
 
     def cmd_report(self, request: ReportTo) -> Answer:
         try:
@@ -260,7 +270,13 @@ class WorkerNode(NodeCommands):
 
     async def _list(self, detail: bool) -> Ok:
         names = await self.operators.names(detail)
-        more = {"classes": names.classes, "unable": names.unable, "hints": names.hints, "details": names.details}
+        more = {
+            "classes": names.classes,
+            "unable": names.unable,
+            "hints": names.hints,
+            "details": names.details,
+            "flows": names.flows,
+        }
         return ok(
             operators=names.operators,
             threads=self.operators.threads.size,

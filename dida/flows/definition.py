@@ -1,0 +1,70 @@
+"""`@dida.flow`: marks a coroutine function, which is found, listed and started like an operator."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, overload
+
+from dida.chains.texts import output_of
+from dida.errors import NonRetryable
+from dida.flows.api import Flow
+from dida.flows.replay import Replay
+from dida.functions.definition import Definition, F, FunctionOperator
+from dida.functions.signature import Signature
+
+
+@overload
+def flow(function: F, /) -> F: ...
+@overload
+def flow(*, name: str = ...) -> Callable[[F], F]: ...
+def flow(function: Any = None, /, *, name: str = "") -> Any:
+    """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
+
+    :param name: the name by which it is started; by default the function's.
+    :raises TypeError: for any other kind of function.
+    """
+    if function is None:
+        return flow if not name else lambda function: _mark(function, {"name": name})
+    return _mark(function, {"name": name} if name else {})
+
+
+def _mark(function: Any, options: dict[str, str]) -> Any:
+    if not (inspect.iscoroutinefunction(function) and inspect.signature(function).parameters):
+        name = getattr(function, "__name__", "name")
+        raise TypeError(f"dida.flow needs a coroutine function: write async def {name}(flow: dida.Flow, ...)")
+    vars(function)["__dida__"] = FlowDefinition(function, options)
+    return function
+
+
+class FlowDefinition(Definition):
+    """A decorated flow."""
+
+    @cached_property
+    def signature(self) -> Signature:
+        return Signature(self.function, self.name, has_context=True)
+
+    @cached_property
+    def kind(self) -> type[Any]:
+        return type(self.name, (_NotAStep,), {"signature": self.signature, "definition": self})
+
+    def describe(self) -> dict[str, Any]:
+        return super().describe() | {"flow": True}
+
+    def replay(self, run: str, input: str) -> Replay:
+        """Return a new execution, which begins at its start event."""
+
+        async def main(replay: Replay) -> str:
+            value = await self.signature.call(input, Flow(replay, self))
+            return output_of(self.signature.result.encode(value, "result"))
+
+        return Replay(run, inspect.unwrap(self.function).__code__.co_filename, main)
+
+
+class _NotAStep(FunctionOperator):
+    retry_on = ()
+    max_backoff = 0.0
+
+    def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
+        raise NonRetryable("it is a flow, which the scheduler did not know yet: try again, or upgrade the scheduler")

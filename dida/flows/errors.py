@@ -1,0 +1,75 @@
+"""The exceptions that a flow meets, and how the one that ends it is reported."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import traceback
+from collections.abc import Iterable, Iterator
+from types import FrameType
+from typing import Any
+
+from dida.chains.texts import raised
+from dida.errors import Error
+from dida.wire.flows import Command
+
+_LOOP_PACKAGES = ("asyncio", "anyio", "sniffio")
+_INSTEAD = "use flow.sleep, flow.gather or flow.first, and move I/O into an operator that you run with flow.call"
+
+
+class StepFailed(Error):
+    """A flow's call has failed. `type_name` and `message` are those of the original exception."""
+
+    def __init__(self, operator: str, type_name: str, message: str, run: str = "") -> None:
+        super().__init__(f"{operator} raised {type_name}: {message}")
+        self.operator = operator
+        self.type_name = type_name
+        self.message = message
+        self.run = run
+
+
+class Cancelled(asyncio.CancelledError):
+    """Raised once where a cancelled flow is waiting. The flow may still make calls to clean up."""
+
+
+class Restart(BaseException):
+    """Unwinds a flow that has called `restart`; its argument is the next input."""
+
+
+def awaiting(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
+    """Yield the frames and lines at which a coroutine is suspended, outermost first."""
+    while frame := getattr(coroutine, "cr_frame", None):
+        yield frame, frame.f_lineno
+        coroutine = coroutine.cr_await
+
+
+def place(frames: Iterable[tuple[FrameType, int]], file: str) -> str:
+    """Return the innermost of the frames that is in the flow's file, as " at FILE line N"."""
+    lines = [line for frame, line in frames if frame.f_code.co_filename == file]
+    return f" at {os.path.basename(file)} line {lines[-1]}" if lines else ""
+
+
+def foreign(where: str) -> Command:
+    """Return the end of a flow that has awaited something other than its own calls."""
+    return Command("raise", value=f"awaited something that cannot be replayed{where}: {_INSTEAD}")
+
+
+def failure(problem: BaseException, file: str) -> Command:
+    """Return the end of a flow that has raised."""
+    frames = list(traceback.walk_tb(problem.__traceback__))
+    package = frames[-1][0].f_globals.get("__name__", "").partition(".")[0] if frames else ""
+    described = raised(problem)
+    if isinstance(problem, RuntimeError) and (package in _LOOP_PACKAGES or "event loop" in described.text):
+        return foreign(place(frames, file))
+    cause = problem.__cause__ or problem.__context__
+    rewind = getattr(problem, "rewind", None) or getattr(cause, "rewind", None)
+    if isinstance(problem, asyncio.CancelledError):
+        return Command("cancelled", rewind=rewind)
+    reason, error = described.reason, (type(problem).__name__, described.text)
+    if isinstance(problem, StepFailed):
+        reason, error = f"failed{place(frames, file)}: {described.text}", (problem.type_name, problem.message)
+    own = traceback.StackSummary.extract(each for each in frames if each[0].f_globals.get("__package__") != __package__)
+    trace = (
+        f"Traceback (most recent call last):\n{''.join(own.format()[-20:])}{type(problem).__name__}: {described.text}"
+    )
+    return Command("raise", value=reason, error=error, trace=trace, rewind=rewind)

@@ -1,0 +1,178 @@
+"""Runs that have children, and the compensations that they owe.
+
+A compensation is a row until it is due, and then a child like any other, so it needs no replay. A run that fails first
+waits for its children to end, and then runs its compensations one by one, newest first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dida.chains.run_ids import computed
+from dida.errors import BadRequest
+from dida.ledger.effects import Interrupt
+from dida.ledger.jobs import Jobs
+from dida.ledger.queues import Backlog
+from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, DONE, ENDED, Debt, Job
+
+
+class Families(Jobs):
+    """Adds children and compensations to the jobs."""
+
+    def _load(self) -> None:
+        self.children: dict[str, dict[Job, None]] = {}
+        """The open ones, by parent."""
+        self.debts: dict[str, dict[str, list[Debt]]] = {}
+        """By owner and origin, oldest first."""
+        self._debt_number = 0
+        for debt in sorted(self.table[Debt].values(), key=lambda debt: debt.number):
+            self.debts.setdefault(debt.owner, {}).setdefault(debt.origin, []).append(debt)
+            self._debt_number = debt.number
+        super()._load()
+
+    def lineage(self, job: Job | None) -> Iterator[Job]:
+        """Yield a job and its ancestors."""
+        while job is not None:
+            yield job
+            job = self.all.get(job.parent)
+
+    def _opened(self, job: Job) -> None:
+        if job.parent:
+            self.children.setdefault(job.parent, {})[job] = None
+        super()._opened(job)
+
+    def _adopt(self, parent: Job, child: Job) -> None:
+        child.parent, child.code, child.traceparent = parent.id, parent.code, parent.traceparent
+        child.application = child.application or parent.application
+        self.add(child)
+
+    def _owe(self, owner: Job, origin: str, debt: Debt) -> None:
+        self._debt_number += 1
+        debt.owner, debt.origin, debt.number = owner.id, origin, self._debt_number
+        self.debts.setdefault(owner.id, {}).setdefault(origin, []).append(debt)
+        self.table.put(debt)
+
+    def _pay(self, owner: Job, origin: str) -> None:
+        """Start the newest compensation of that origin."""
+        debts = self.debts[owner.id]
+        self.table.remove(debt := debts[origin].pop())
+        if not debts[origin]:
+            del debts[origin]
+        if not debts:
+            del self.debts[owner.id]
+        queue = debt.queue if debt.queue in self.backlogs else DEFAULT_QUEUE
+        self._adopt(
+            owner,
+            Job(debt.id, debt.input, (debt.operator,), queue=queue, priority=owner.priority, undoing=True, serial=True),
+        )
+
+    def _disown(self, parent: Job, id: str) -> None:
+        """Cancel a call whose result nobody wants, and undo it at once if it succeeds or has succeeded."""
+        while id in self.debts.get(parent.id, ()):
+            self._pay(parent, id)
+        if (child := self.all.get(id)) and child.phase not in ENDED and not child.undoing:
+            child.unwanted = True
+            self.table.put(child)
+            self._cancel(child)
+
+    def _disown_all(self, parent: Job) -> None:
+        for child in list(self.children.get(parent.id, ())):
+            self._disown(parent, child.id)
+
+    def _interrupt(self, job: Job) -> None:
+        """Let the step end by itself if a compensation may follow, which must not race it."""
+        gently = any(each.undo or each.id in self.debts for each in self.lineage(job))
+        self.table.effects.append(Interrupt(job.child, gently))
+
+    def _is_immune(self, job: Job) -> bool:
+        return any(each.undoing for each in self.lineage(job))
+
+    def cancel(self, job: Job) -> bool:
+        if job.phase not in ENDED and self._is_immune(job):
+            raise BadRequest(f"run {job.id} belongs to a compensation, which cannot be cancelled")
+        return super().cancel(job)
+
+    def purge(self, backlog: Backlog) -> int:
+        """Cancel the queued runs of a queue, except compensations, and return their number."""
+        return sum(self.cancel(job) for job in list(backlog.queued) if not self._is_immune(job))
+
+    def _end(self, job: Job, phase: str) -> None:
+        if phase == DONE:
+            self._bequeath(job)
+            self._disown_all(job)
+        if phase == DONE or not (job.id in self.children or job.id in self.debts):
+            self._finish(job, phase)
+            return
+        self._wind_up(job, phase)
+        for child in list(self.children.get(job.id, ())):
+            if not child.undoing:
+                self.cancel_child(child)
+        self._compensate(job)
+
+    def cancel_child(self, child: Job | None) -> None:
+        """Cancel a run on behalf of its parent."""
+        if child is not None and child.phase not in ENDED:
+            self._cancel(child)
+
+    def _wind_up(self, job: Job, outcome: str) -> None:
+        job.outcome = outcome
+        self.backlogs[job.queue].queued.pop(job, None)
+        self.backlogs[job.queue].running.discard(job)
+        self._enter(job, COMPENSATING)
+
+    def _bequeath(self, job: Job) -> None:
+        """Pass the compensations of a successful run to its parent."""
+        debts = [debt for debts in self.debts.pop(job.id, {}).values() for debt in debts]
+        if not job.parent or job.undoing:
+            for debt in debts:
+                self.table.remove(debt)
+            return
+        if job.undo:
+            debts.append(Debt(computed(f"{job.id} undo", "", (), ""), *job.undo, job.queue))
+        heir = self.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
+        for debt in debts:
+            self._owe(heir, job.id, debt)
+        for _ in debts if job.unwanted else ():
+            self._pay(heir, job.id)
+
+    def _compensate(self, job: Job) -> None:
+        if job.phase != COMPENSATING or job.id in self.children:
+            return
+        if job.id not in self.debts:
+            self._finish(job, job.outcome)
+            return
+        if not job.compensated:
+            job.compensated = True
+            self.table.put(job)
+        self._pay(job, next(reversed(self.debts[job.id])))
+
+    def _finish(self, job: Job, phase: str) -> None:
+        super()._end(job, phase)
+        if not job.parent:
+            return
+        del self.children[job.parent][job]
+        if not self.children[job.parent]:
+            del self.children[job.parent]
+        if parent := self.all.get(job.parent):
+            for each in self.lineage(parent) if job.undoing else ():
+                if (job.id in each.unpaid) != (phase != DONE):
+                    each.unpaid = (
+                        (*each.unpaid, job.id) if phase != DONE else tuple(id for id in each.unpaid if id != job.id)
+                    )
+                    self.table.put(each)
+            self._on_child(parent, job)
+
+    def _on_child(self, parent: Job, child: Job) -> None:
+        self._compensate(parent)
+
+    def _retry_compensations(self, job: Job, fresh: bool) -> None:
+        """Run the failed compensations of an ended run again; it then ends as it did before. Raises BadRequest."""
+        failed = [each for each in map(self.all.get, job.unpaid) if each and each.phase in ENDED]
+        if not failed:
+            raise BadRequest(f"run {job.id} was compensated, and has no failed compensation to retry: start a new run")
+        for each in failed:
+            each.parent = job.id
+            self._requeue(each, fresh)
+        self._revive(job)
+        self._wind_up(job, job.phase)
+        self._opened(job)

@@ -1,0 +1,173 @@
+"""A flow's history: its events and commands in the order in which the leader has recorded them.
+
+It is stored in segments that are written once. Everything else about a flow is worked out from it again when it is
+loaded, so a turn writes only what it adds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import mmh3
+from msgspec.structs import replace
+
+from dida.ledger.rows import Entry, Issued, Memo, Segment
+from dida.ledger.table import Table
+from dida.wire.flows import Command, Event
+
+MAX_BYTES = 2**26
+ENTRY_BYTES = 200
+"""What each entry counts towards MAX_BYTES, besides its value."""
+SHOWN = 60
+REMEMBERED_SIGNALS = 100
+"""The ids of read signals that survive a restart."""
+
+
+def digest(text: str) -> str:
+    """Return a short text as it is, and a long one as its beginning and a hash."""
+    return text if len(text) <= SHOWN else f"{text[:SHOWN]}… {mmh3.hash64(text, signed=False)[0]:x}"
+
+
+def difference(recorded: Issued, command: Command | None) -> str:
+    """Return how a replayed command differs from the recorded one; empty if it does not."""
+    if command and (recorded.kind, recorded.name, recorded.target) == (command.kind, command.name, command.target):
+        same = (
+            recorded.value == digest(command.value)
+            if command.kind in ("call", "owe")
+            else bool(recorded.value) == bool(command.value)
+        )
+        if same:
+            return ""
+    return f"the history has {_said(recorded, recorded.value)}, but the code now " + (
+        f"has {_said(command, command.value if command.kind == 'raise' else digest(command.value))}"
+        if command
+        else "waits before that"
+    )
+
+
+def _said(it: Issued | Command, value: str) -> str:
+    texts = {
+        "call": f"a call of {it.name}({value})",
+        "owe": f"the compensation {it.name}({value})",
+        "wait": f"a wait for signal {it.name}" if it.name else "a sleep",
+        "take": "a rejected signal" if value else "a received signal",
+        "raise": value,
+    }
+    return texts.get(it.kind, f"the cancellation of command {it.target}" if it.target >= 0 else f"a {it.kind}")
+
+
+class History:
+    """The history of one run."""
+
+    __slots__ = (
+        "_run",
+        "_segments",
+        "_table",
+        "bytes",
+        "commands",
+        "events",
+        "open",
+        "seen",
+        "signals",
+        "spare",
+        "start",
+    )
+
+    def __init__(self, table: Table, run: str) -> None:
+        self._table = table
+        self._run = run
+        self._clear()
+        while segment := table[Segment].get(f"{run}/{len(self._segments)}"):
+            self._segments.append(segment)
+            self.seen = segment.seen
+            for entry in segment.entries:
+                self._note(entry)
+
+    def _clear(self) -> None:
+        self._segments: list[Segment] = []
+        self.events: list[Event] = []
+        self.commands: list[Issued] = []
+        self.start: Event | None = None
+        self.seen = 0
+        """The number of events whose commands are all recorded. The flow is runnable exactly if there are more."""
+        self.open: dict[int, Issued] = {}
+        """The calls and waits that have not ended."""
+        self.signals: dict[str, Event | str] = {}
+        """By id: the event until it is read; then why it was rejected, if it was."""
+        self.spare: dict[tuple[str, str], list[Memo]] = {}
+        """The results of calls that a retry has rewound: they are not run again."""
+        self.bytes = 0
+
+    def __iter__(self) -> Iterator[Entry]:
+        return (entry for segment in self._segments for entry in segment.entries)
+
+    def append(self, entry: Entry) -> None:
+        """Record an entry."""
+        self._last().entries.append(entry)
+        self._note(entry)
+
+    def mark_seen(self, events: int) -> None:
+        """Record that the flow has reacted to so many events."""
+        if events != self.seen:
+            self.seen = self._last().seen = events
+
+    def _last(self) -> Segment:
+        if not (self._segments and self._table.is_dirty(self._segments[-1])):
+            self._segments.append(Segment(f"{self._run}/{len(self._segments)}", [], self.seen))
+            self._table.put(self._segments[-1])
+        return self._segments[-1]
+
+    def _note(self, entry: Entry) -> None:
+        self.bytes += ENTRY_BYTES + len(entry.value)
+        if isinstance(entry, Event):
+            self.events.append(entry)
+            self.open.pop(entry.target, None)
+            if entry.kind == "signal":
+                self.signals.setdefault(entry.id, entry)
+            elif entry.kind == "start":
+                self.start = entry
+        elif isinstance(entry, Issued):
+            if entry.kind in ("call", "wait"):
+                self.open[len(self.commands)] = entry
+            if entry.kind == "call" and (spare := self.spare.get((entry.name, entry.value))):
+                del spare[0]
+            if entry.kind == "take":
+                self.signals[entry.name] = entry.value
+            if entry.kind == "drop" or (entry.kind == "take" and not entry.value):
+                self.open.pop(entry.target, None)
+            self.commands.append(entry)
+        elif entry.kind == "signal":
+            self.signals[entry.id] = ""
+        elif entry.kind == "result":
+            self.spare.setdefault((entry.name, entry.input), []).append(entry)
+
+    def replace(self, entries: Iterable[Entry]) -> None:
+        """Replace all entries. The flow has seen none of them."""
+        entries = list(entries)
+        for segment in self._segments:
+            self._table.remove(segment)
+        self._clear()
+        for entry in entries:
+            self.append(entry)
+
+    def carried_over(self) -> list[Entry]:
+        """Return what survives a restart: unread signals, and the latest ids, so that no signal counts twice."""
+        read = [Memo("signal", id) for id, signal in self.signals.items() if not signal][-REMEMBERED_SIGNALS:]
+        return [*read, *(signal for signal in self.signals.values() if isinstance(signal, Event))]
+
+    def rewound(self, events: int, commands: int, now: float) -> Iterator[Entry]:
+        """Yield the history without the failure at that point and what it caused. Successes and signals stay."""
+        cause = self.events[events].target if events < len(self.events) else -1
+        yield from (entry for entry in self if isinstance(entry, Memo) and entry.kind != "result")
+        yield from (
+            replace(each, time=now, until=now + each.until - each.time) if number == cause and each.until else each
+            for number, each in enumerate(self.commands[:commands])
+        )
+        yield from self.events[:events]
+        for event in self.events[events:]:
+            if event.kind == "signal" or (event.kind == "result" and event.target < commands):
+                yield event
+            elif event.kind == "result":
+                call = self.commands[event.target]
+                yield Memo("result", call.run, call.name, event.value, call.value)
+        yield from (memo for memos in self.spare.values() for memo in memos)

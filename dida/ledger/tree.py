@@ -1,0 +1,102 @@
+"""What a flow has done and is waiting for, as `tree` and `result` show it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+from dida.ledger import calendar
+from dida.ledger.flows import Flows
+from dida.ledger.history import SHOWN, History
+from dida.ledger.rows import CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, WAITING, Issued, Job, Memo
+from dida.wire.durable import Tree
+from dida.wire.flows import Event
+
+MAX_NAMED = 3
+_Item = tuple[Issued | Memo, Event | Issued | None, str]
+"""A call, wait or compensation, what has ended it, and its phase."""
+
+
+def waiting_for(flows: Flows, job: Job) -> str:
+    """Return in words what an open flow is waiting for."""
+    if job.phase == PARKED and job.failure:
+        return f"a retry: {job.failure.reason}"
+    if job.phase == COMPENSATING:
+        child = next(iter(flows.children[job.id]))
+        return f"the compensation {child.operator}" if child.undoing else f"{child.operator} to end"
+    history = flows.histories[job.id]
+    named = list(dict.fromkeys(map(_awaited, islice(history.open.values(), MAX_NAMED))))
+    text = ", ".join(named) + (f" and {len(history.open) - len(named)} more" if len(history.open) > len(named) else "")
+    rejected = next(reversed(history.signals.values()), "")
+    if text and rejected and isinstance(rejected, str):
+        return f"{text} (the last signal was rejected: {rejected})"
+    return (
+        text if history.seen == len(history.events) or job.id in flows.children else f"a worker to run {job.operator}"
+    )
+
+
+def _awaited(it: Issued) -> str:
+    if it.kind == "call":
+        return it.name[:SHOWN]
+    return (f"signal {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
+
+
+def awaited_signals(history: History) -> list[dict[str, str]]:
+    """Return the names and types of the first few signals that a flow is waiting for."""
+    waits = (each for each in history.open.values() if each.kind == "wait" and each.name)
+    return [{"name": each.name, "type": each.value} for each in islice(waits, 10)]
+
+
+def tree(flows: Flows, job: Job, request: Tree) -> dict[str, Any]:
+    """Return the reply to `tree`: one page of one level."""
+    history = flows.histories.get(job.id)
+    items = list(_items(flows, job, history)) if history else []
+    wanted = (n for n in range(request.from_, len(items)) if request.phase in (None, items[n][2]))
+    numbers = list(islice(wanted, request.limit + 1))
+    return {
+        "run": job.id,
+        "total": len(items),
+        "counts": dict(Counter(phase for _, _, phase in items)),
+        "owed": sum(map(len, flows.debts.get(job.id, {}).values())),
+        "children": [{"number": number, **_shown(flows, *items[number])} for number in numbers[: request.limit]],
+        **({"next": numbers[-1]} if len(numbers) > request.limit else {}),
+    }
+
+
+def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:
+    ends: dict[int, Event | Issued] = {each.target: each for each in history.commands if each.kind == "drop"}
+    ends.update((event.target, event) for event in history.events)
+    ends.update((each.target, each) for each in history.commands if each.kind == "take" and not each.value)
+    for number, it in enumerate(history.commands):
+        if it.kind in ("call", "wait"):
+            end, child = ends.get(number), flows.all.get(it.run)
+            if end is None:
+                phase = CANCELLED if job.phase in (*ENDED, COMPENSATING) else WAITING
+            else:
+                phase = {"drop": CANCELLED, "error": FAILED, "timeout": FAILED if it.name else DONE}.get(end.kind, DONE)
+            yield it, end, child.phase if child else phase
+    for memo in history:
+        if isinstance(memo, Memo) and memo.kind == "compensation":
+            child = flows.all.get(memo.id)
+            yield memo, None, child.phase if child else FAILED if memo.id in job.unpaid else DONE
+
+
+def _shown(flows: Flows, it: Issued | Memo, end: Event | Issued | None, phase: str) -> dict[str, Any]:
+    shown: dict[str, Any] = {"kind": it.kind, "name": it.name[:200], "phase": phase, "end": end and end.time}
+    if isinstance(it, Memo):
+        shown |= {"run": it.id, "input": it.input[: SHOWN + 1]}
+    elif it.kind == "call":
+        shown |= {"run": it.run, "input": it.value[: SHOWN + 1], "start": it.time}
+    else:
+        shown |= {"kind": "signal" if it.name else "sleep", "type": it.value, "start": it.time, "until": it.until}
+    if end and phase == FAILED:
+        shown["reason"] = f"{end.name}: {end.value[:200]}" if end.kind == "error" else "timed out"
+    elif end and end.kind == "result":
+        shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
+    if child := flows.all.get(shown.get("run", "")):
+        shown |= {"start": child.start, "began": child.began, "end": child.ended, "flow": child.id in flows.histories}
+        if child.failure and "reason" not in shown:
+            shown["reason"] = child.failure.reason[:200]
+    return {name: value for name, value in shown.items() if value or name == "name"}

@@ -1,0 +1,136 @@
+"""The leader's side of a turn. It sends a flow's events to a worker, and checks the commands that come back.
+
+A turn changes nothing by itself, so it waits for no commit, and a lost one is simply begun again. Commands that are in
+the history already must match it; only later ones are carried out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from itertools import count
+
+from dida.chains.catalog import Places
+from dida.ledger.effects import Changed
+from dida.ledger.flows import Flows, Session
+from dida.ledger.history import difference
+from dida.ledger.rows import RUNNING, Job
+from dida.wire.flows import Turn, Turned, page
+
+IN_FLIGHT = 200
+DEADLINE = 40.0
+"""Seconds for a turn, including the import of its code."""
+MAX_LOSSES = 5
+"""The workers in a row that may die during a flow's turn before it is parked."""
+RESUME = "fix the code and run dida retry, or start the flow over with dida retry --fresh"
+
+
+class Turns:
+    """The turns of one term."""
+
+    def __init__(self, flows: Flows, term: int) -> None:
+        self.in_flight: dict[str, tuple[str, Turn]] = {}
+        """By run: the worker and the request."""
+        self.stalled: dict[Job, None] = {}
+        """Runnable flows that no worker can take for now."""
+        self._flows = flows
+        self._term = term
+        self._numbers = count()
+        self._losses: dict[str, int] = {}
+
+    def due(self, workers: Places) -> Iterator[tuple[str, Turn]]:
+        """Yield the turns to send now, with their workers. Each must be followed by `on_reply` or `on_lost`."""
+        flows = self._flows
+        while workers and flows.runnable and len(self.in_flight) < IN_FLIGHT:
+            job, _ = flows.runnable.popitem(last=False)
+            if job.id in self.in_flight:
+                continue
+            session = flows.sessions.get(job)
+            if session is None or session.worker not in workers:
+                able = flows.around.catalog.with_flow(job.operator, job.code or "", workers)
+                if not able:
+                    self.stalled[job] = None
+                    continue
+                number = next(self._numbers)
+                session = flows.sessions[job] = Session(f"{self._term}.{number}", able[number % len(able)])
+            input, code = ("", "") if session.turns else (flows.input_of(job), job.code or "")
+            events = tuple(page(flows.histories[job.id].events, session.events, 4 * len(input)))
+            turn = Turn(job.id, job.operator, session.id, session.turns, events, input, code, deadline=DEADLINE)
+            self.in_flight[job.id] = session.worker, turn
+            yield session.worker, turn
+
+    def tick(self, there: Collection[str]) -> None:
+        """Try the stalled flows again, and give up on the workers that are not `there`; call it now and then."""
+        for worker, turn in list(self.in_flight.values()):
+            if worker not in there:
+                self.on_lost(turn)
+        stalled, self.stalled = self.stalled, {}
+        for job in stalled:
+            self._flows.review(job)
+
+    def _answered(self, turn: Turn) -> tuple[Job, Session] | None:
+        if self.in_flight.get(turn.run, ("", None))[1] is not turn:
+            return None
+        del self.in_flight[turn.run]
+        if (job := self._flows.all.get(turn.run)) is None:
+            return None
+        session = self._flows.sessions.get(job)
+        if session is None or session.id != turn.session:
+            self._flows.review(job)
+            return None
+        return job, session
+
+    def on_lost(self, turn: Turn, died: bool = False) -> None:
+        """Note that a turn was refused or got no reply. `died`: the worker's connection broke."""
+        if found := self._answered(turn):
+            del self._flows.sessions[job := found[0]]
+            self.stalled[job] = None
+            if died:
+                self._losses[job.id] = self._losses.get(job.id, 0) + 1
+            if self._losses.get(job.id) == MAX_LOSSES:
+                del self._losses[job.id]
+                self._flows.park(job, f"was running on {MAX_LOSSES} workers in a row when they died: {RESUME}")
+
+    def on_reply(self, turn: Turn, reply: Turned | None) -> None:
+        """Take a worker's reply; None if it no longer has the session."""
+        if (found := self._answered(turn)) is None:
+            return
+        (job, session), flows = found, self._flows
+        self._losses.pop(job.id, None)
+        if reply is None:
+            del flows.sessions[job]
+        elif reply.problem and flows.histories[job.id].commands:
+            flows.park(job, f"{reply.problem}: {RESUME}")
+        elif reply.problem or reply.fatal:
+            flows.fail(job, reply.problem or reply.fatal)
+        else:
+            session.turns, session.events = session.turns + 1, session.events + len(turn.events)
+            self._take(job, session, reply)
+            flows.table.effects.append(Changed(job, RUNNING))
+        flows.review(job)
+
+    def _take(self, job: Job, session: Session, reply: Turned) -> None:
+        flows, history = self._flows, self._flows.histories[job.id]
+        for command in reply.commands:
+            if session.commands >= len(history.commands):
+                flows.apply(job, command, session.worker)
+            elif differs := difference(history.commands[session.commands], command):
+                self._diverged(job, session, differs)
+            if flows.sessions.get(job) is not session:
+                return
+            session.commands += 1
+        if reply.more:
+            return
+        if session.commands >= len(history.commands):
+            history.mark_seen(max(history.seen, session.events))
+            if job.fresh:
+                job.fresh = False
+                flows.table.put(job)
+        elif session.events == len(history.events):
+            self._diverged(job, session, difference(history.commands[session.commands], None))
+
+    def _diverged(self, job: Job, session: Session, how: str) -> None:
+        if job.fresh and not job.cancelling:
+            self._flows.restart(job)
+        else:
+            causes = "Its code has changed, or depends on a clock, chance or the order of a set"
+            self._flows.park(job, f"diverged on replay at command {session.commands}: {how}. {causes}: {RESUME}")

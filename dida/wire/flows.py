@@ -1,0 +1,114 @@
+"""What passes between the leader and the worker that runs a flow's code: events one way, commands the other."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import ClassVar, Literal, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from dida.permissions import Permission
+from dida.wire.messages import Counter, Name, Request
+from dida.wire.runs import ClientId, Deadline, Delay, Priority
+
+T = TypeVar("T")
+
+PAGE_ITEMS, PAGE_BYTES = 1000, 200_000
+TURN_SECONDS = 5.0
+"""The longest that a flow's code may take for one page of events."""
+
+
+class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", gc=False):
+    """Something that has happened to a flow, at `time` seconds since 1970.
+
+    - start: `id` seeds its random numbers; after a restart, `value` is its input.
+    - result: the call `target` has returned `value`.
+    - error: the call `target`, run `id`, has raised the type `name` with the message `value`.
+    - timeout: the time of the wait `target` is over.
+    - signal: `name` was sent with `value`, under the sender's `id`.
+    """
+
+    kind: Literal["start", "result", "error", "timeout", "signal", "cancel"]
+    time: float
+    target: int = -1
+    value: str = ""
+    name: str = ""
+    id: str = ""
+
+
+class CallOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The run options of a flow's call."""
+
+    queue: ClientId = ""
+    queue_key: ClientId = ""
+    priority: Priority | None = None
+    delay: Delay = 0.0
+    deadline: Deadline | None = None
+    application: ClientId = ""
+
+
+class Command(Struct, frozen=True, omit_defaults=True):
+    """Something that a flow wants. Commands are numbered from 0, and a `target` is such a number.
+
+    - call: run the operators in `name` on `value`. Its success makes `undo`, an operator and its input, owed.
+    - owe: register the compensation `name` with the input `value`.
+    - wait: for the signal `name` of the type `value`, if any, and at most `seconds`.
+    - take: the wait `target` has read the signal with the id `name`, or rejected it for the reason `value`.
+    - drop: cancel the call or wait `target`.
+    - undo: the call `target` has lost a race, so compensate it at once.
+    - return, stop, restart: end with the output, or the next input, `value`.
+    - raise, cancelled: end for the reason `value`.
+    """
+
+    kind: Literal["call", "owe", "wait", "take", "drop", "undo", "return", "stop", "restart", "raise", "cancelled"]
+    name: str = ""
+    value: str = ""
+    target: int = -1
+    seconds: float | None = None
+    options: CallOptions | None = None
+    undo: tuple[str, str] | None = None
+    error: tuple[str, str] | None = None
+    trace: str = ""
+    rewind: tuple[int, int] | None = None
+    """The numbers of events and commands before the event that made the flow fail: a retry goes back there."""
+
+
+class Turn(Request, frozen=True):
+    """The reply is `no` if the worker has not got the session at that point; the leader then begins another one."""
+
+    usage: ClassVar[str] = "turn RUN FLOW"
+    about: ClassVar[str] = "from the leader: give {events} to a flow; ok {commands, more}"
+    permission: ClassVar[Permission] = Permission.NODE
+    run: Name
+    flow: Name
+    session: ClientId = ""
+    """Names one replay from the start; never reused."""
+    number: Counter = 0
+    """Of this turn in its session. The first one has `input` and `code`."""
+    events: tuple[Event, ...] = ()
+    input: str = ""
+    code: ClientId = ""
+
+
+class Turned(Struct, frozen=True):
+    """The reply to a turn."""
+
+    commands: Sequence[Command] = ()
+    more: bool = False
+    """True if further commands did not fit."""
+    problem: str = ""
+    """Why the flow's code cannot be loaded."""
+    fatal: str = ""
+    """Why the turn was stopped."""
+
+
+def page(items: Sequence[T], first: int = 0, used: int = 0) -> Sequence[T]:
+    """Return the items from `first` on that fit a line of which so many bytes are `used`; one always fits alone."""
+    found = items[first : first + PAGE_ITEMS]
+    for count, item in enumerate(found if len(found) > 1 or used else ()):
+        size = len(msgspec.json.encode(item))
+        if used and used + size > PAGE_BYTES:
+            return found[:count]
+        used += size
+    return found

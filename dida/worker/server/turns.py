@@ -1,0 +1,98 @@
+"""Runs the turns of flows, in threads of their own: neither busy operators nor a flow's endless loop hold up others."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import traceback
+from collections.abc import Callable
+from functools import partial
+from threading import Lock, get_ident
+from typing import Any
+
+from msgspec.structs import asdict
+from twisted.internet.defer import Deferred
+
+from dida.chains.worker.effects import StepFailed
+from dida.errors import Unavailable
+from dida.flows.definition import FlowDefinition
+from dida.flows.errors import place
+from dida.flows.replay import Replay
+from dida.flows.sessions import Sessions
+from dida.protocols.links import ignored
+from dida.wire.flows import TURN_SECONDS, Turn, Turned
+from dida.wire.messages import No, Ok, Reply
+from dida.worker.runtime.execution import Operators
+from dida.worker.runtime.interrupts import Blocked
+from dida.worker.runtime.threads import Threads, TimedOut
+
+THREADS = 8
+STALL = 1.0
+"""Seconds by which a timeout must be late for the worker to blame itself, and not the flow."""
+
+
+class Turns:
+    """The flows of one worker."""
+
+    def __init__(self, reactor: Any, operators: Operators, limit: float = TURN_SECONDS) -> None:
+        self._now: Callable[[], float] = reactor.seconds
+        self._operators = operators
+        self._limit = limit
+        self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
+        self._sessions = Sessions()
+        self._running: dict[Replay, tuple[int, float]] = {}
+        """With the thread and the start of each."""
+        self._lock = Lock()
+
+    def stop(self) -> None:
+        """Let the threads end."""
+        self._threads.stop()
+
+    async def answer(self, turn: Turn) -> Reply:
+        """Run a turn."""
+        replay = self._sessions.take(turn)
+        while self._sessions.evicted:
+            evicted = self._sessions.evicted.pop()
+            Deferred.fromCoroutine(self._bounded(evicted, evicted.close, turn.deadline)).addErrback(ignored)
+        if replay is None and turn.number:
+            return No()
+        try:
+            replay = replay or (await self._find(turn)).replay(turn.run, turn.input)
+        except StepFailed as problem:
+            if problem.lack:
+                raise Unavailable(str(problem)) from None
+            return Ok((), {"problem": str(problem)})
+        turned = await self._bounded(replay, partial(replay.turn, turn.events), turn.deadline)
+        self._sessions.keep(turn, replay, turned)
+        return Ok((), {name: value for name, value in asdict(turned).items() if value})
+
+    async def _find(self, turn: Turn) -> FlowDefinition:
+        kind = self._operators.folder.known(turn.flow) or await self._operators.find(turn.flow, turn.deadline)
+        definition = getattr(kind, "definition", None)
+        if not isinstance(definition, FlowDefinition):
+            raise StepFailed("is no longer a flow")
+        return definition
+
+    async def _bounded(self, replay: Replay, work: Callable[[], Any], deadline: float) -> Turned:
+        def call() -> Any:
+            self._running[replay] = get_ident(), self._now()
+            try:
+                return work()
+            finally:
+                with self._lock:
+                    del self._running[replay]
+
+        result: Turned | TimedOut = await self._threads.run(call, self._limit, deadline)
+        if not isinstance(result, TimedOut):
+            return result
+        replay.closed = True
+        with self._lock:  # the thread cannot leave the call meanwhile
+            if running := self._running.get(replay):
+                frames = list(traceback.walk_stack(sys._current_frames()[running[0]]))
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(running[0]), ctypes.py_object(Blocked))
+        if running is None or abs(self._now() - running[1] - self._limit) > STALL:
+            raise Unavailable("the worker was too busy for the turn")
+        where = place(reversed(frames), replay.file)
+        return Turned(
+            fatal=f"ran for {self._limit:g} s without waiting{where}: end the loop, or move the work into an operator"
+        )
