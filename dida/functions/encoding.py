@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
+from math import isfinite
 from typing import Any
 
 import msgspec
 
 from dida.errors import InvalidValue
+
+MASK = "**********"
+"""What pydantic writes in place of a secret."""
+EXACT = frozenset({str, int, bool, type(None)})
 
 
 class Codec:
@@ -21,7 +28,6 @@ class Codec:
         self._decoder = msgspec.json.Decoder(annotation, dec_hook=_validate_model)
         self._text = isinstance(msgspec.inspect.type_info(annotation), msgspec.inspect.StrType)
         self.schema = _schema(annotation)
-        self._has_set = "SetType(" in repr(msgspec.inspect.type_info(annotation))
 
     def decode(self, text: str, what: str) -> Any:
         """Return the value of a text. Raises InvalidValue, which names `what` and the field."""
@@ -47,7 +53,7 @@ class Codec:
         elif self._type is Any and type(value) is str and self.decode(value, what) == value:
             return value
         else:
-            text = to_json(value, what, self._has_set)
+            text = to_json(value, what)
         if self._type is not Any:
             self.decode(text, what)
         return text
@@ -67,15 +73,50 @@ def encode(value: Any, what: str) -> str:
     return value if type(value) is str else to_json(value, what)
 
 
-def to_json(value: Any, what: str, sort: bool = False) -> str:
+def to_json(value: Any, what: str) -> str:
     """Return a value as JSON. Sets are sorted, because their order differs from process to process."""
     try:
-        if sort or isinstance(value, set | frozenset):
-            with suppress(TypeError):  # not all members can be compared
-                return msgspec.json.encode(value, enc_hook=_dump_model, order="deterministic").decode()
-        return msgspec.json.encode(value, enc_hook=_dump_model).decode()
+        text = msgspec.json.encode(value, enc_hook=_dump_model).decode()
+        if ("[" in text or "null" in text or MASK in text) and _settle(value, data := json.loads(text)):
+            return msgspec.json.encode(data).decode()
+        return text
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as problem:
         raise InvalidValue(f"cannot encode {what}: {problem}") from None
+
+
+def _settle(value: Any, data: Any) -> bool:
+    """Sort the sets in `data`, the value's JSON form; return True if it has any. Raises ValueError if it is lossy."""
+    if type(value) not in (dict, list, float) and _is_model(type(value)) and value.__pydantic_root_model__:
+        return _settle(value.root, data)
+    if not isinstance(data, list | dict):
+        if data is None and isinstance(value, float) and not isfinite(value):
+            raise ValueError(f"{value} has no JSON form: use None or a string")
+        if data == MASK and hasattr(value, "get_secret_value"):
+            raise ValueError(f"a {type(value).__name__} would become asterisks: pass its get_secret_value()")
+        return False
+    found = sum(_settle(member, form) for member, form in _members(value, data) if type(member) not in EXACT)
+    if isinstance(value, set | frozenset) and isinstance(data, list):
+        data.sort(key=msgspec.json.encode)
+        with suppress(TypeError):  # not all members can be compared
+            data[:] = sorted(data)
+        return True
+    return bool(found)
+
+
+def _members(value: Any, data: list[Any] | dict[str, Any]) -> Iterable[tuple[Any, Any]]:
+    """Pair the members of a container or an object with their JSON forms."""
+    if isinstance(data, list):
+        if isinstance(value, msgspec.Struct):
+            return zip(msgspec.structs.astuple(value), data[value.__struct_config__.tag is not None :], strict=False)
+        return zip(value, data, strict=False) if isinstance(value, Collection) else ()
+    if isinstance(value, dict):
+        return zip(value.values(), data.values(), strict=False)
+    names = {}
+    if isinstance(value, msgspec.Struct):
+        names = dict(zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True))
+    elif _is_model(type(value)):
+        names = {field.serialization_alias: name for name, field in type(value).model_fields.items()}
+    return ((getattr(value, names.get(key, key), None), form) for key, form in data.items())
 
 
 def type_name(annotation: Any) -> str:

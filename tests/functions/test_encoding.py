@@ -1,6 +1,7 @@
 """Typed values survive the trip through text, and bad ones are named."""
 
 import enum
+import math
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -77,3 +78,26 @@ def test_an_invalid_value_names_the_field_in_one_line(kind, text, named):
 def test_a_schema_has_its_fields_at_the_top_and_its_references_resolve():
     assert codec(Order).schema["required"] == ["items"]
     assert "Inner" in codec(list[Model]).schema["$defs"]
+
+
+class Account(pydantic.BaseModel):
+    tags: set[str] = pydantic.Field(set(), alias="Tags")
+    password: pydantic.SecretStr | None = None
+    score: float | None = None
+
+
+def test_nested_sets_are_sorted_and_dictionaries_keep_their_order():
+    letters = list("abcdefghij")
+    value = {"z": [Point(set(letters))], "a": Account(Tags=set(letters)), "m": {None, *letters}}
+    assert list(codec(Any).decode(codec(Any).encode(value, "it"), "it").items()) == [
+        ("z", [{"x": letters}]),
+        ("a", {"Tags": letters, "password": None, "score": None}),
+        ("m", [*letters, None]),
+    ]
+    assert codec(dict[str, set[int]]).encode({"z": {10, 9}, "a": set()}, "it") == '{"z":[9,10],"a":[]}'
+
+
+@pytest.mark.parametrize("value", [math.inf, [Point(math.nan)], Account(score=math.inf), [Account(password="x")]])
+def test_a_value_that_json_would_lose_is_refused(value):
+    with pytest.raises(InvalidValue, match="cannot encode it"):
+        codec(Any).encode(value, "it")
