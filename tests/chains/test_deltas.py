@@ -1,7 +1,11 @@
 """Long chains travel as deltas."""
 
+import pytest
 import pytest_twisted
 
+from dida.chains.messages import Execute
+from dida.chains.records import Assignment, Meta
+from dida.chains.worker.reports import LineTooLong, Outcomes
 from dida.wire import grammar
 from tests.scheduler.test_long_work import define
 
@@ -29,3 +33,11 @@ async def test_a_worker_that_has_forgotten_the_chain_gets_all_of_it(system, monk
     system.start()
     assert (await system.run("13" + " Step" * 20)).words == ("done", "+" * 20)
     assert len(calls()) == 20
+
+
+@pytest.mark.parametrize("size", [2, 20])
+def test_the_input_counts_towards_the_length_of_a_hop(size):
+    chain = tuple(Assignment("Step", position, "w1", "host", 1) for position in range(size))
+    meta = Meta("r1", "host:1", (), 0, {}, {})
+    with pytest.raises(LineTooLong):
+        Outcomes(50_000).fitting(Execute(meta=meta, input="x" * 49_900, next=1, size=size, chain=chain, left=1))

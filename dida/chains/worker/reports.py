@@ -139,9 +139,9 @@ class Outcomes:
 
 
 def _most_carried(request: Execute) -> int:
-    """Return an upper limit for the length of what the run knows, and has kept of its journal."""
+    """Return an upper limit for the length of the input, what the run knows, and what it has kept of its journal."""
     kept = 8 * len(str(request.kept)) if request.kept else 0
-    return kept + sum(8 * (len(each.key) + len(each.value) + 50) for each in request.known)
+    return 8 * len(request.input) + kept + sum(8 * (len(each.key) + len(each.value) + 50) for each in request.known)
 
 
 def _most_bytes(chain: tuple[Assignment, ...]) -> int:
