@@ -398,11 +398,16 @@ class Conversation:
         return outcome
 
     def outcome(
-        self, input: str, operators: Sequence[Operator], application: str = "", deadline: float | None = None
+        self,
+        input: str,
+        operators: Sequence[Operator],
+        application: str = "",
+        deadline: float | None = None,
+        key: str | None = None,
     ) -> Call[Outcome]:
         """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""
         try:
-            run = yield from self.start(self.request(input, operators, None, application, LOOK, deadline))
+            run = yield from self.start(self.request(input, operators, key, application, LOOK, deadline))
         except DidaError as problem:
             if problem.code != errors.LINE_TOO_LONG:
                 raise

@@ -35,8 +35,8 @@ class Map:
     ) -> Iterator[T]:
         """Yield the started calls in input order, keeping up to `size` of them in `waiting`."""
         try:
-            for input in inputs:
-                waiting.append(start(self._run(input)))
+            for index, input in enumerate(inputs):
+                waiting.append(start(self._run(input, index)))
                 if len(waiting) >= size:
                     yield waiting.popleft()
                 if self._problem:
@@ -46,11 +46,12 @@ class Map:
         while waiting:
             yield waiting.popleft()
 
-    def _run(self, input: str) -> Call[Mapped]:
+    def _run(self, input: str, index: int) -> Call[Mapped]:
         if self._problem:
             return None
         try:
-            return (yield from self._talk.outcome(input, *self._options))
+            key = self._talk.options.get("key")
+            return (yield from self._talk.outcome(input, *self._options, None if key is None else f"{key}:{index}"))
         except DidaError as problem:
             self._problem = self._problem or problem
             return problem

@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 from uuid import NAMESPACE_URL, UUID, uuid5
 
-from dida.errors import InvalidValue
+from dida.errors import InvalidValue, NonRetryable
 from dida.functions.link import StepLink
 from dida.functions.state import AsyncState, State, awaitable
 from dida.functions.storage import AsyncStorage, Storage
@@ -44,6 +44,8 @@ class BaseContext:
     @property
     def started_at(self) -> datetime:
         """When the run started, in UTC; the same in every attempt."""
+        if not self._link.started:
+            raise NonRetryable("ctx.started_at is unknown because an older node handled this run: upgrade all nodes")
         return EPOCH + timedelta(seconds=self._link.started)
 
     def uuid(self) -> UUID:

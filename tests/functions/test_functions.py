@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import dida
+from dida.functions.link import StepLink
 from dida.testing import every_crash, local_client
 from tests.functions import functions as f
 from tests.support.whole import Whole
@@ -187,3 +188,14 @@ def test_the_web_example(tmp_path):
     shutil.copytree(ROOT / "examples/web", tmp_path, dirs_exist_ok=True)
     done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True)
     assert "4 passed" in done.stdout, done.stdout
+
+
+def test_map_derives_a_key_for_each_input(d):
+    first, again = ([run.id for run in d.options(key="batch").map("xxy", [f.greet])] for _ in range(2))
+    assert first == again and len(set(first)) == 3
+    assert d.options(key="batch:2").submit(f.greet, "y").id == first[2]
+
+
+def test_an_unknown_start_is_an_error():
+    with pytest.raises(dida.NonRetryable, match="upgrade"):
+        _ = dida.Context("r1", 0, "", local_client().storage, StepLink(), None).started_at
