@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import cached_property, partial
+from copy import copy
+from functools import cached_property, partial, wraps
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from dida.errors import InvalidValue, NonRetryable, UserError
@@ -101,6 +102,22 @@ class Definition:
         members |= {"loop": "" if loop == "twisted" else loop, "__module__": self.function.__module__}
         base = _AsyncOperator if asynchronous else FunctionOperator
         return type(self.name, (base,), {**members, "signature": self.signature, "definition": self})
+
+    def around(self, outer: Callable[..., Any]) -> Definition:
+        """Return the definition that calls `outer`, which further decorators have made of the function."""
+        if outer is self.function:
+            return self
+
+        @wraps(outer)
+        async def awaited(*args: Any, **kwargs: Any) -> Any:
+            result = outer(*args, **kwargs)
+            return await result if inspect.isawaitable(result) else result
+
+        other = copy(self)
+        other.function = awaited if inspect.iscoroutinefunction(self.function) else outer
+        for cached in ("signature", "kind"):
+            vars(other).pop(cached, None)
+        return other
 
     def describe(self) -> dict[str, Any]:
         """Return the signature, the docstring's first line, and the JSON Schemas of input and output."""
@@ -207,9 +224,13 @@ def definition_of(function: object) -> Definition:
 
 def definition_in(module: object, name: str) -> Definition | None:
     """Return the module's decorated function with that operator name, if it has one."""
-    found = (inspect.getattr_static(each, "__dida__", None) for each in list(vars(module).values()) if callable(each))
-    named = [each for each in found if isinstance(each, Definition) and each.name == name]
-    return next((each for each in named if each.function.__module__ == vars(module)["__name__"]), None)
+    members = dict(vars(module))
+    for each in filter(callable, members.values()):
+        found = inspect.getattr_static(each, "__dida__", None)
+        if isinstance(found, Definition) and found.name == name and found.function.__module__ == members["__name__"]:
+            outer: Any = members.get(found.function.__name__)  # functools.wraps copies `__dida__` to a wrapper
+            return found.around(outer if inspect.getattr_static(outer, "__dida__", None) is found else each)
+    return None
 
 
 def name_of(target: object) -> str:

@@ -26,8 +26,10 @@ _open: list[Resource[Any]] = []
 class Resource(Generic[T]):
     """Call it to get its value. If making the value raises, the next call tries again."""
 
-    def __init__(self, factory: Callable[[], Any]) -> None:
-        update_wrapper(self, factory)
+    def __init__(self, factory: Callable[[], Any], home: dict[str, Any] | None = None) -> None:
+        """`home`: the globals of the module that declares it."""
+        update_wrapper(self, factory, updated=())  # a class's own `close` must not replace the one here
+        self._homes = [each for each in (home, getattr(inspect.unwrap(factory), "__globals__", None)) if each]
         self._factory = factory
         self.asynchronous = inspect.iscoroutinefunction(factory) or inspect.isasyncgenfunction(factory)
         self._lock = threading.RLock()
@@ -83,8 +85,9 @@ class Resource(Generic[T]):
     @property
     def outdated(self) -> bool:
         """True if the module that defines it has been reloaded or removed."""
-        factory = inspect.unwrap(self._factory)
-        return getattr(sys.modules.get(factory.__module__), "__dict__", None) is not factory.__globals__
+        return any(
+            getattr(sys.modules.get(each.get("__name__", "")), "__dict__", None) is not each for each in self._homes
+        )
 
     def close(self) -> None:
         """Run the rest of the generator, or call the value's `close`. The next call makes a new value."""
@@ -106,7 +109,7 @@ def resource(factory: Callable[[], Any], /) -> Resource[Any]:
 
     On reload and shutdown, a generator is resumed after its ``yield``; a returned value's ``close()`` is called.
     """
-    return Resource(factory)
+    return Resource(factory, sys._getframe(1).f_globals)
 
 
 def open_resources() -> list[Resource[Any]]:
