@@ -17,7 +17,7 @@ from functools import cached_property
 from threading import Lock
 from types import CodeType
 
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 
 from dida.worker.code.decorated import Function, options_of, roughly
 
@@ -159,7 +159,13 @@ class Outline:
         lines: dict[str, list[int]] = {}
         for node in _definitions(self.tree.body):
             if isinstance(node, ast.ClassDef):
-                found[name := node.name] = _class(node)
+                before = found.get(name := node.name)
+                found[name] = _class(node)
+                if before and before.lines and not found[name].processes:  # its argument's type, for example
+                    found[name] = before
+                    continue
+                if before and before.lines and name in lines:
+                    found[name] = evolve(found[name], lines=(*lines[name], node.lineno))
             elif (options := options_of(node, self.imported, self.tree.body)) is not None:
                 name = options.get("name", node.name)
                 found[name] = Class(
