@@ -12,6 +12,8 @@ from types import MappingProxyType
 
 from attrs import define
 
+from dida.wire.deployments import Manifest
+
 MAX_NAMES = 20_000
 """The most class names that are kept of one worker; a worker with more may have any operator."""
 MAX_SHOWN = 10
@@ -41,6 +43,28 @@ class Catalog:
         """The operators that any worker has listed, up to MAX_NAMES."""
         self.threads: dict[str, int] = {}
         """Of the workers that can execute durable steps; older releases do not announce theirs."""
+        self.engines: dict[str, Collection[str]] = {}
+        """Of the workers that can execute deployed code."""
+        self.bundles: dict[str, BundleCatalog] = {}
+        self.current = ""
+        """The deployment for new plain runs; empty: the workers' own folders."""
+        self.deployed = 0.0
+        """When that became current, in seconds since 1970."""
+
+    def of(self, code: str) -> Catalog | BundleCatalog:
+        """Return the catalog for runs that are pinned to that deployment."""
+        return (self.bundles.get(code) or BundleCatalog(code, None, self.engines)) if code else self
+
+    def on_bundle(self, code: str, manifest: Manifest | None) -> None:
+        """Take note of what a deployment has, or that it was dropped."""
+        if manifest is None:
+            self.bundles.pop(code, None)
+        else:
+            self.bundles[code] = BundleCatalog(code, manifest, self.engines)
+
+    def on_deployed(self, code: str, time: float) -> None:
+        """Take note of the current deployment."""
+        self.current, self.deployed = code, time
 
     def on_list(
         self,
@@ -70,10 +94,15 @@ class Catalog:
 
     def is_flow(self, name: str, code: str = "") -> bool | None:
         """Return whether an operator is a flow; None if no worker lists it."""
+        if code:
+            found = self.bundles[code].manifest if code in self.bundles else None
+            return name in found.flows if found and name in found.operators else None
         return max((name in known.flows for known in self._lists.values() if name in known.operators), default=None)
 
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         """Return the workers that have a flow."""
+        if code:  # if it lacks the flow, the worker's reply parks the run
+            return list(self.of(code).modern(workers))
         return [id for id in workers if (known := self._lists.get(id)) and name in known.flows]
 
     def modern(self, workers: Places) -> Places:
@@ -99,13 +128,62 @@ class Catalog:
         return meant(operator, names)
 
 
-def meant(name: str, names: Collection[str]) -> str:
+@define
+class BundleCatalog:
+    """The operators of one deployment, with the queries of `Catalog`. Workers differ only in their engines."""
+
+    code: str
+    manifest: Manifest | None
+    """None if this scheduler has not loaded it; then it may have any operator."""
+    _engines: Mapping[str, Collection[str]]
+
+    def modern(self, workers: Places) -> Places:
+        """Return the workers that can execute deployed code."""
+        return {id: place for id, place in workers.items() if id in self._engines}
+
+    def able(self, operator: str, workers: Places) -> Places:
+        """Return the workers that can execute the operator."""
+        found, workers = self.manifest, self.modern(workers)
+        if found and operator in found.engines:
+            return {id: place for id, place in workers.items() if found.engines[operator] in self._engines[id]}
+        return workers if found is None or operator in found.operators or operator in found.classes else {}
+
+    def all_found(self, operators: Collection[str], workers: Places) -> bool:
+        """Return True if each operator has a worker."""
+        return all(self.able(operator, workers) for operator in set(operators))
+
+    def missing(self, operators: Iterable[str], workers: Places) -> str | None:
+        """Return the first operator without a worker; None if none of them takes deployed code."""
+        return (
+            next((each for each in operators if not self.able(each, workers)), None) if self.modern(workers) else None
+        )
+
+    def hint(self, operator: str, workers: Places) -> str:
+        """Return what to do about a missing operator."""
+        found = self.manifest or Manifest()
+        if engine := found.engines.get(operator):
+            return f"it needs the engine {engine}: start a worker with --engine {engine}=ADDRESS"
+        return found.hints.get(operator) or meant(operator, found.operators, self.code)
+
+    def listing(self, workers: Places) -> list[dict[str, object]]:
+        """Return the operators as clients see them."""
+        found, rows = self.manifest or Manifest(), []
+        for name, file in sorted(found.operators.items()):
+            about = {"problem": self.hint(name, workers)} if self.missing([name], workers) else {"file": file}
+            able = list(self.able(name, workers))
+            rows.append({"operator": name, **about, "workers": able, **found.details.get(name, {})})
+        return rows
+
+
+def meant(name: str, names: Collection[str], code: str = "") -> str:
     """Return a hint which of `names` may have been meant."""
     by_lower = {each.lower(): each for each in sorted(names)}
     longer = [each for lower, each in by_lower.items() if lower.startswith(name.lower())]
     near = longer or [by_lower[each] for each in get_close_matches(name.lower(), by_lower, n=1)]
     if near:
         return f"did you mean {near[0]}?"
+    if code:
+        return f"deployment {code} does not have it: run dida deploy again, or see dida operators"
     if not names:
         return "the workers have no operators: check their operators folder (--operators)"
     rest = f" and {len(names) - MAX_SHOWN} more" if len(names) > MAX_SHOWN else ""

@@ -47,6 +47,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     carried: Carried = Carried()
     """What they have passed on."""
     epoch: Epoch = FIRST
+    code: str = ""
 
 
 def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
@@ -57,6 +58,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         chain=tuple((step.operator, step.worker) for step in run.chain),
         start=run.start,
         life=run.life,
+        code=run.code,
         since=run.since,
         client_id=run.client_id,
         application=run.application,
@@ -120,6 +122,7 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         traceparent=kept.traceparent,
         start=kept.start,
         life=kept.life,
+        code=kept.code,
         printed={kept.failed_at: kept.printed} if kept.failed_at is not None and kept.printed else {},
         steps=list(kept.steps),
         values={(each.key, each.version): each.value for each in kept.values},

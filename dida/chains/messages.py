@@ -11,6 +11,7 @@ from dida import errors
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
 from dida.permissions import Permission
 from dida.wire import messages
+from dida.wire.deployments import DEPLOYMENT, Inspect
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
@@ -375,6 +376,7 @@ SCHEDULER = (
     Changes,
     Cancel,
     *DURABLE,
+    *DEPLOYMENT,
     ListWorkers,
     AddWorker,
     Register,
@@ -446,7 +448,19 @@ class StepCall(Request, frozen=True):
         return "StepCall(…)"  # logs must not have the ticket
 
 
-WORKER = (Execute, Turn, CancelStep, Drain, ReportTo, ListOperators, WorkerDebug, SchedulerAt, StepCall, Several)
+WORKER = (
+    Execute,
+    Turn,
+    CancelStep,
+    Drain,
+    ReportTo,
+    ListOperators,
+    Inspect,
+    WorkerDebug,
+    SchedulerAt,
+    StepCall,
+    Several,
+)
 
 
 # --- where debug output is collected ------------------------------------------------------------

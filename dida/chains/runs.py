@@ -74,7 +74,9 @@ class Runs(RunIndex):
         """Start a waiting run as a new execution, which gets what the storage has of the one before."""
         first = len(run.confirmed)
         workers = self.eligible(run, workers)
-        run.chain[first:], run.why = self._route([step.operator for step in run.chain[first:]], workers, first)
+        run.chain[first:], run.why = self._route(
+            [step.operator for step in run.chain[first:]], workers, run.code, first
+        )
         run.started = run.progress = now
         if run.flexible:
             run.limit, run.ends = self.deadline, now + self.deadline
@@ -86,22 +88,22 @@ class Runs(RunIndex):
 
     def eligible(self, run: RunRecord, workers: Places) -> Places:
         """Return the workers whose release understands the run's requests."""
-        return self.catalog.modern(workers) if run.parent or run.code else workers
+        return self.catalog.of(run.code).modern(workers) if run.parent or run.code else workers
 
     def can_begin(self, run: RunRecord, workers: Places) -> bool:
         """Return True if workers are known to have the remaining operators of a waiting run."""
         operators = [step.operator for step in run.chain[len(run.confirmed) :]]
-        return self.catalog.all_found(operators, self.eligible(run, workers))
+        return self.catalog.of(run.code).all_found(operators, self.eligible(run, workers))
 
     def _route(
-        self, operators: Sequence[str], workers: Places, first: int = 0
+        self, operators: Sequence[str], workers: Places, code: str, first: int = 0
     ) -> tuple[list[Assignment], dict[int, str]]:
         """Assign the steps from position `first` on; return them with the reasons, by position."""
         why = {}
         chain: list[Assignment] = []
         for position, operator in enumerate(operators, first):
             due = position == first
-            able = self.catalog.able(operator, workers) or workers
+            able = self.catalog.of(code).able(operator, workers) or workers
             why[position] = self.policy.counts(able, due)
             worker = self.policy.on_assign(able, due, chain[-1].worker if chain else "")
             chain.append(Assignment(operator, position, worker, *workers[worker]))
@@ -127,7 +129,10 @@ class Runs(RunIndex):
         """
         if self.full:
             raise Unavailable(f"{self.keep} runs are already running: try again later, or raise --keep-runs")
-        chain, why = self._route(operators, workers)
+        code = self.catalog.current
+        if code and not (workers := self.catalog.of(code).modern(workers)):
+            raise Unavailable("no worker can execute deployed code: upgrade the workers, or run dida deploy --clear")
+        chain, why = self._route(operators, workers, code)
         self.started += 1
         run = RunRecord(
             id=computed(client_id, input, operators, application) if client_id else f"r{self.started}-{self.life}",
@@ -145,6 +150,7 @@ class Runs(RunIndex):
             application=application,
             traceparent=traceparent,
             life=self.life,
+            code=code,
         )
         if again:
             self.anew(run)
@@ -385,7 +391,7 @@ class Runs(RunIndex):
 
     def _chosen_anew(self, run: RunRecord, step: Assignment, workers: Places) -> Assignment | None:
         """Give the step whose turn has come to another worker; return None if it stays with the planned one."""
-        able = self.catalog.able(step.operator, self.eligible(run, workers))
+        able = self.catalog.of(run.code).able(step.operator, self.eligible(run, workers))
         worker = self.policy.on_due(step.worker, able, run.chain[step.position - 1].worker)
         if worker == step.worker:
             return None
@@ -484,7 +490,7 @@ class Runs(RunIndex):
         if round > run.round:
             self._go_back(run, position, round)
         old = run.chain[position]
-        able = self.catalog.able(old.operator, self.eligible(run, workers))
+        able = self.catalog.of(run.code).able(old.operator, self.eligible(run, workers))
         candidates = {worker: place for worker, place in able.items() if worker not in avoid} or able
         if workers and not candidates:
             candidates = {old.worker: (old.host, old.port)}

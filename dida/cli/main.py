@@ -23,6 +23,7 @@ INTERRUPTED = 130
 COMMANDS = {
     "local": ("up", "check", "play"),
     "down": ("down",),
+    "deploy": ("deploy",),
     "runs": ("run", "map", "runs", "show", "cancel"),
     "retry": ("retry",),
     "queues": ("queue", "schedule"),
@@ -34,7 +35,7 @@ COMMANDS = {
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 SECTIONS = {
-    "Project": ("start", "local", "down"),
+    "Project": ("start", "local", "down", "deploy"),
     "Runs": ("runs", "retry", "queues"),
     "Records": ("records",),
     "Nodes": ("nodes",),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, Protocol, TypeVar, 
 from dida.client import calls
 from dida.client.calls import P, R, RunOptions
 from dida.client.conversation import Call, Conversation, Operator
+from dida.client.deployments import CodeDeployment
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
 from dida.client.results import NodeInfo, OperatorInfo, RunPage, RunStatus, WorkerInfo
@@ -108,7 +109,7 @@ class Run(Generic[R]):
         return self._drive(calls.retry(self._talk, self._started, fresh, self))
 
 
-class Client(QueuesAndSchedules):
+class Client(QueuesAndSchedules, CodeDeployment):
     """A client of a system. `close` it at the end, or use it in an `async with` statement."""
 
     def __init__(self, talk: Conversation, drive: Drive, close: Callable[[], Awaitable[None]]) -> None:

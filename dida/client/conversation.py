@@ -40,6 +40,7 @@ from dida.permissions import Permission
 from dida.placement import Shards
 from dida.records import Change, Page
 from dida.timestamps import Timestamp
+from dida.wire.deployments import ListDeployments
 from dida.wire.grammar import structure
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
@@ -231,7 +232,12 @@ class Conversation:
         """
         having: dict[str, dict[str, Any]] = {}
         unable: dict[str, str] = {}
-        for worker in (yield from self.workers()):
+        workers = (yield from self.ask_leader(ListWorkers())).object
+        if workers.get("deployments"):
+            deployed = (yield from self.ask_leader(ListDeployments(detail=True))).object
+            if deployed["current"]:
+                return [OperatorInfo(each) for each in deployed["operators"]]
+        for worker in workers["workers"]:
             try:
                 reply = yield Ask(Address.parse(worker["url"]), ListOperators(), FIND)
             except DidaError:
@@ -438,11 +444,14 @@ class Conversation:
         reply = yield from self._ask_scheduler(Changes(number, limit=limit, deadline=wait), self._now() + wait)
         return reply.object
 
-    def ask_leader(self, request: Request) -> Call[Ok]:
-        """Return the leading scheduler's `ok` to a request that is safe to repeat; retry until the deadline."""
+    def ask_leader(self, request: Request, slow: bool = False) -> Call[Ok]:
+        """Return the leading scheduler's `ok` to a request that is safe to repeat; retry until the deadline.
+
+        A `slow` request keeps its whole deadline, even where a standby could take over sooner.
+        """
         if getattr(request, "id", None) == "":
             request = replace(request, id=f"{self._ids.session}:{next(self._numbers)}")
-        if len(self.nodes.schedulers) > 1:
+        if len(self.nodes.schedulers) > 1 and not slow:
             request = replace(request, deadline=min(request.deadline, STANDBY_LOOK))
         ends = self._now() + self.deadline
         pauses = self._backoff(ends)

@@ -29,7 +29,9 @@ class _Method(Protocol[P, T_co]):
     def __get__(self, client: awaited.Client, owner: object, /) -> Callable[P, Awaitable[T_co]]: ...
 
 
-def _driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
+def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
+    """Make a call a method of every client."""
+
     @wraps(call)
     def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         return self._drive(call(self, *args, **kwargs))
@@ -45,13 +47,13 @@ class QueuesAndSchedules:
     def _change(self, kind: type[Request], action: str, name: str, **settings: Any) -> Call[Ok]:
         return self._talk.ask_leader(build(kind, action=action, name=name, **settings))
 
-    @_driven
+    @driven
     def queues(self) -> Call[list[QueueInfo]]:
         """Return the queues, with their limits and how many runs are queued and running."""
         reply = yield from self._talk.ask_leader(ListQueues())
         return list(map(QueueInfo, reply.object["queues"]))
 
-    @_driven
+    @driven
     def set_queue(
         self, name: str, *, concurrency: int | None = None, rate: float | str | None = None, per_key: int | None = None
     ) -> Call[QueueInfo]:
@@ -59,33 +61,33 @@ class QueuesAndSchedules:
         reply = yield from self._change(ChangeQueue, "set", name, concurrency=concurrency, rate=rate, per_key=per_key)
         return QueueInfo(reply.object)
 
-    @_driven
+    @driven
     def pause_queue(self, name: str) -> Call[None]:
         """Stop starting a queue's runs. It still accepts new ones."""
         yield from self._change(ChangeQueue, "pause", name)
 
-    @_driven
+    @driven
     def resume_queue(self, name: str) -> Call[None]:
         """Start a paused queue's runs again."""
         yield from self._change(ChangeQueue, "resume", name)
 
-    @_driven
+    @driven
     def purge_queue(self, name: str) -> Call[int]:
         """Cancel the runs that have not started, and return their number."""
         return int((yield from self._change(ChangeQueue, "purge", name)).object["purged"])
 
-    @_driven
+    @driven
     def delete_queue(self, name: str) -> Call[None]:
         """Delete an empty queue."""
         yield from self._change(ChangeQueue, "delete", name)
 
-    @_driven
+    @driven
     def schedules(self) -> Call[list[ScheduleInfo]]:
         """Return the schedules, with their next times."""
         reply = yield from self._talk.ask_leader(ListSchedules())
         return list(map(ScheduleInfo, reply.object["schedules"]))
 
-    @_driven
+    @driven
     def set_schedule(
         self,
         name: str,
@@ -118,17 +120,17 @@ class QueuesAndSchedules:
             run_deadline=deadline,
         )
 
-    @_driven
+    @driven
     def pause_schedule(self, name: str) -> Call[None]:
         """Pause a schedule. Times that pass meanwhile are not caught up on."""
         yield from self._change(ChangeSchedule, "pause", name)
 
-    @_driven
+    @driven
     def resume_schedule(self, name: str) -> Call[None]:
         """Resume a schedule at its next time."""
         yield from self._change(ChangeSchedule, "resume", name)
 
-    @_driven
+    @driven
     def delete_schedule(self, name: str) -> Call[None]:
         """Delete a schedule. Runs that it has started continue."""
         yield from self._change(ChangeSchedule, "delete", name)

@@ -137,3 +137,14 @@ class OperatorInfo(_Members):
     schema: dict[str, dict[str, Any]] | None
     """The JSON Schemas of its `input` and `output`."""
     problem: str | None
+
+
+class DeploymentInfo(_Members):
+    """A version of the code. `version` is None for the workers' own folders; `deployed` is a Unix time."""
+
+    version: str | None
+    current: bool
+    deployed: float
+    files: int
+    bytes: int
+    warning: str | None

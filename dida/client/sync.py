@@ -25,6 +25,7 @@ from dida.addresses import Address
 from dida.client import calls, driver
 from dida.client.calls import P, R, RunOptions
 from dida.client.conversation import Ask, Call, Conversation, Operator
+from dida.client.deployments import CodeDeployment
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
 from dida.client.results import NodeInfo, OperatorInfo, RunPage, RunStatus, WorkerInfo
@@ -135,7 +136,7 @@ class Run(Generic[R]):
         return self._drive(calls.retry(self._talk, self._started, fresh, self))
 
 
-class Client(QueuesAndSchedules):
+class Client(QueuesAndSchedules, CodeDeployment):
     """A client of a system. `close` it at the end, or use it in a `with` statement."""
 
     def __init__(self, talk: Conversation, access: Access | None = None, drive: Driver | None = None) -> None:

@@ -21,7 +21,7 @@ from dida.client.calls import with_options
 from dida.client.conversation import DURABLE_OPTIONS, Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
-from dida.http import durable
+from dida.http import deployments, durable
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, problem_response
 from dida.http.idempotency import KEY_HEADER, commit_once, key_of
@@ -369,6 +369,7 @@ ROUTES = (
     ),
     Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still running"}),
     *durable.ROUTES,
+    *deployments.ROUTES,
     Route(
         "GET",
         "/v1/records",

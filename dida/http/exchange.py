@@ -57,6 +57,8 @@ class Exchange:
     body: Any
     applications: Applications
     caller: Caller
+    private: bool = False
+    """True if it came with TLS or over loopback."""
 
 
 @frozen

@@ -19,6 +19,7 @@ from dida.http.guard import lacking
 from dida.pcs.messages import Output
 from dida.permissions import Permission
 from dida.wire import durable, grammar, messages, runs
+from dida.wire.deployments import LOOPBACK_ONLY, Deploy, ListDeployments, Upload
 from dida.wire.messages import Error, Reply, System, vocabulary
 from dida.wire.whole import whole
 
@@ -28,6 +29,7 @@ VERBS = vocabulary(
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
     *(messages.Commit, messages.Watch, messages.Crash, Output),
     *durable.DURABLE,
+    *(Upload, Deploy, ListDeployments),
 )
 NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"  # noqa: S105
 
@@ -45,6 +47,8 @@ def pass_line(request: Exchange) -> Call[Response]:
     _, asked = grammar.decode(body.line.encode(), VERBS)
     if refusal := lacking(asked.permission, request.caller.granted):  # the node would only see who the gateway is
         return refusal
+    if isinstance(asked, Upload | Deploy) and not request.private:
+        raise errors.Forbidden(LOOPBACK_ONLY)
     if body.node:
         address = Address.parse(body.node)
         if address not in _known(request.talk):
@@ -61,7 +65,7 @@ def pass_line(request: Exchange) -> Call[Response]:
         reply = _system(request.talk)
     else:
         raise BadRequest("missing node: write its HOST:PORT, or ask for system")
-    if isinstance(reply, Error) and reply.code == errors.FORBIDDEN:
+    if isinstance(reply, Error) and reply.code == errors.FORBIDDEN and LOOPBACK_ONLY not in reply.words:
         return problem_response(403, errors.FORBIDDEN, NEEDS_TOKEN)
     return Response(200, {"line": grammar.encode_reply(reply).decode()})
 

@@ -41,6 +41,7 @@ from dida.permissions import NOTHING, Permission
 from dida.protocols.exposition import TEXT, Exposition
 from dida.protocols.gate import LOOK_AGAIN, MAX_BYTES, Visit
 from dida.protocols.refusals import Refusals
+from dida.protocols.tls import is_private
 from dida.text import without_bom
 from dida.wire import grammar
 
@@ -396,6 +397,7 @@ class _Api(Resource):
             exchange.parsed(route.body, body, "body"),
             self._applications,
             caller,
+            is_private(request.transport),
         )
         return await self._drive(route.answer(asked))
 

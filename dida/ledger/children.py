@@ -85,12 +85,13 @@ class Children:
             elif runs.can_begin(run, workers):
                 runs.begin_again(run, workers, now)
                 yield run
-            elif not runs.catalog.missing([name], workers):
+            elif not runs.catalog.of(run.code).missing([name], workers):
                 run.started = now
             elif now >= run.started + (
                 UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
             ):
-                runs.on_failed(run.id, f"no worker has the operator {name}: {runs.catalog.hint(name, workers)}", now)
+                hint = runs.catalog.of(run.code).hint(name, workers)
+                runs.on_failed(run.id, f"no worker has the operator {name}: {hint}", now)
                 yield run
 
     def close(self) -> None:

@@ -12,6 +12,7 @@ from dida.chains.records import short_id
 from dida.chains.run_ids import LENGTH, computed
 from dida.chains.run_record import RunRecord
 from dida.errors import BadRequest, DidaError
+from dida.ledger.deployments import Deployments
 from dida.ledger.effects import Surroundings
 from dida.ledger.flows import Flows
 from dida.ledger.queues import NEVER, Backlog
@@ -48,6 +49,7 @@ class Ledger:
         self.jobs = Flows(table, around)
         self.turns = Turns(self.jobs, term)
         self._signals = count()
+        self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)
 
     def tick(self) -> float:

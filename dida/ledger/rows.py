@@ -7,6 +7,7 @@ from typing import Literal
 from msgspec import Struct
 
 from dida.chains.records import Step
+from dida.wire.deployments import Manifest
 from dida.wire.durable import ChangeSchedule
 from dida.wire.flows import Event
 
@@ -175,4 +176,32 @@ class Schedule(Row, eq=False):
     skipped: int = 0
 
 
-KINDS: dict[str, type[Row]] = {kind.__name__: kind for kind in (Job, Debt, Segment, Key, Queue, Schedule)}
+class Bundle(Row, eq=False):
+    """A version of the code that has passed its check."""
+
+    size: int
+    deployed: float
+    manifest: Manifest
+
+
+class BundlePart(Row, eq=False):
+    """A piece of a bundle; its id is VERSION/INDEX."""
+
+    data: bytes
+
+
+class Rollout(Row, eq=False):
+    """Which version is current. There is one such row."""
+
+    history: tuple[str, ...] = ()
+    """The current version is the last; an empty one stands for the workers' own folders."""
+    undone: str = ""
+    """What the last rollback replaced."""
+    changed: float = 0.0
+    requests: tuple[str, ...] = ()
+    """The ids of the recent changes."""
+
+
+KINDS: dict[str, type[Row]] = {
+    kind.__name__: kind for kind in (Job, Debt, Segment, Key, Queue, Schedule, Bundle, BundlePart, Rollout)
+}

@@ -52,7 +52,7 @@ class Turns:
                     continue
                 number = next(self._numbers)
                 session = flows.sessions[job] = Session(f"{self._term}.{number}", able[number % len(able)])
-            input, code = ("", "") if session.turns else (flows.input_of(job), job.code or "")
+            input, code = "" if session.turns else flows.input_of(job), job.code or ""
             events = tuple(page(flows.histories[job.id].events, session.events, 4 * len(input)))
             turn = Turn(job.id, job.operator, session.id, session.turns, events, input, code, deadline=DEADLINE)
             self.in_flight[job.id] = session.worker, turn

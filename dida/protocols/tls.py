@@ -87,9 +87,22 @@ def mine() -> Credentials | None:
     return _mine[0] if _mine else None
 
 
+def is_loopback(host: str) -> bool:
+    """Return True for an IP address of the loopback interface."""
+    try:
+        return ip_address(host.partition("%")[0].removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return False
+
+
+def is_private(transport: Any) -> bool:
+    """Return True if a connection has TLS, or comes over loopback."""
+    return is_secured(transport) or is_loopback(getattr(transport.getPeer(), "host", ""))
+
+
 def is_exposed(address: str) -> bool:
     """Return True if a port at this IP address would be open to the network, unprotected, and not on purpose."""
-    return not (ip_address(address.partition("%")[0]).is_loopback or mine() is not None or os.environ.get(INSECURE))
+    return not (is_loopback(address) or mine() is not None or os.environ.get(INSECURE))
 
 
 def is_secured(transport: Any) -> bool:

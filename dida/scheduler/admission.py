@@ -13,6 +13,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from dida import errors
+from dida.chains.catalog import BundleCatalog, Catalog
 from dida.chains.losses import without
 from dida.chains.run_ids import computed
 from dida.chains.run_record import RunRecord
@@ -48,9 +49,12 @@ class Admission:
         begin: Callable[[RunRecord], None],
         obstacle: Callable[[], str],
         durable: Callable[[Run], Answer] = lambda request: None,
+        check_code: Callable[[], None] = lambda: None,
     ) -> None:
         """`begin` sends a new run to its worker; `obstacle` says why none may be started now, if that is so.
-        `durable` submits a run to the ledger, or returns None if it is a plain one."""
+        `durable` submits a run to the ledger, or returns None if it is a plain one. `check_code` raises unless the
+        current deployment is known."""
+        self._check_code = check_code
         self._durable = durable
         self._reactor = reactor
         self._runs = runs
@@ -132,8 +136,13 @@ class Admission:
         answer = self._start(request)
         return await answer if isinstance(answer, Deferred) else answer
 
+    @property
+    def _catalog(self) -> Catalog | BundleCatalog:
+        self._check_code()
+        return self._runs.catalog.of(self._runs.catalog.current)
+
     def _has_operators(self, request: Run) -> bool:
-        return self._runs.catalog.all_found(request.operator, self._workers.reachable)
+        return self._catalog.all_found(request.operator, self._workers.reachable)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
         """Ask all workers for their operators; no-such-operator when all of them lack one."""
@@ -141,9 +150,9 @@ class Admission:
         replied = self._workers.ask_for_operators().addTimeout(patience, self._reactor, lambda late, seconds: False)
         if not await replied:
             return  # not all have replied since this request came
-        name = self._runs.catalog.missing(request.operator, self._workers.reachable)
+        name = self._catalog.missing(request.operator, self._workers.reachable)
         if name is not None:
-            hint = self._runs.catalog.hint(name, self._workers.reachable)
+            hint = self._catalog.hint(name, self._workers.reachable)
             raise DidaError(errors.NO_SUCH_OPERATOR, name, hint)
 
     async def _find(self, run: str, ends: float) -> RunRecord:
@@ -163,6 +172,7 @@ class Admission:
                 raise DidaError(errors.LINE_TOO_LONG, "the input is too long for requests between workers: send less")
         if (answer := self._durable(request)) is not None:
             return answer
+        self._check_code()
         if obstacle := self._obstacle():
             raise Unavailable(obstacle)
         if not self._workers.reachable:

@@ -62,7 +62,7 @@ class Dispatch:
             if request.repeated and run.current is not step:
                 return
             timed_out = isinstance(came, DidaError) and came.code == errors.TIMED_OUT
-            if timed_out and run.state == GOING_ON and self._workers.is_awaited(step):
+            if timed_out and run.state == GOING_ON and self._workers.is_awaited(step, run.code):
                 request = replace(request, repeated=True)  # only ask whether it has the step
                 self._sending.add(run.id)
                 worker.link.send(request, HOP_TIMEOUT, answered)

@@ -92,7 +92,7 @@ class Durable:
     def answer(self, request: Request) -> Deferred[Reply]:
         """Apply a request to the ledger, and reply once that is committed. Raises DidaError."""
         ledger = self._election.ledger()
-        return self._hold(ledger, request, ledger.answer(request))
+        return self.hold(ledger, request, ledger.answer(request))
 
     async def read(self, request: Request) -> Reply:
         """Answer a request that changes no row. It does not wake a dormant election."""
@@ -107,7 +107,7 @@ class Durable:
             return self.answer(request)
         reply = ledger.take_over(run, request)
         ledger.table.effects.append(partial(self._drop, run))
-        return self._hold(ledger, request, reply)
+        return self.hold(ledger, request, reply)
 
     def signal(self, run: RunRecord, request: Signal) -> Deferred[Reply]:
         """Deliver a signal. If the flow is waiting for another type, the sender gets the error."""
@@ -125,7 +125,8 @@ class Durable:
             await self._turns.waiting.wait(run, ends - self._reactor.seconds())
         return Ok()
 
-    def _hold(self, ledger: Ledger, request: Request, reply: Reply) -> Deferred[Reply]:
+    def hold(self, ledger: Ledger, request: Request, reply: Reply) -> Deferred[Reply]:
+        """Return a reply that is given once the next batch is committed."""
         held: Deferred[Reply] = Deferred()
         self._held[held] = request
         ledger.table.effects.append((held, reply))

@@ -19,7 +19,7 @@ from dida.addresses import NodeAddress
 from dida.client.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.ledger.effects import Surroundings
-from dida.ledger.leadership import LEADER, Leadership, RoleChanged, Sleep, Work
+from dida.ledger.leadership import LEADER, TRANSIENT, Leadership, RoleChanged, Sleep, Work
 from dida.ledger.ledger import Ledger
 from dida.wire.messages import LedgerRead, Reply, Request
 
@@ -60,6 +60,8 @@ class Election:
         self._light = False
         self._heard = False
         """True once a storage node has said whether there is a ledger."""
+        self._exists: bool | None = None
+        """What the group that would hold the ledger has said."""
         self._majority = True
         self._others: list[NodeAddress] = []
         self._refusal = ""
@@ -101,15 +103,36 @@ class Election:
             raise BadRequest(self._refusal) if self._refusal else NotLeading(NO_STORAGE)
         raise NotLeading(f"no scheduler is leading ({self.state.problem or 'an election is under way'}): try again")
 
+    @property
+    def unsure(self) -> bool:
+        """True until the storage has said whether there is a ledger, and so whether there may be a deployment."""
+        return self._exists is None and self.state.leader is None and not self.storage.replicas.unknown
+
+    def check_code(self) -> None:
+        """Raise NotLeading unless the catalog has the current deployment. Only another leader could change that."""
+        if self.unsure:
+            raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
+        if (self._exists or self.state.leader) and (self.state.ledger is None or self._others):
+            self.ledger()
+
+    async def probe(self) -> DidaError | None:
+        """Ask the storage whether it holds a ledger. Return its error, or None if it does."""
+        try:
+            await self.storage.ask_ledger(LedgerRead(LEADER, deadline=PROBE))
+        except DidaError as problem:
+            if problem.code not in TRANSIENT:
+                self._exists = bool(self._exists)
+            return problem
+        self._exists = True
+        return None
+
     async def has_ledger(self) -> bool:
         """Return True if the storage holds a ledger. Raises Unavailable if it has never said."""
         if self.active or self.storage.replicas.unknown:
             return self.active
-        try:
-            await self.storage.ask_ledger(LedgerRead(LEADER, deadline=PROBE))
-        except DidaError as problem:
+        if problem := await self.probe():
             if problem.code in (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME) and not self._heard:
-                raise Unavailable(f"durable runs are in the storage, which does not reply yet ({problem})") from None
+                raise Unavailable(f"durable runs are in the storage, which does not reply yet ({problem})")
             return self.active
         return True
 
@@ -117,9 +140,12 @@ class Election:
         """Take note of a node's reply to this scheduler's announcement."""
         if "membership" in reply.object:
             self._heard, self._majority = True, reply.object["membership"] == "majority"
+            if len(self.storage.replicas.groups) == 1:
+                self._exists = bool(self._exists)
             hosts = {member.address.host for member in self.storage.replicas.living}
             self.around.splittable = not self._majority and (self.around.splittable or len(hosts) > 1)
         if "ledger" in reply.object:
+            self._exists = True
             self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
         if "ledger" in reply.object or self._eager:
             self._start()

@@ -46,9 +46,11 @@ from dida.ledger.effects import Surroundings
 from dida.metrics import Metric, counter, gauge
 from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
-from dida.protocols.lines import Answer, NodeCommands, ok
+from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.links import ReconnectingClient
+from dida.protocols.tls import is_private
 from dida.scheduler.admission import Admission
+from dida.scheduler.deploying import Deploying
 from dida.scheduler.dispatch import Dispatch
 from dida.scheduler.durable import Durable
 from dida.scheduler.election import Election
@@ -61,6 +63,7 @@ from dida.scheduler.verification import SUPERSEDED, Verification
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.wire import grammar
+from dida.wire.deployments import LOOPBACK_ONLY
 from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.messages import NODE, Debug, Epoch, Ok, Reply, Request, Status, System, vocabulary
 from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run
@@ -147,8 +150,17 @@ class SchedulerNode(NodeCommands):
         )
         self._router = Router(reactor, deadlines, self.election, runs, self.workers, self._request, self._drop)
         self._admission = Admission(
-            reactor, deadlines, runs, self.workers, max_line, self._begin, self._unsaveable, self.durable.submit
+            reactor,
+            deadlines,
+            runs,
+            self.workers,
+            max_line,
+            self._begin,
+            self._unsaveable,
+            self.durable.submit,
+            self.election.check_code,
         )
+        self._deploying = Deploying(reactor, self.election, self.durable, self.workers, runs)
         self._keeping = keeping
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
@@ -187,10 +199,15 @@ class SchedulerNode(NodeCommands):
 
     # --- verbs for clients ----------------------------------------------------------------------
 
-    def cmd_run(self, request: Run) -> Answer:
+    def cmd_run(self, request: Run) -> Any:
         return self._router.route(request, self._run)
 
     def _run(self, request: Run) -> Answer:
+        if self.election.unsure:
+            return Deferred.fromCoroutine(self.election.probe()).addCallback(lambda _: self._admit(request))
+        return self._admit(request)
+
+    def _admit(self, request: Run) -> Any:
         ends = self._now() + request.wait
         answer = self._admission.admit(request)
         if isinstance(answer, Deferred):
@@ -204,6 +221,8 @@ class SchedulerNode(NodeCommands):
 
     def _when_saved(self, started: Any, run: str = "") -> Answer:
         """Return the reply that a run was started (or another one about `run`), once that is on disk."""
+        if self.runs.catalog.current and not run:
+            started = self._deploying.with_warning(started)
         saved = self._keeping.saved(run or started.words[0]) if self._keeping is not None else None
         return started if saved is None else saved.addCallback(lambda saved: started)
 
@@ -275,6 +294,17 @@ class SchedulerNode(NodeCommands):
 
     cmd_schedules = cmd_permit = cmd_queues
 
+    def cmd_deployments(self, request: Request) -> Answer:
+        return self._router.route(request, lambda request: Deferred.fromCoroutine(self._deploying.answer(request)))
+
+    cmd_download = cmd_deployments
+
+    def peer_request(self, request: Request, connection: LineServer) -> Answer:
+        """Answer `upload` and `deploy`. A standby checks its own caller, since the leader only sees the standby."""
+        if not is_private(connection.transport):
+            raise errors.Forbidden(LOOPBACK_ONLY)
+        return self.cmd_deployments(request)
+
     def cmd_cancel(self, request: Cancel) -> Answer:
         return self._about(request, self._cancelled)
 
@@ -311,7 +341,9 @@ class SchedulerNode(NodeCommands):
 
     def cmd_workers(self, request: ListWorkers) -> Answer:
         loads = self.runs.policy.loads
-        return ok(workers=[worker.shown(loads[worker.id]) for worker in self.workers])
+        unknown = self.election.active and self.election.state.ledger is None
+        more = {"deployments": True} if unknown or self.runs.catalog.current else {}  # the client should ask for them
+        return ok(workers=[worker.shown(loads[worker.id]) for worker in self.workers], **more)
 
     # --- verbs for who starts nodes -------------------------------------------------------------
 
@@ -356,7 +388,7 @@ class SchedulerNode(NodeCommands):
             adopted=self.runs.adopted,
             reassigned=self.runs.reassigned,
             dropped=self.runs.dropped,
-            notes=self._notes + self.election.notes,
+            notes=self._notes + self.election.notes + self._deploying.notes,
             **self.election.status(),
             debug=self.debug,
             **self.about_port(),
@@ -369,6 +401,7 @@ class SchedulerNode(NodeCommands):
         yield Metric("runs_total", "Finished runs.", outcomes, counter=True)
         yield gauge("runs_active", "Active runs.", runs.going_on + self.durable.open)
         yield from self.durable.metrics()
+        yield from self._deploying.metrics()
         took = [({"outcome": state}, durations) for state, durations in runs.durations.items()]
         yield Metric("run_duration_seconds", "Time from the start of a run to its end.", took)
         yield counter("steps_reassigned_total", "Steps that were given to another worker.", runs.reassigned)
@@ -537,6 +570,7 @@ class SchedulerNode(NodeCommands):
             self._presence.tick(now)
             self._router.tick(now)
             self.durable.tick()
+            self._deploying.tick(now)
             self._begin_waiting(now)
             self._watching.look()
             self._execute_again(now)
@@ -569,12 +603,14 @@ class SchedulerNode(NodeCommands):
             when > now - max(self.runs.deadline, 2 * DOUBT) for when in lost_at.values()
         )
         if losses:
-            lost = [run for run in self.runs.lost(lost_at, there, now) if not self.workers.is_awaited(run.current)]
+            lost = [
+                run for run in self.runs.lost(lost_at, there, now) if not self.workers.is_awaited(run.current, run.code)
+            ]
             at_once = Counter(run.turn for run in lost)
             for run in lost:
                 self._each(run, lambda run: self.runs.on_lost(run, self.workers.reachable, now, at_once[run.turn] - 1))
         if losses or self.runs.doubts:
-            self.runs.doubtful(lost_at, now, lambda run: self.workers.is_awaited(run.current))
+            self.runs.doubtful(lost_at, now, lambda run: self.workers.is_awaited(run.current, run.code))
         for run in self.runs.unsent:
             if run.parent is None or self.election.state.certain:  # a deposed leader must not outbid its successor
                 self._each(run, self._dispatch.send)

@@ -32,6 +32,8 @@ REPORT_PATIENCE = 5.0
 """Time for a declared worker to report the runs of earlier schedulers, in seconds."""
 ASK_EVERY = 10.0
 """Interval between two requests for the operators of a worker, in seconds: files are added."""
+ASK_DEPLOYED = 1.0
+"""The same while a deployment is current, so that an edit which it shadows is noticed soon."""
 
 _log = Logger()
 
@@ -86,6 +88,8 @@ class Worker(LinkListener):
         """The last time its connection broke or it became silent."""
         self.lost_before: float | None = None
         """What `lost` was before it became silent."""
+        self.edit = (0.0, "")
+        """The time of the last edit in its folder that a deployment shadows, and the warning."""
         self._workers = workers
 
     def on_up(self, link: ReconnectingClient) -> None:
@@ -206,14 +210,14 @@ class Workers:
         """The time of the last loss of each worker that was lost."""
         return {worker.id: worker.lost for worker in self if worker.lost is not None}
 
-    def is_awaited(self, step: Assignment | None) -> bool:
+    def is_awaited(self, step: Assignment | None, code: str = "") -> bool:
         """Return True if the step's worker is connected but silent, and no other worker could execute the step.
 
         It may only be busy, and to send it the step again would execute that twice.
         """
         if step is None or (worker := self._all.get(step.worker)) is None:
             return False
-        return worker.silent and not self._catalog.able(step.operator, self.reachable)
+        return worker.silent and not self._catalog.of(code).able(step.operator, self.reachable)
 
     def add(self, id: str, address: Address, named: bool = True) -> None:
         """Add a worker, or change its address. BadRequest if another worker is at that address.
@@ -299,14 +303,14 @@ class Workers:
 
     def tick(self) -> None:
         """Ping the workers whose time has come, and ask them for their operators."""
-        now = self._now()
+        now, sooner = self._now(), ASK_EVERY - ASK_DEPLOYED if self._catalog.current else 0.0
         for worker in [each for each in self if self._is_over(each, now)]:
             self._forget(worker)
         self.look()
         for worker in self:
             if worker.link.client is not None and now >= worker.ping_at:
                 self._ping(worker)
-            if worker.link.client is not None and now >= worker.operators_at:
+            if worker.link.client is not None and now >= worker.operators_at - sooner:
                 self._ask_for_operators(worker)
 
     def ask_for_operators(self) -> Deferred[bool]:
@@ -346,6 +350,9 @@ class Workers:
                 others, unable = found.get("classes"), found.get("unable")
                 if "threads" in found:
                     self._catalog.threads[worker.id] = found["threads"]
+                if "deployable" in found:
+                    self._catalog.engines[worker.id] = found.get("engines", ())
+                    worker.edit = tuple(found.get("edit", (0.0, "")))
                 self._catalog.on_list(
                     worker.id,
                     operators,
@@ -361,7 +368,9 @@ class Workers:
             else:
                 self._catalog.on_unknown(worker.id)
 
-        request = ListOperators(deadline=self.timing.ask_timeout)
+        request = ListOperators(
+            code=self._catalog.current, since=self._catalog.deployed, deadline=self.timing.ask_timeout
+        )
         return worker.link.ask(request, request.deadline).addBoth(answered)
 
     def _forget_one(self) -> None:
@@ -382,6 +391,7 @@ class Workers:
         del self._all[worker.id]
         self._policy.on_gone(worker.id)
         self._catalog.threads.pop(worker.id, None)
+        self._catalog.engines.pop(worker.id, None)
         self._catalog.on_unknown(worker.id)
         _log.info("{id} is forgotten", id=worker.id)
 
@@ -396,6 +406,7 @@ class Workers:
         worker.name = ""
         self._catalog.on_unknown(worker.id)
         self._catalog.threads.pop(worker.id, None)
+        self._catalog.engines.pop(worker.id, None)
         self._ask_for_operators(worker)
         asked = worker.link.ask(self._report, self.timing.report_timeout)
         asked.addCallbacks(self._known, self._not_known, callbackArgs=(worker,), errbackArgs=(worker,))

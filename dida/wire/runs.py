@@ -156,4 +156,7 @@ class ListOperators(Request, frozen=True):
     usage: ClassVar[str] = "operators"
     about: ClassVar[str] = "the operators that this worker finds, and their files; {detail: true}: functions' schemas"
     detail: bool = False
+    code: ClientId = ""
+    since: float = 0.0
+    """From a scheduler: the current deployment, and when it became current."""
     permission: ClassVar[Permission] = Permission.VIEWER

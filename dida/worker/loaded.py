@@ -47,6 +47,14 @@ def forget_stale(folder: str) -> None:
             vars(sys.modules.get(package, ModuleType(""))).pop(last, None)
 
 
+def forget(folder: str) -> None:
+    """Forget all modules of a folder that has been removed."""
+    package = name_of(folder)
+    for name in [name for name in list(sys.modules) if f"{name}.".startswith(f"{package}.")]:
+        sys.modules.pop(name, None)
+    globals().pop(package.removeprefix(PREFIX), None)
+
+
 def _is_stale(module: ModuleType) -> bool:
     loader = loader_of(module)
     if loader is None or getattr(module.__spec__, "_initializing", False):

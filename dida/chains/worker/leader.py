@@ -17,6 +17,11 @@ class KnownLeader:
         self._lives: dict[str, str] = {}
         """Of schedulers that do not lead, by URL. They keep the runs that they start themselves."""
 
+    @property
+    def url(self) -> str:
+        """The leader's URL; empty if none is known."""
+        return self._leader.url
+
     def on_report(self, report: ReportTo) -> None:
         """Note that a scheduler has connected, or has a new role."""
         self._lives.pop(report.url, None)

@@ -87,6 +87,8 @@ class OperatorFolder:
     """The operators of one folder."""
 
     path: str
+    shipped: tuple[str, ...] = ()
+    """Of a deployment: the names of all its files."""
     _root: str = field(init=False)
     _folders: dict[str, Stamp] = field(factory=dict, init=False)
     """The folder and its sub-folders, as they were when they were scanned."""
@@ -96,6 +98,11 @@ class OperatorFolder:
 
     def __attrs_post_init__(self) -> None:
         self._root = os.path.abspath(self.path)
+
+    @property
+    def files(self) -> Mapping[str, Outline]:
+        """The Python files at the last scan, by name."""
+        return self._files
 
     def known(self, name: str) -> type[Any] | None:
         """Return the class if it was found before and neither its files nor the folder have changed since."""
@@ -188,6 +195,8 @@ class OperatorFolder:
 
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""
+        if self.shipped:  # with its data files
+            return {each: Path(self._root, each).read_bytes() for each in self.shipped}
         self._scan()
         modules = {file.text.module: file for file in self._files.values()}
         found: dict[str, bytes] = {}

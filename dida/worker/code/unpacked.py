@@ -22,6 +22,18 @@ MAX_KEPT = 20
 """The most sets of files that are kept when no step uses them: an operator that was edited has a new one."""
 
 
+def write_files(folder: str, files: Mapping[str, bytes]) -> None:
+    """Write those of the files that are not there. Scripts and programs become executable. Raises OSError."""
+    for name, content in files.items():
+        path = os.path.join(folder, name)
+        if not os.path.exists(path):
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            with open(path, "wb") as file:
+                file.write(content)
+            if content.startswith((b"#!", b"\x7fELF")):
+                os.chmod(path, 0o700)
+
+
 class Unpacked:
     """The sets of files of one process. Equal ones are in the same folder, so that they are imported once."""
 
@@ -49,12 +61,7 @@ class Unpacked:
         if not os.path.isdir(self._place):
             self._place = mkdtemp(prefix=BY_VALUE, dir=own_folder())
         folder = os.path.join(self._place, sha256(msgspec.json.encode(sorted(files.items()))).hexdigest())
-        for name, content in files.items():
-            path = os.path.join(folder, name)
-            if not os.path.exists(path):
-                os.makedirs(os.path.dirname(path), exist_ok=True)
-                with open(path, "wb") as file:
-                    file.write(content)
+        write_files(folder, files)
         return folder
 
     def _forget_old(self) -> None:

@@ -36,7 +36,7 @@ from dida.functions.link import StepLink
 from dida.interfaces import ENGINES
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
 from dida.wire import grammar
-from dida.worker.code.loading import OperatorFolder
+from dida.worker.code.loading import BrokenFile, FolderMissing, OperatorFolder
 from dida.worker.runtime.forks import Forks
 from dida.worker.runtime.interrupts import interrupts
 from dida.worker.runtime.isolation import Bounds, OperatorProcess, environment, task_of
@@ -63,6 +63,14 @@ ASYNCIO_TEXTS = ("no running event loop", "no current event loop", "await wasn't
 def engine_option(engine: str) -> str:
     """Return what a worker lacks that has no such engine, and how it gets it."""
     return f"the engine {engine}: start a worker with --engine {engine}=ADDRESS"
+
+
+class CodeLacking(StepFailed):
+    """This worker cannot download or import deployed code. Others have imported it, so the step is passed on."""
+
+    def __init__(self, code: str, problem: DidaError) -> None:
+        self.lack = f"deployment {code}"
+        super().__init__(f"could not be loaded from deployment {code}: {' '.join(problem.words)}")
 
 
 class EngineLacking(StepFailed):
@@ -165,9 +173,14 @@ class Operators:
         """Tells a step's scheduler that it may take so many seconds."""
         self.moment: Callable[[], object] = object
         """Returns the same as before as long as no change of a file can matter to the steps that begin."""
-        self._checked: dict[str, KnownOperator] = {}
+        self._checked: dict[tuple[str, str], KnownOperator] = {}
         """The operators whose files were looked at in this moment."""
         self._checked_in: object = None
+
+    @property
+    def engine_names(self) -> list[str]:
+        """The engines that this worker has."""
+        return list(self.engines.names) if self.engines is not None else []
 
     def start(self) -> None:
         """Connect to the engines."""
@@ -190,7 +203,7 @@ class Operators:
         def look() -> OperatorNames:
             operators = self.folder.operators()
             others = sorted(set(self.folder.defined()) - set(operators))
-            mine = self.engines.names if self.engines is not None else ()
+            mine = self.engine_names
             lacking = {name: engine for name, engine in self.folder.engines(operators).items() if engine not in mine}
             unable = {
                 name: f"it needs {engine_option(engine)}" if engine in ENGINES else f"it {_no_engine(engine)}"
@@ -209,16 +222,22 @@ class Operators:
         return found
 
     async def execute(
-        self, request: Execute, storage_client: StorageClient, budget: Budget, history: History, printed: Printed
+        self,
+        request: Execute,
+        storage_client: StorageClient,
+        budget: Budget,
+        history: History,
+        printed: Printed,
+        folder: OperatorFolder,
     ) -> Outcome:
         """Execute the request's next operator, within its run's budget.
 
         Raises StepFailed, StepLost and StepSuperseded.
         """
         name = request.assignment.operator
-        known = self._known(name)
+        known = self._known(name, folder)
         if known is None:
-            known = self._described(await self.find(name, budget.left(self._reactor.seconds())))
+            known = self._described(await self.find(name, budget.left(self._reactor.seconds()), folder, request.code))
             self._resources.look()
         kind, policy, asynchronous = known.kind, known.policy, known.asynchronous
         if request.apart and not asynchronous and policy.isolation != "process":
@@ -231,7 +250,11 @@ class Operators:
             budget.allowance = limit
             await self.announce(request, limit)
         deadline = min(storage_client.deadline, limit)
-        loop = self._loop(policy, asynchronous) if policy.loop else None
+        try:
+            loop = self._loop(policy, asynchronous) if policy.loop else None
+        except StepFailed as problem:
+            self._allow_retries(problem, kind, policy, history)
+            raise
         apart = loop.after_effects if loop is not None else None
         storage = RunStorage(storage_client, request.meta, deadline, history, apart, request.known, self.known_values)
         link = budget.link = StepLink(request.assignment.attempt, request.start)
@@ -239,7 +262,9 @@ class Operators:
         self._resources.enter(link)
         try:
             try:
-                output = await self._output(kind, policy, request, storage, loop, limit, budget, printed, asynchronous)
+                output = await self._output(
+                    kind, policy, request, storage, loop, limit, budget, printed, asynchronous, folder
+                )
                 if isinstance(output, Stop):
                     output, stop = output.output, True
                 mark = await _ended(storage, history, output)
@@ -248,16 +273,20 @@ class Operators:
                 raise
         except StepFailed as problem:
             problem.lack = problem.lack or self.lack()
-            problem.unsure = bool(storage.unanswered) or history.unsure
-            problem.mark, problem.retries, problem.backoff = history.mark, policy.retries, policy.backoff
-            if issubclass(kind, FunctionOperator):
-                jitter = self._random.uniform(0.75, 1.0)
-                problem.backoff, problem.max_backoff = jitter * policy.backoff, jitter * max(0.0, kind.max_backoff)
+            problem.unsure = bool(storage.unanswered)
+            self._allow_retries(problem, kind, policy, history)
             raise
         finally:
             link.ended = True
             self._resources.leave(link)
         return Outcome(output, storage.records, mark, storage.known, stop)
+
+    def _allow_retries(self, problem: StepFailed, kind: type[Any], policy: ExecutionPolicy, history: History) -> None:
+        problem.unsure = problem.unsure or history.unsure
+        problem.mark, problem.retries, problem.backoff = history.mark, policy.retries, policy.backoff
+        if issubclass(kind, FunctionOperator):
+            jitter = self._random.uniform(0.75, 1.0)
+            problem.backoff, problem.max_backoff = jitter * policy.backoff, jitter * max(0.0, kind.max_backoff)
 
     async def _output(
         self,
@@ -270,6 +299,7 @@ class Operators:
         budget: Budget,
         printed: Printed,
         asynchronous: bool,
+        folder: OperatorFolder,
     ) -> str | Stop:
         left, link = budget.granted, budget.link
         assert link is not None
@@ -289,10 +319,12 @@ class Operators:
                 printed.leave(printing)
 
         if policy.engine:
-            work = Deferred.fromCoroutine(self._on_engine(policy.engine, request, storage, limit, budget, printed))
+            work = Deferred.fromCoroutine(
+                self._on_engine(policy.engine, request, storage, limit, budget, printed, folder)
+            )
         elif policy.isolation == "process":
             bounds = evolve(self._bounds, pass_env=policy.pass_env)
-            work = Deferred.fromCoroutine(self._in_process(request, storage, limit, budget, printed, bounds))
+            work = Deferred.fromCoroutine(self._in_process(request, storage, limit, budget, printed, bounds, folder))
         elif loop is not None:
             work = self.loops.run(loop, call, limit, printed)
         elif asynchronous:
@@ -342,28 +374,30 @@ class Operators:
             raise StepFailed(f"found {self.loops.blocked} asyncio loops blocked: operators must not block their loop")
         return loop
 
-    def _known(self, name: str) -> KnownOperator | None:
+    def _known(self, name: str, folder: OperatorFolder) -> KnownOperator | None:
         """Return the operator if it was found before and its files have not changed since. Raises StepFailed."""
         moment = self.moment()
         if moment != self._checked_in:
             self._checked_in = moment
             self._checked.clear()
-        known = self._checked.get(name)
-        if known is None and (kind := self.folder.known(name)) is not None:
-            known = self._checked[name] = self._described(kind)
+        known = self._checked.get((folder.path, name))
+        if known is None and (kind := folder.known(name)) is not None:
+            known = self._checked[folder.path, name] = self._described(kind)
         return known
 
     def _described(self, kind: type[Any]) -> KnownOperator:
         return KnownOperator(kind, policy_of(kind, self.timeout), inspect.iscoroutinefunction(kind.process_record))
 
-    async def find(self, name: str, left: float) -> type[Any]:
+    async def find(self, name: str, left: float, folder: OperatorFolder, code: str = "") -> type[Any]:
         """Return the class of that name. Raises StepFailed."""
         try:
             limit = min(left, self.timeout)
-            kind = await self.loading.run(lambda: self.folder.find(name), limit, limit)
+            kind = await self.loading.run(lambda: folder.find(name), limit, limit)
         except Lacking as problem:
             raise _lacking(problem.what) from None
         except DidaError as problem:
+            if code and isinstance(problem, BrokenFile | FolderMissing):
+                raise CodeLacking(code, problem) from None
             raise StepFailed(f"could not be loaded: {problem}") from None
         except (OSError, MemoryError) as problem:
             raise _lacking(lack_of(problem) or "the resources to read a file") from None
@@ -400,7 +434,14 @@ class Operators:
         return outcome
 
     async def _in_process(
-        self, request: Execute, storage: RunStorage, limit: float, budget: Budget, printed: Printed, bounds: Bounds
+        self,
+        request: Execute,
+        storage: RunStorage,
+        limit: float,
+        budget: Budget,
+        printed: Printed,
+        bounds: Bounds,
+        folder: OperatorFolder,
     ) -> Any:
         """Execute the operator in a separate process, which ends with it."""
         slot: Deferred[Any] = self._processes.acquire()
@@ -410,14 +451,14 @@ class Operators:
         if await slot is None:
             return TimedOut(False)
         budget.set_queued(False, self._reactor.seconds())
-        module = self.folder.module_of(request.assignment.operator)
+        module = folder.module_of(request.assignment.operator)
         process = OperatorProcess(request, storage, module, printed, bounds, limit, budget.link)
         try:
             limit = limit if budget.exempt else min(limit, budget.granted)
             if limit <= 0:
                 return TimedOut(False)
             try:
-                process.start(self._reactor, self.folder.path, self._forks)
+                process.start(self._reactor, folder.path, self._forks)
             except (OSError, MemoryError, RuntimeError) as problem:
                 raise _lacking(lack_of(problem) or "the resources to start a process") from None
             late = self._reactor.callLater(limit, process.give_up)
@@ -434,14 +475,21 @@ class Operators:
         return _output_in(outcome) if outcome else TimedOut(True)
 
     async def _on_engine(
-        self, engine: str, request: Execute, storage: RunStorage, limit: float, budget: Budget, printed: Printed
+        self,
+        engine: str,
+        request: Execute,
+        storage: RunStorage,
+        limit: float,
+        budget: Budget,
+        printed: Printed,
+        folder: OperatorFolder,
     ) -> Any:
         """Let an engine execute the operator."""
         if self.engines is None or engine not in self.engines.names:
             raise EngineLacking(engine)
         name = request.assignment.operator
-        task = task_of(request, self.folder.module_of(name), storage.deadline)
-        files = await self.loading.run(lambda: self.folder.sources(name), self.timeout, budget.granted)
+        task = task_of(request, folder.module_of(name), storage.deadline)
+        files = await self.loading.run(lambda: folder.sources(name), self.timeout, budget.granted)
         if isinstance(files, TimedOut):
             raise StepFailed("was not executed: reading its files takes too long")
         outcome = await self.engines.execute(engine, request, task, files, storage, printed, limit, budget)

@@ -33,7 +33,8 @@ from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire.messages import Error, Reply
-from dida.worker.runtime.execution import EngineLacking, Operators
+from dida.worker.runtime.execution import CodeLacking, EngineLacking, Operators
+from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
@@ -48,6 +49,7 @@ class StepDriver:
     reactor: Any
     state: WorkerState
     operators: Operators
+    bundles: Bundles
     storage: StorageClient
     pool: ConnectionPool
     reports: ReportQueue
@@ -153,11 +155,14 @@ class StepTask:
     async def _attempt(self, effect: Attempt) -> Outcome:
         driver, request = self._driver, effect.request
         try:
-            outcome = await driver.operators.execute(
-                request, driver.storage, effect.budget, effect.history, self._printed
-            )
+            step = request, driver.storage, effect.budget, effect.history, self._printed
+            if request.code:
+                async with driver.bundles.folder(request.code, driver.state.leader.scheduler_of(request)) as folder:
+                    outcome = await driver.operators.execute(*step, folder)
+            else:
+                outcome = await driver.operators.execute(*step, driver.operators.folder)
         except StepFailed as problem:
-            if problem.lack and not isinstance(problem, EngineLacking):
+            if problem.lack and not isinstance(problem, EngineLacking | CodeLacking):
                 driver.shortage.note(problem.lack)
             elif problem.trace and self in driver.tasks:
                 _log.warn(

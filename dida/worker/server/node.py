@@ -33,12 +33,15 @@ from dida.metrics import Metric, gauge
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire import grammar
+from dida.wire.deployments import Inspect
 from dida.wire.flows import Turn
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
-from dida.worker.runtime.execution import Operators
+from dida.worker.code.loading import FolderMissing
+from dida.worker.runtime.execution import OperatorNames, Operators
 from dida.worker.runtime.printing import Streams
+from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.departure import Draining
 from dida.worker.server.driver import StepDriver
@@ -99,9 +102,11 @@ class WorkerNode(NodeCommands):
         """True while they begin, in this turn of the reactor or the next one."""
         self._later: IDelayedCall | None = None
         self._schedulers = Schedulers()
-        self._turns = Turns(reactor, operators)
+        schedulers = list(schedulers)
         self.registration = Registration(reactor, me, schedulers, timing.register_every)
         self._pool = ConnectionPool(reactor, max_line)
+        self.bundles = Bundles(reactor, self._pool, operators, schedulers, lambda: self.state.leader.url)
+        self._turns = Turns(reactor, operators, self.bundles)
         self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
@@ -111,6 +116,7 @@ class WorkerNode(NodeCommands):
             reactor,
             self.state,
             operators,
+            self.bundles,
             self.storage_client,
             self._pool,
             self.reports,
@@ -155,6 +161,7 @@ class WorkerNode(NodeCommands):
         self._turns.stop()
         self.storage_client.stop()
         self.operators.stop()
+        self.bundles.stop()
         self._pool.stop()
         if self._streams is not None:
             self._streams.stop()
@@ -266,22 +273,33 @@ class WorkerNode(NodeCommands):
         return self._leave(Drain(within=self._drain, deadline=self._drain), ends=True)
 
     def cmd_operators(self, request: ListOperators) -> Answer:
-        return Deferred.fromCoroutine(self._list(request.detail))
+        return Deferred.fromCoroutine(self._list(request))
 
-    async def _list(self, detail: bool) -> Ok:
-        names = await self.operators.names(detail)
-        more = {
+    async def _list(self, request: ListOperators) -> Ok:
+        self.bundles.tidy()
+        try:
+            names = await self.operators.names(request.detail)
+        except FolderMissing:
+            if not request.code:
+                raise
+            names = OperatorNames({}, [], {}, {}, {}, [])
+        more: dict[str, object] = {
             "classes": names.classes,
             "unable": names.unable,
             "hints": names.hints,
             "details": names.details,
             "flows": names.flows,
         }
+        more |= {"engines": self.operators.engine_names, "edit": self.bundles.on_deployed(request.code, request.since)}
         return ok(
             operators=names.operators,
             threads=self.operators.threads.size,
+            deployable=True,
             **{name: value for name, value in more.items() if value},
         )
+
+    def cmd_inspect(self, request: Inspect) -> Answer:
+        return Deferred.fromCoroutine(self.bundles.inspect(request))
 
     def cmd_scheduler(self, request: SchedulerAt) -> Answer:
         self._schedulers.note(request.where, self._reactor.seconds())

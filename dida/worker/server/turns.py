@@ -22,9 +22,11 @@ from dida.flows.sessions import Sessions
 from dida.protocols.links import ignored
 from dida.wire.flows import TURN_SECONDS, Turn, Turned
 from dida.wire.messages import No, Ok, Reply
-from dida.worker.runtime.execution import Operators
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.execution import CodeLacking, Operators
 from dida.worker.runtime.interrupts import Blocked
 from dida.worker.runtime.threads import Threads, TimedOut
+from dida.worker.server.bundles import Bundles
 
 THREADS = 8
 STALL = 1.0
@@ -34,10 +36,11 @@ STALL = 1.0
 class Turns:
     """The flows of one worker."""
 
-    def __init__(self, reactor: Any, operators: Operators, limit: float = TURN_SECONDS) -> None:
+    def __init__(self, reactor: Any, operators: Operators, bundles: Bundles, limit: float = TURN_SECONDS) -> None:
         self._now: Callable[[], float] = reactor.seconds
         self._operators = operators
         self._limit = limit
+        self._bundles = bundles
         self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
         self._sessions = Sessions()
         self._running: dict[Replay, tuple[int, float]] = {}
@@ -50,14 +53,26 @@ class Turns:
 
     async def answer(self, turn: Turn) -> Reply:
         """Run a turn."""
+        if not turn.code:
+            return await self._answer(turn, self._operators.folder)
+        try:
+            async with self._bundles.folder(turn.code) as folder:
+                return await self._answer(turn, folder)
+        except CodeLacking as problem:
+            raise Unavailable(str(problem)) from None
+
+    async def _answer(self, turn: Turn, folder: OperatorFolder) -> Reply:
         replay = self._sessions.take(turn)
+        if replay is not None and turn.code and not replay.file.startswith(folder.path):
+            self._sessions.evicted.append(replay)  # its modules were removed while it waited
+            replay = None
         while self._sessions.evicted:
             evicted = self._sessions.evicted.pop()
             Deferred.fromCoroutine(self._bounded(evicted, evicted.close, turn.deadline)).addErrback(ignored)
         if replay is None and turn.number:
             return No()
         try:
-            replay = replay or (await self._find(turn)).replay(turn.run, turn.input)
+            replay = replay or (await self._find(turn, folder)).replay(turn.run, turn.input)
         except StepFailed as problem:
             if problem.lack:
                 raise Unavailable(str(problem)) from None
@@ -66,8 +81,8 @@ class Turns:
         self._sessions.keep(turn, replay, turned)
         return Ok((), {name: value for name, value in asdict(turned).items() if value})
 
-    async def _find(self, turn: Turn) -> FlowDefinition:
-        kind = self._operators.folder.known(turn.flow) or await self._operators.find(turn.flow, turn.deadline)
+    async def _find(self, turn: Turn, folder: OperatorFolder) -> FlowDefinition:
+        kind = folder.known(turn.flow) or await self._operators.find(turn.flow, turn.deadline, folder, turn.code)
         definition = getattr(kind, "definition", None)
         if not isinstance(definition, FlowDefinition):
             raise StepFailed("is no longer a flow")

@@ -1,0 +1,74 @@
+"""`dida deploy`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from dida.cli.connection import asks, system
+from dida.cli.output import emit, warn
+from dida.cli.state import CONFIG
+from dida.errors import UserError
+
+if TYPE_CHECKING:
+    from dida.cli.declared import Declared
+    from dida.client.results import DeploymentInfo
+
+
+@click.command()
+@click.argument("folder", required=False, type=click.Path(path_type=Path))
+@click.option("--list", "listing", is_flag=True, help="list the stored versions")
+@click.option("--rollback", is_flag=True, help="return to the previous version")
+@click.option("--clear", is_flag=True, help="return to the workers' own folders and hot reload")
+@asks
+def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url: str | None, form: str) -> None:
+    """Check FOLDER's code and make it current on all workers (verb: deploy).
+
+    Runs that have started keep their version. The queues and schedules in dida.toml are applied too.
+    """
+    if (folder is not None) + listing + rollback + clear != 1:
+        raise UserError("give exactly one of FOLDER, --list, --rollback and --clear")
+    declared = _declared(folder) if folder else None
+    with system(url) as d:
+        if listing:
+            _show(d.deployments(), form)
+            return
+        now = d.deploy(folder) if folder else d.rollback() if rollback else d.clear_deployment()
+        text = (
+            f"{'rolled back to' if rollback else 'deployed'} {now.version} ({now.files} file{'s' * (now.files != 1)})"
+        )
+        emit(
+            form, now, lambda page: [text if now.version else "the workers use their own folders"], [now.version or ""]
+        )
+        for line in declared.apply(d) if declared else ():
+            click.echo(line, err=form != "table")
+
+
+def _declared(folder: Path) -> Declared | None:
+    """Return what the folder's project declares, or else the project around the working directory."""
+    from dida.cli.config import Project, load
+    from dida.cli.declared import Declared
+
+    places = (each / CONFIG for start in (folder.resolve(), Path.cwd()) for each in (start, *start.parents))
+    return next((Declared(load(path, Project)) for path in places if path.is_file()), None)
+
+
+def _show(found: list[DeploymentInfo], form: str) -> None:
+    from dida.console.tables import table
+
+    rows = [["version", "deployed", "files", "bytes", "state"]]
+    for each in found:
+        when = f"{datetime.fromtimestamp(each.deployed).astimezone():%Y-%m-%d %H:%M:%S}"
+        rows.append([each["version"], when, str(each.files), f"{each.bytes:,}", "current" * each.current])
+        if each.warning:
+            warn(f"warning: {each.warning}")
+    emit(
+        form,
+        {"current": next((each.version for each in found if each.current), None), "deployments": found},
+        lambda page: table(rows, page.width, page.paint, right=(2, 3)) if found else ["nothing is deployed"],
+        [each["version"] for each in found],
+        "deployments",
+    )

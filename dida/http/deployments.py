@@ -1,0 +1,51 @@
+"""The routes for deployments."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec import Struct
+
+from dida.client import deployments
+from dida.client.conversation import Call
+from dida.errors import Forbidden
+from dida.http.exchange import Exchange, Response, Route
+from dida.http.idempotency import KEY_HEADER, key_of
+from dida.http.relay import NEEDS_TOKEN
+from dida.wire.deployments import LOOPBACK_ONLY, CodeVersion, Deploy
+from dida.wire.settings import build
+
+
+class NewDeployment(Struct, forbid_unknown_fields=True):
+    """Either the texts of `files` by their paths, or a stored `version`."""
+
+    files: dict[str, str] = {}
+    version: CodeVersion | None = None
+
+
+def _list(request: Exchange) -> Call[Response]:
+    found = yield from deployments.listing(request.talk)
+    return Response(
+        200, {"current": next((each.version for each in found if each.current), None), "deployments": found}
+    )
+
+
+def _change(action: str, request: Exchange) -> Call[Response]:
+    if not request.private:
+        raise Forbidden(LOOPBACK_ONLY)
+    body = request.body or NewDeployment()
+    verb = build(Deploy, action=action, files=body.files, version=body.version, id=key_of(request))
+    try:
+        return Response(200, (yield from deployments.change(request.talk, verb)))
+    except Forbidden as problem:
+        raise Forbidden(LOOPBACK_ONLY if LOOPBACK_ONLY in problem.words else NEEDS_TOKEN) from None
+
+
+_post = partial(Route, "POST", statuses={200: "the current version"}, headers=KEY_HEADER, admin=True)
+
+ROUTES = (
+    Route("GET", "/v1/deployments", "List the stored versions of the code.", _list, statuses={200: "the versions"}),
+    _post("/v1/deployments", "Check code and make it current.", partial(_change, "set"), body=NewDeployment),
+    _post("/v1/deployments/rollback", "Return to the previous version.", partial(_change, "rollback")),
+    _post("/v1/deployments/clear", "Return to the workers' own folders.", partial(_change, "clear")),
+)

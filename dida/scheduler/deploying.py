@@ -1,0 +1,186 @@
+"""The leader's verbs for deployments. A bundle becomes current only after the workers have imported it."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import Any
+
+from attrs import Factory, define
+from msgspec.structs import replace
+from twisted.internet.defer import DeferredList
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from dida import errors
+from dida.chains.messages import HOP_TIMEOUT
+from dida.chains.runs import Runs
+from dida.errors import BadRequest, DidaError, Unavailable
+from dida.ledger.deployments import MAX_UPLOADS
+from dida.metrics import Metric, gauge
+from dida.scheduler.durable import Durable
+from dida.scheduler.election import Election
+from dida.scheduler.presence import ANNOUNCE_EVERY
+from dida.scheduler.workers import Workers
+from dida.wire.bundles import pack, parts_of, version_of
+from dida.wire.deployments import DEPLOY_TIMEOUT, PART, Deploy, Download, Inspect, ListDeployments, Manifest, Upload
+from dida.wire.grammar import structure
+from dida.wire.messages import Error, Ok, Reply, Request, System
+
+COLLECT_EVERY = 10.0
+"""Seconds between two searches for bundles that nothing needs."""
+
+_log = Logger()
+
+
+@define(eq=False)
+class Deploying:
+    """Its methods raise NotLeading unless this scheduler leads."""
+
+    _reactor: Any
+    _election: Election
+    _durable: Durable
+    _workers: Workers
+    _runs: Runs
+    _checking: list[str] = Factory(list)
+    _collected: float = float("-inf")
+    _warned: float = 0.0
+    """The time of the last shadowed edit that a client was told of."""
+
+    async def answer(self, request: Request) -> Reply:
+        """Answer one of the verbs. Raises DidaError."""
+        if isinstance(request, ListDeployments):
+            return Ok((), await self._listing(request.detail))
+        if isinstance(request, Deploy):
+            return await self._deploy(request)
+        assert isinstance(request, Upload | Download)
+        ledger = self._election.ledger()
+        if isinstance(request, Upload):
+            ledger.deployments.upload(request.version, request.index, _decoded(request.data))
+            return await self._durable.hold(ledger, request, Ok())
+        parts = ledger.deployments.parts(request.version)
+        if request.index >= len(parts):
+            raise BadRequest(f"bundle {request.version} is not stored: dida retry moves a run to the current code")
+        return Ok((b64encode(parts[request.index]).decode(),), {"parts": len(parts)})
+
+    async def _listing(self, detail: bool) -> dict[str, Any]:
+        if not await self._election.has_ledger():
+            return {"current": None, "deployments": []}
+        deployments = self._election.ledger().deployments
+        found: dict[str, Any] = {"current": deployments.current or None, "deployments": deployments.listing()}
+        for each in found["deployments"]:
+            if each["current"] and self.notes:
+                each["warning"] = self.notes[0]
+        if detail and deployments.current:
+            found["operators"] = self._runs.catalog.bundles[deployments.current].listing(self._workers.reachable)
+        return found
+
+    async def _deploy(self, request: Deploy) -> Reply:
+        if bool(request.files) + bool(request.version) != (request.action == "set"):
+            raise BadRequest("deploy set takes either files or a version; rollback and clear take neither")
+        deployments = self._election.ledger().deployments
+        manifest, warnings = Manifest(), list[str]()
+        if request.action == "set" and request.id not in deployments.rollout.requests:
+            if len(self._checking) >= MAX_UPLOADS:
+                raise Unavailable("too many deployments are being checked: try again")
+            bundle = pack({name: text.encode() for name, text in request.files.items()}) if request.files else b""
+            request = replace(request, version=(version := request.version or version_of(bundle)))
+            for index, part in enumerate(parts_of(bundle)):
+                deployments.upload(version, index, part)
+            self._checking.append(version)
+            try:
+                deployments.verify(version)
+                manifest, warnings = await self._check(version, min(DEPLOY_TIMEOUT, request.deadline) * 0.9)
+                if not deployments.rollout.history:
+                    await self._let_standbys_notice()
+            except BadRequest:
+                deployments.discard(version)
+                raise
+            finally:
+                self._checking.remove(version)
+        ledger = self._election.ledger()
+        ledger.deployments.change(request, manifest)
+        found = ledger.deployments.describe(current := ledger.deployments.current)
+        if warnings:
+            found["warning"] = "; ".join(warnings)
+        reply = await self._durable.hold(ledger, request, Ok((current,) if current else (), found))
+        _log.info("new runs use {code}", code=f"deployment {current}" if current else "the workers' folders")
+        self._workers.ask_for_operators()
+        return reply
+
+    async def _check(self, version: str, seconds: float) -> tuple[Manifest, list[str]]:
+        """Have every worker import the bundle. Return what it has, and warnings."""
+        await self._workers.ask_for_operators()
+        ids, request = list(self._workers.reachable), Inspect(version, self._election.url, deadline=seconds)
+        asked = [self._workers[id].link.ask(request, seconds) for id in ids]
+        manifests, warnings = [], []
+        refusals: dict[str, list[str]] = {}
+        for id, (_, reply) in zip(ids, await DeferredList(asked, consumeErrors=True), strict=True):
+            if isinstance(reply, Ok):
+                manifests.append(structure(reply.object, Manifest))
+            elif isinstance(reply, Error) and reply.code == errors.UNKNOWN_VERB:
+                warnings.append(f"{id} is too old for deployments and gets no runs: upgrade it")
+            elif isinstance(reply, Error) and reply.code != errors.UNAVAILABLE:
+                refusals.setdefault(" ".join(reply.words), []).append(id)
+            else:
+                warnings.append(f"{id} could not check the code: see its log")
+        if refusals:
+            reasons = (f"on {', '.join(workers)}: {why}" for why, workers in list(refusals.items())[:5])
+            raise BadRequest(f"nothing was deployed; {'; '.join(reasons)}")
+        if not manifests:
+            raise Unavailable(f"no worker can check the code: {'; '.join(warnings) or 'start one first'}")
+        details = {name: detail for each in manifests for name, detail in each.details.items()}
+        return replace(manifests[0], details=details), warnings
+
+    async def _let_standbys_notice(self) -> None:
+        """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""
+        storage = self._election.storage
+        for member in storage.replicas.living[:1]:
+            with suppress(DidaError):
+                reply = await storage.link(member).ask(System(), HOP_TIMEOUT)
+                if len(reply.object.get("schedulers", ())) < 2:
+                    return
+        await deferLater(self._reactor, max(0.0, self._runs.began + 1.5 * ANNOUNCE_EVERY - self._reactor.seconds()))
+
+    def _newest_edit(self) -> tuple[float, str]:
+        edits = [each.edit for each in self._workers if each.there and each.edit[0] > self._runs.catalog.deployed]
+        return max(edits) if edits and self._runs.catalog.current else (0.0, "")
+
+    @property
+    def notes(self) -> list[str]:
+        """The warning about an edit in a worker's folder that the deployment shadows, if there is one."""
+        return [text] if (text := self._newest_edit()[1]) else []
+
+    def with_warning(self, started: Any) -> Any:
+        """Add that warning to the reply to the first run after each edit."""
+        time, text = self._newest_edit()
+        if time <= self._warned or "warning" in started.object:
+            return started
+        self._warned = time
+        return Ok(started.words, {**started.object, "warning": text})
+
+    def tick(self, now: float) -> None:
+        """Drop unused bundles, once the workers have reported the plain runs of earlier leaders."""
+        ledger = self._election.state.ledger
+        if ledger is not None and self._workers.all_reported and now >= self._collected + COLLECT_EVERY:
+            self._collected = now
+            ledger.deployments.collect(chain(self._checking, (run.code for run in self._runs.open)))
+
+    def metrics(self) -> Iterator[Metric]:
+        """Return the metrics of the deployments."""
+        if (ledger := self._election.state.ledger) is not None:
+            stored = ledger.deployments.listing()
+            versions = [({"version": each["version"]}, float(each["current"])) for each in stored]
+            yield Metric(
+                "deployment_current", "1 for the current version of the code, 0 for other stored ones.", versions
+            )
+            yield gauge("deployment_bytes", "Size of all stored bundles.", sum(each["bytes"] for each in stored))
+
+
+def _decoded(text: str) -> bytes:
+    with suppress(ValueError):
+        if len(data := b64decode(text, validate=True)) <= PART:
+            return data
+    raise BadRequest(f"DATA must be at most {PART} bytes, in base64")

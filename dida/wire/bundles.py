@@ -1,0 +1,69 @@
+"""A bundle: the files of one deployment as a ZIP archive, whose hash is its version."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from hashlib import sha256
+from io import BytesIO
+from pathlib import PurePosixPath
+from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
+
+from dida.errors import BadRequest
+from dida.wire.deployments import MAX_BUNDLE, PART
+
+MAX_UNPACKED = 50 * 2**20
+MAX_FILES = 5000
+
+
+def version_of(bundle: bytes) -> str:
+    """Return the first 16 hex digits of the bundle's SHA-256."""
+    return sha256(bundle).hexdigest()[:16]
+
+
+def parts_of(bundle: bytes) -> list[bytes]:
+    """Cut a bundle into the parts in which it is sent and stored."""
+    return [bundle[start : start + PART] for start in range(0, len(bundle), PART)]
+
+
+def check_sizes(sizes: Mapping[str, int], packed: int = 0) -> None:
+    """Raise BadRequest if files of these sizes, which compress to `packed` bytes, do not fit a bundle."""
+    if len(sizes) > MAX_FILES:
+        raise BadRequest(f"the bundle is too large (the limit is {MAX_FILES} files): deploy only the operators' folder")
+    if packed > MAX_BUNDLE or sum(sizes.values()) > MAX_UNPACKED:
+        raise BadRequest(
+            f"the bundle is too large (the limit is {MAX_BUNDLE >> 20} MiB compressed, {MAX_UNPACKED >> 20} MiB"
+            f" unpacked): move big files such as {max(sizes, key=sizes.__getitem__)} out of the folder"
+        )
+
+
+def _check_name(name: str) -> None:
+    if len(name) > 1000 or not name.isprintable() or "\\" in name or {"", ".", ".."} & set(name.split("/")):
+        raise BadRequest(f"invalid file name {name[:200]!r}: use a printable, relative path inside the bundle")
+
+
+def pack(files: Mapping[str, bytes]) -> bytes:
+    """Return the bundle of these files; their order and times do not matter. Raises BadRequest."""
+    with ZipFile(buffer := BytesIO(), "w") as archive:
+        for name, content in sorted(files.items()):
+            _check_name(name)
+            archive.writestr(ZipInfo(name), content, ZIP_DEFLATED)
+    check_sizes({name: len(content) for name, content in files.items()}, buffer.tell())
+    return buffer.getvalue()
+
+
+def unpack(bundle: bytes) -> dict[str, bytes]:
+    """Return a bundle's files, with names that are safe to join to a directory. Raises BadRequest."""
+    try:
+        with ZipFile(BytesIO(bundle)) as archive:
+            entries = {each.filename: each for each in archive.infolist() if not each.filename.endswith("/")}
+            check_sizes({name: each.file_size for name, each in entries.items()})
+            for name, each in entries.items():
+                _check_name(name)
+                if each.compress_type not in (ZIP_STORED, ZIP_DEFLATED):  # others decompress without a bound
+                    raise BadZipFile(f"{name} is not compressed with deflate")
+                if any(str(parent) in entries for parent in PurePosixPath(name).parents):
+                    raise BadZipFile(f"{name} is inside another file")
+            return {name: archive.open(each).read(each.file_size) for name, each in entries.items()}
+    except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as problem:
+        raise BadRequest(f"the bundle is not a valid ZIP archive ({problem}): make it with dida deploy") from None

@@ -1,0 +1,84 @@
+"""The verbs that deploy code. The format of a bundle is in `dida.wire.bundles`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar, Literal
+
+from msgspec import Meta, Struct
+
+from dida.permissions import Permission
+from dida.wire.messages import Request
+from dida.wire.runs import ClientId
+
+MAX_BUNDLE = 10 * 2**20
+PART = 64 * 1024
+"""The most bytes of one part of a bundle."""
+MAX_PARTS = MAX_BUNDLE // PART
+DEPLOY_TIMEOUT = 90.0
+"""Seconds for the workers to fetch and import a bundle."""
+LOOPBACK_ONLY = "without TLS, code can be deployed over loopback only: connect to localhost, or set up TLS (dida ca)"
+
+CodeVersion = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}$(?!\n)", description="16 hex digits")]
+PartIndex = Annotated[int, Meta(ge=0, lt=MAX_PARTS)]
+
+
+class Manifest(Struct, frozen=True, omit_defaults=True):
+    """What a worker has found in a bundle. The dictionaries are by operator name."""
+
+    operators: dict[str, str] = {}
+    """With their files."""
+    classes: tuple[str, ...] = ()
+    """Other classes, which may be operators."""
+    flows: tuple[str, ...] = ()
+    engines: dict[str, str] = {}
+    hints: dict[str, str] = {}
+    details: dict[str, dict[str, Any]] = {}
+    files: int = 0
+
+
+class Upload(Request, frozen=True):
+    usage: ClassVar[str] = "upload VERSION INDEX DATA"
+    about: ClassVar[str] = "store one part of a bundle for deploy: up to 64 KiB, in base64"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    of_connection: ClassVar[bool] = True
+    version: CodeVersion
+    index: PartIndex
+    data: str
+
+
+class Deploy(Request, frozen=True):
+    usage: ClassVar[str] = "deploy ACTION"
+    about: ClassVar[str] = "set {version, or files: {NAME: TEXT}}, rollback or clear the code of all workers"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    of_connection: ClassVar[bool] = True
+    action: Literal["set", "rollback", "clear"]
+    version: CodeVersion | None = None
+    files: dict[str, str] = {}
+    id: ClientId = ""
+    """Makes the request safe to repeat."""
+
+
+class ListDeployments(Request, frozen=True):
+    usage: ClassVar[str] = "deployments"
+    about: ClassVar[str] = "the stored versions of the code, newest first; {detail: true}: the current operators"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    detail: bool = False
+
+
+class Download(Request, frozen=True):
+    usage: ClassVar[str] = "download VERSION INDEX"
+    about: ClassVar[str] = "from a worker: one part of a bundle, in base64, and the number of {parts}"
+    permission: ClassVar[Permission] = Permission.NODE
+    version: CodeVersion
+    index: PartIndex
+
+
+class Inspect(Request, frozen=True):
+    usage: ClassVar[str] = "inspect VERSION URL"
+    about: ClassVar[str] = "from the scheduler at URL: download a bundle, import it, and list its operators"
+    permission: ClassVar[Permission] = Permission.NODE
+    version: CodeVersion
+    url: str
+
+
+DEPLOYMENT = (Upload, Deploy, ListDeployments, Download)
