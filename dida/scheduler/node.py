@@ -199,10 +199,10 @@ class SchedulerNode(NodeCommands):
 
     # --- verbs for clients ----------------------------------------------------------------------
 
-    def cmd_run(self, request: Run) -> Any:
+    def cmd_run(self, request: Run) -> Answer:
         return self._router.route(request, self._run)
 
-    def _run(self, request: Run) -> Answer:
+    def _run(self, request: Run) -> Any:
         if self.election.unsure:
             return Deferred.fromCoroutine(self.election.probe()).addCallback(lambda _: self._admit(request))
         return self._admit(request)
