@@ -7,7 +7,7 @@ import signal
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -17,12 +17,16 @@ from dida.cli.state import FOLDER, STOP_ERRORS, read_state, running_pid
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.protocols.clock import monotonic, sleep
 
+if TYPE_CHECKING:
+    from dida.client.sync import Client
+
 STOP_TIMEOUT = 120.0
 """Seconds for a system to stop: longer than its nodes and its PCS may take, one after the other."""
 QUERY_TIMEOUT = 3.0
 """Seconds for the scheduler to list its runs."""
 MAX_LISTED = 20
 """Interrupted runs that are named; the rest are counted."""
+MAX_COUNTED = 10_000
 DISCARDED = "this system was memory-only: its records and runs are discarded"
 
 
@@ -61,23 +65,39 @@ def down(wait: float) -> None:
 
 
 def _wait_for_runs(seconds: float) -> list[dict[str, Any]]:
-    """Wait until no run is unfinished, or the time is up; return those that remain."""
+    """Wait until no run is active, or the time is up; return the unfinished ones."""
     from dida.wire.runs import ListRuns
 
     give_up = monotonic() + seconds
     with system(None, deadline=max(QUERY_TIMEOUT, min(seconds, 30.0))) as client:
-        any_run = ListRuns(state="going on", limit=1)
-        if seconds and client.runs(any_run)["runs"]:
+        if seconds and _is_busy(client):
             warn(f"waiting up to {seconds:g} s for runs to finish")
-            while monotonic() < give_up and client.runs(any_run)["runs"]:
+            while monotonic() < give_up and _is_busy(client):
                 sleep(0.2)
         runs: list[dict[str, Any]] = []
         cursor: str | None = ""
-        while cursor is not None:
+        while cursor is not None and len(runs) < MAX_COUNTED:
             page = client.runs(ListRuns(state="going on", from_=cursor))
             runs += page["runs"]
             cursor = page.get("next")
         return runs
+
+
+def _is_busy(client: Client) -> bool:
+    """Return False if all unfinished runs wait for a time, a signal, a retry or a paused queue."""
+    from dida.wire.runs import ListRuns
+
+    for _ in range(3):  # between two steps, a flow looks idle for a moment
+        runs = client.runs(ListRuns(state="going on", limit=200)).runs
+        if not runs:
+            break
+        runs += client.runs(ListRuns(phase="running", limit=200)).runs
+        if any(not run.queue for run in runs):
+            return True
+        if any(queue.running or (queue.oldest_wait and not queue.paused) for queue in client.queues()):
+            return True
+        sleep(0.1)
+    return False
 
 
 def _report(runs: list[dict[str, Any]], memory_only: bool | None) -> None:
@@ -86,7 +106,8 @@ def _report(runs: list[dict[str, Any]], memory_only: bool | None) -> None:
     if not runs:
         return
     fate = {True: ", which will be lost", False: ", which will resume at the next dida up", None: ""}[memory_only]
-    click.echo(f"interrupting {counted(len(runs), 'run')}{fate} (--wait SECONDS lets runs finish):")
+    count = "at least " * (len(runs) >= MAX_COUNTED) + counted(len(runs), "run")
+    click.echo(f"interrupting {count}{fate} (--wait SECONDS lets runs finish):")
     for run in runs[::-1][:MAX_LISTED]:
         click.echo(f"  {run['run']}  {' '.join(run['operators'])}")
     if len(runs) > MAX_LISTED:
