@@ -24,7 +24,7 @@ COMMANDS = {
     "local": ("up", "check", "play"),
     "down": ("down",),
     "deploy": ("deploy",),
-    "runs": ("run", "map", "runs", "show", "cancel"),
+    "runs": ("run", "map", "runs", "show", "cancel", "signal"),
     "retry": ("retry",),
     "queues": ("queue", "schedule"),
     "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),

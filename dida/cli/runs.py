@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +13,7 @@ import click
 from dida.cli.connection import F, asks, system
 from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
-from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError
+from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError, NoSuchRun
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -78,13 +78,24 @@ def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], 
     return Application.parse(read_input(find_file(app, ()), MAX_INPUT), app).operators, Path(app).name
 
 
-def _report(outcome: Outcome, page: Page) -> list[str]:
+def _report(outcome: Outcome, tree: Mapping[str, Any], page: Page) -> list[str]:
+    from dida.console.flow_tree import tree_lines
     from dida.console.run_report import Outcome as Shown
     from dida.console.run_report import run_report
+    from dida.console.style import cut
+    from dida.console.tables import printable
     from dida.wire.grammar import structure
 
     text = outcome.output or outcome.reason
-    return run_report(outcome.state, text, structure(outcome.members, Shown), page.width)
+    lines = run_report(outcome.state, text, structure(outcome.members, Shown), page.width)
+    return lines + [cut(printable(line), page.width) for line in tree_lines(tree)]
+
+
+def _children(d: Client, run: str, **page: Any) -> Mapping[str, Any]:
+    try:
+        return d.find(run).children(**page)
+    except NoSuchRun:  # a finished child flow was dropped meanwhile
+        return {}
 
 
 @click.command(cls=TakesNumbers)
@@ -140,7 +151,7 @@ def follow(run: Run, detach: bool, timeout: float | None, form: str) -> None:
     if outcome.reason:
         if form in ("json", "ndjson"):
             emit(form, outcome.shown, lambda page: [])
-        warn(f"run {outcome.id} {'is' if outcome.shown['phase'] == 'parked' else 'failed:'} {outcome.reason}")
+        warn(f"run {outcome.id} {'is' if outcome.shown['state'] == 'going on' else 'failed:'} {outcome.reason}")
         sys.exit(FAILED)
     emit(form, outcome.shown, lambda page: [displayed(outcome.output)], [outcome.output])
 
@@ -306,8 +317,12 @@ def emit_runs(form: str, found: Mapping[str, Any]) -> None:
 @click.option("--wait", type=click.FloatRange(0), default=0.0, help="seconds to wait for it to finish (default 0)")
 @asks
 def show(run: str, wait: float, url: str | None, form: str) -> None:
-    """Show a run's steps, records and output (verb: result)."""
+    """Show a run's steps, records and output (verb: result).
+
+    A flow is shown as a tree, with what it is waiting for.
+    """
     from dida.client.outcomes import Outcome
+    from dida.console.flow_tree import load_tree
 
     with system(url) as d:
         try:
@@ -316,7 +331,8 @@ def show(run: str, wait: float, url: str | None, form: str) -> None:
             if "state" not in problem.object:
                 raise
             outcome = Outcome(problem.object["run"], problem.object["state"], "", "", problem.object)  # it goes on
-    emit(form, outcome.shown, lambda page: _report(outcome, page), [outcome.output])
+        tree = load_tree(outcome.id, partial(_children, d)) if outcome.members.get("flow") else {}
+    emit(form, outcome.shown | tree, lambda page: _report(outcome, tree, page), [outcome.output])
     if wait and outcome.shown["state"] == "going on":
         sys.exit(STATUS[TIMED_OUT][1])
 
@@ -348,3 +364,20 @@ def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
     emit(form, {"cancelled": done}, lambda page: lines, [run for run, ended in done.items() if ended])
     if unknown:
         raise DidaError(NO_SUCH_RUN, ", ".join(problem.words[0] for problem in unknown), *unknown[0].words[1:])
+
+
+@click.command(cls=TakesNumbers)
+@click.argument("run")
+@click.argument("name")
+@click.argument("value", default="null")
+@click.option("--key", "--idempotency-key", "key", help="idempotency key: repeating the command sends no second signal")
+@asks
+def signal(run: str, name: str, value: str, key: str | None, url: str | None, form: str) -> None:
+    """Send a signal to a flow (verb: signal).
+
+    VALUE is JSON or text, `-` for standard input, or `@FILE`.
+    """
+    with system(url) as d:
+        run = _whole(d, run)
+        d.find(run).signal(name, argument_text(value), key=key)
+    emit(form, {"run": run, "signal": name}, lambda page: [f"sent {name} to run {run}"], [run])

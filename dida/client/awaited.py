@@ -17,7 +17,7 @@ from dida.client.conversation import Call, Conversation, Operator
 from dida.client.deployments import CodeDeployment
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
-from dida.client.results import NodeInfo, OperatorInfo, RunPage, RunStatus, WorkerInfo
+from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
 from dida.client.streams import Map, Watch
 from dida.errors import DidaError
 from dida.functions.state import AsyncState
@@ -103,6 +103,14 @@ class Run(Generic[R]):
     def cancel(self) -> Awaitable[bool]:
         """Cancel the run; return False if it had ended before."""
         return self._drive(self._talk.cancel(self.id))
+
+    def signal(self, name: str, value: Any = None, *, key: str | None = None) -> Awaitable[None]:
+        """Send a value to a flow; `key` is an idempotency key. Raises `BadRequest` if the flow cannot take it."""
+        return self._drive(calls.signal(self._talk, self.id, name, value, key))
+
+    def children(self, start: int = 0, limit: int = 100, phase: Phase | None = None) -> Awaitable[ChildPage]:
+        """Return a page of a flow's calls, waits and compensations."""
+        return self._drive(calls.children(self._talk, self.id, start, limit, phase))
 
     def retry(self, fresh: bool = False) -> Awaitable[Run[R]]:
         """Continue a failed, cancelled or parked run, and return it. `fresh` ignores what was recorded."""

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict
 
 from dida.client.conversation import DURABLE_OPTIONS, LOOK, Call, Conversation
 from dida.client.outcomes import Started
-from dida.client.results import RunStatus
-from dida.functions.encoding import codec
-from dida.wire.durable import Retry
+from dida.client.results import ChildPage, Phase, RunStatus
+from dida.functions.encoding import codec, encode
+from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.runs import Run
 from dida.wire.settings import Duration, build
 
@@ -101,3 +101,14 @@ def retry(talk: Conversation, run: Started, fresh: bool, handle: R) -> Call[R]:
     reply = yield from talk.ask_leader(build(Retry, run=run.id, fresh=fresh))
     run.id, run.outcome, run.request = reply.words[0], None, None
     return handle
+
+
+def signal(talk: Conversation, run: str, name: str, value: Any, key: str | None) -> Call[None]:
+    """Send a signal to a flow."""
+    yield from talk.ask_leader(build(Signal, run=run, name=name, value=encode(value, f"signal {name}"), id=key))
+
+
+def children(talk: Conversation, run: str, start: int, limit: int, phase: Phase | None) -> Call[ChildPage]:
+    """Return a page of a flow's children."""
+    reply = yield from talk.ask_leader(build(Tree, run=run, limit=limit, phase=phase, **{"from": start}))
+    return ChildPage((name, value) for name, value in reply.object.items() if name != "leader")

@@ -41,6 +41,7 @@ from dida.placement import Shards
 from dida.records import Change, Page
 from dida.timestamps import Timestamp
 from dida.wire.deployments import ListDeployments
+from dida.wire.durable import Tree
 from dida.wire.grammar import structure
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
@@ -112,10 +113,6 @@ class Nodes(Struct, eq=False):
     schedulers: list[Address] = []
     others: dict[str, dict[str, str]] = {}
     """Role to the ids and URLs of all but the storage nodes."""
-
-
-def _parked(status: Mapping[str, Any]) -> str:
-    return f"parked: {status.get('reason') or status.get('waiting_for')}"
 
 
 class Conversation:
@@ -371,8 +368,8 @@ class Conversation:
                     run.id, dropped = again.id, again.repeated
                 elif problem.code not in (errors.TIMED_OUT, errors.UNAVAILABLE):
                     raise
-                elif problem.object.get("phase") == "parked" and not self.options.get("wait_parked", True):
-                    return Outcome(run.id, "failed", "", _parked(problem.object), problem.object)
+                elif not self.options.get("wait_parked", True) and (why := (yield from self._parked(problem.object))):
+                    return Outcome(run.id, "failed", "", why, problem.object)
                 elif self._now() >= ends:
                     if "state" not in problem.object:
                         if (tries := tries + 1) < len(self.nodes.schedulers):
@@ -385,6 +382,17 @@ class Conversation:
                     if "state" not in problem.object:
                         yield next(pauses)
         return run.outcome
+
+    def _parked(self, status: Mapping[str, Any]) -> Call[str]:
+        """Return why a flow, or one of its children, needs a retry; empty if none does."""
+        if status.get("phase") == "parked":
+            return f"parked: {status['reason']}"
+        if status.get("flow"):
+            with suppress(DidaError):  # the wait goes on, and reports an outage itself
+                reply = yield from self.ask_leader(Tree(status["run"], limit=1, phase="parked"))
+                for child in reply.object["children"]:
+                    return f"waiting for run {child['run']}, which is parked: {child.get('reason')}"
+        return ""
 
     def progress(self, run: str, wait: float) -> Call[Mapping[str, Any]]:
         """Return the state of a run, with its steps so far and its outcome; wait so long for its end."""

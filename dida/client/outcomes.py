@@ -11,7 +11,7 @@ from dida import errors
 from dida.client.results import StepInfo
 from dida.errors import DidaError, Unavailable, Unreachable
 from dida.functions.encoding import Codec
-from dida.wire.runs import Run, final_phase
+from dida.wire.runs import GOING_ON, Run, final_phase
 
 
 class Outcome(Struct, frozen=True, weakref=True):
@@ -41,7 +41,7 @@ class Outcome(Struct, frozen=True, weakref=True):
         """The outcome as a JSON-compatible dictionary."""
         text = {"output": self.output} if not self.reason else {"reason": self.reason}
         rest = {name: value for name, value in self.members.items() if name not in ("run", "after")}
-        phase = "parked" if rest.get("phase") == "parked" else final_phase(self.state, self.reason)
+        phase = rest["phase"] if rest.get("state") == GOING_ON else final_phase(self.state, self.reason)
         return {"run": self.id, "state": self.state, **text, **rest, "phase": phase}
 
 

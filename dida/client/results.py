@@ -72,6 +72,15 @@ class RunPage(_Members):
     dropped: int
 
 
+class ChildPage(_Members):
+    """A flow's calls, waits and compensations, oldest first. `counts` are by phase; `next` starts the next page."""
+
+    children: list[dict[str, Any]]
+    total: int
+    counts: dict[str, int]
+    next: int | None
+
+
 class QueueInfo(_Members):
     """A queue. A limit that is not set is None; `rate` is per second, and `oldest_wait` in seconds."""
 

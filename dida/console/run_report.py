@@ -37,6 +37,9 @@ class Outcome:
     priority: int = 0
     schedule: str = ""
     waiting_for: str = ""
+    parent: str = ""
+    reason: str = ""
+    flow: bool = False
 
 
 def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDTH) -> list[str]:
@@ -49,6 +52,10 @@ def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDT
         more = {"key": outcome.queue_key, "priority": outcome.priority, "schedule": outcome.schedule}
         details = (f"{name} {value}" for name, value in more.items() if value)
         lines += _paragraph("queue", ", ".join([outcome.queue, *details]), width)
+    if outcome.parent:
+        lines += _paragraph("parent", outcome.parent, width)
+    if outcome.reason not in outcome.waiting_for:
+        lines += _paragraph("reason", outcome.reason, width)
     if outcome.waiting_for:
         lines += _paragraph("waiting", f"for {outcome.waiting_for}", width)
     if ended:
@@ -59,6 +66,8 @@ def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDT
     if outcome.rounds:
         times = "once" if outcome.rounds == 1 else f"{outcome.rounds} times"
         lines += _paragraph("went back", f"{times}, because updates were lost with a storage node", width)
+    if outcome.flow and not outcome.steps:
+        return lines
     if not outcome.steps:
         return [*lines, "  no step has succeeded" if ended else "  no step has ended yet"]
     first = outcome.steps[0].start

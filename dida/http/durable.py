@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
+from dida.client import calls
 from dida.client.conversation import Call
 from dida.errors import FORBIDDEN, Forbidden
 from dida.http.exchange import Exchange, Response, Route, problem_response
@@ -15,7 +16,7 @@ from dida.http.idempotency import KEY_HEADER, key_of
 from dida.http.relay import NEEDS_TOKEN
 from dida.wire.durable import ChangeQueue, ChangeSchedule, Limit, ListQueues, ListSchedules, Retry
 from dida.wire.messages import Ok, Request
-from dida.wire.runs import ClientId, Deadline, Delay, Operators, Priority
+from dida.wire.runs import ClientId, Deadline, Delay, Operators, Phase, Priority
 from dida.wire.settings import build
 
 
@@ -48,6 +49,18 @@ class RetryOptions(Struct, forbid_unknown_fields=True):
     fresh: bool = False
 
 
+class SignalValue(Struct):
+    """Any JSON value; a string is passed on as text. A body that has another shape is itself the value."""
+
+    value: Any = None
+
+
+class ChildrenQuery(Struct, forbid_unknown_fields=True):
+    phase: Phase | None = None
+    limit: Annotated[int, Meta(ge=1, le=500)] = 100
+    cursor: Annotated[int, Meta(ge=0, le=10**9)] = 0
+
+
 def _response(reply: Ok, **members: object) -> Response:
     return Response(200, members | {name: value for name, value in reply.object.items() if name != "leader"})
 
@@ -71,6 +84,20 @@ def _retry(request: Exchange) -> Call[Response]:
     return _response(reply, run=reply.words[0])
 
 
+def _signal(request: Exchange) -> Call[Response]:
+    run, name = request.words
+    yield from calls.signal(request.talk, run, name, request.body.value, key_of(request))
+    return Response(200, {"run": run, "signal": name})
+
+
+def _children(request: Exchange) -> Call[Response]:
+    query = request.query
+    page = yield from calls.children(request.talk, request.words[0], query.cursor, query.limit, query.phase)
+    if "next" in page:
+        page["cursor"] = str(page.pop("next"))
+    return Response(200, page)
+
+
 def _admin(line: str, kind: type[Request], action: str, about: str, body: type[Struct] | None = None) -> Route:
     method, path = line.split()
     return Route(method, path, about, partial(_change, kind, action), body=body, statuses={200: "done"}, admin=True)
@@ -86,6 +113,25 @@ ROUTES = (
         optional_body=True,
         statuses={200: "the run is queued again"},
         headers=KEY_HEADER,
+    ),
+    Route(
+        "POST",
+        "/v1/runs/*/signals/*",
+        'Send a signal to a flow: `{"value": true}`, or just `true`.',
+        _signal,
+        body=SignalValue,
+        optional_body=True,
+        bare_value=True,
+        statuses={200: "the signal is stored"},
+        headers=KEY_HEADER,
+    ),
+    Route(
+        "GET",
+        "/v1/runs/*/children",
+        "A flow's calls, waits and compensations, oldest first.",
+        _children,
+        ChildrenQuery,
+        statuses={200: "a page of children"},
     ),
     Route("GET", "/v1/queues", "List queues.", partial(_list, ListQueues()), statuses={200: "the queues"}),
     _admin("PUT /v1/queues/*", ChangeQueue, "set", "Create a queue, or change its limits.", QueueSettings),

@@ -84,6 +84,8 @@ class Route:
     admin: bool = False
     optional_body: bool = False
     """True if an empty body counts as `{}`."""
+    bare_value: bool = False
+    """True if a body `X` may stand for `{"value": X}`."""
 
     @property
     def template(self) -> str:

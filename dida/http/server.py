@@ -389,6 +389,8 @@ class _Api(Resource):
             if headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
                 return problem_response(415, "bad-request", f"the body must be JSON: set Content-Type: {JSON}")
             body = _json(content)
+            if route.bare_value and not (isinstance(body, dict) and body.keys() == {"value"}):
+                body = {"value": body}
         asked = Exchange(
             talk,
             words,

@@ -130,6 +130,8 @@ class Cluster:
             node.looked.happen()
             node.settled.happen()
             self.nodes.take_up(node)
+            if not each.answers:
+                self.nodes.avoid(each.address)
             self._known_to_scheduler.add(node.id)
 
     # --- starting -------------------------------------------------------------------------------

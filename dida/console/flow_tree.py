@@ -1,0 +1,57 @@
+"""A flow as a tree, of bounded size however many children it has."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Any
+
+from dida.chains.records import short_id
+
+PER_FLOW = 30
+"""The most children shown for one flow."""
+MAX_FLOWS = 20
+"""The most flows that are expanded."""
+NOTABLE = ("parked", "failed", "compensating", "running", "waiting", "queued")
+"""The phases that are shown in preference to others."""
+
+Fetch = Callable[..., Mapping[str, Any]]
+"""Returns a page of children for `(run, limit=, phase=)`."""
+
+
+def load_tree(run: str, fetch: Fetch) -> dict[str, Any]:
+    """Return a flow's `children`, `total` and `counts`. Child flows get the same members, breadth first."""
+    flows: list[dict[str, Any]] = [{"run": run}]
+    for flow in flows:
+        page = fetch(flow["run"], limit=PER_FLOW)
+        found = []
+        for phase in NOTABLE if page.get("next") else ():
+            if page["counts"].get(phase):
+                found += fetch(flow["run"], limit=PER_FLOW // len(NOTABLE), phase=phase).get("children", ())
+        chosen = list({each["number"]: each for each in (*found, *page.get("children", ()))}.values())[:PER_FLOW]
+        flow.update(page, children=sorted(chosen, key=lambda each: each["number"]))
+        flow.pop("next", None)
+        flows += [each for each in chosen if each.get("flow")][: MAX_FLOWS - len(flows)]
+    return flows[0]
+
+
+def tree_lines(flow: Mapping[str, Any], indent: str = "  ") -> Iterator[str]:
+    """Draw what `load_tree` has returned."""
+    children = flow.get("children", ())
+    hidden = flow.get("total", 0) - len(children)
+    for child in children:
+        last = child is children[-1] and hidden <= 0
+        yield f"{indent}{'└─' if last else '├─'} {_described(child)}"
+        yield from tree_lines(child, indent + ("   " if last else "│  "))
+    if hidden > 0:
+        counts = ", ".join(f"{count} {phase}" for phase, count in flow["counts"].items())
+        yield f"{indent}└─ … {hidden} more ({flow['total']} in all: {counts})"
+
+
+def _described(child: Mapping[str, Any]) -> str:
+    name = child["name"] if child["kind"] == "call" else f"{child['kind']} {child['name']}".strip()
+    parts = [name, child["phase"], short_id(child["run"]) if "run" in child else "", child.get("input")]
+    if child["phase"] == "waiting" and "until" in child:
+        parts.append(f"until {datetime.fromtimestamp(child['until'], UTC).isoformat(timespec='seconds')}")
+    parts.append(f"-> {child['output']}" if "output" in child else child.get("reason"))
+    return "  ".join(filter(None, parts))
