@@ -22,7 +22,7 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-SCENARIOS := smoke torture partition hosts chains orders bank upgrade disks blackouts stops rolling clocks endurance soak runs
+SCENARIOS := smoke torture partition hosts chains orders failover bank upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
@@ -97,6 +97,7 @@ chaos:
 	$(say) "hosts" "isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)"
 	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
 	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
+	$(say) "failover" "5,000 durable runs, queue limits and a schedule while schedulers and all nodes fail"
 	$(say) "bank" "transfer among 10 accounts while the coordinator, workers and all nodes are killed"
 	$(say) "upgrade" "upgrade the previous release node by node under load (needs the git history)"
 	$(say) "disks" "restart from disk, and run with corrupt, slow, full or missing disks"
@@ -179,6 +180,9 @@ ray:
 ROUNDS ?= 50
 orders: $(READY)
 	@DIDA_ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/system/test_orders.py
+
+failover: $(READY)
+	@DURABLE_RUNS=5000 $(BIN)/pytest -m system tests/system/test_failover.py
 
 bank: $(READY)
 	@$(BIN)/python -m tools.bank crashes

@@ -3,6 +3,7 @@
 import pytest
 
 from dida.cli.config import Project, load, node_options
+from dida.cli.declared import Declared
 from dida.errors import UserError
 
 
@@ -30,9 +31,21 @@ def test_node_options(tmp_path, encoding):
         (b'[worker]\ndebug = "no"', "expected true or false"),
         (b'[storage]\ndata = "d"', "move it above the first table"),
         (b'[storage]\nid = "s"', "set by dida up"),
+        (b'scheduler-nodes = 2\n[storage]\nmembership = "available"', 'a standby needs membership = "majority"'),
+        (b"[queues.q]\nperkey = 1", "did you mean per-key"),
+        (b"[queues]\nrate = 1", "rate is not a table"),
+        (b'[queues.q]\nrate = "fast"', r"\[queues.q\]: invalid rate 'fast'"),
+        (b'[schedules.s]\noperators = "a b"', "either cron or every"),
+        (b'[schedules.s]\noperators = "a"\ncron = "61 * * * *"', "invalid cron"),
+        (b'[schedules.s]\ncatch_up = "some"', "choose from all, last, none"),
     ],
 )
 def test_mistakes(tmp_path, text, message):
     (tmp_path / "f").write_bytes(text)
     with pytest.raises(UserError, match=message):
-        node_options(load(tmp_path / "f", Project), "f")
+        check(load(tmp_path / "f", Project))
+
+
+def check(project):
+    node_options(project, "f")
+    Declared(project)

@@ -144,6 +144,13 @@ def test_monitoring_asks_for_metrics_that_exist(targets: dict[str, str]) -> None
     assert named == {parts.sub("", name) for name in there if name.startswith("dida_")} | by_options
 
 
+def test_a_plain_system_sends_nothing_to_the_ledger(targets):
+    texts = "".join(get(where)[1] for where in targets.values())
+    verbs = set(re.findall(r'verb="([^"]+)"', texts))
+    assert "run" in verbs and not [verb for verb in verbs if "ledger" in verb.lower()]
+    assert "dida_leader" not in texts
+
+
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool: it comes with Prometheus")
 def test_alerts_fire(targets: dict[str, str]) -> None:
     """Prometheus' own tool agrees with the rules, with their tests, and with what nodes send."""

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -13,7 +14,8 @@ from click.testing import CliRunner
 import dida
 from dida.cli.main import main
 from tests.system.test_protected_gateway import System
-from tools.harness.nodes import until
+from tests.system.test_up import dida as run_dida
+from tools.harness.nodes import ROOT, until
 from tools.harness.secured import SECURED
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(SECURED, reason="these have their own certificates")]
@@ -54,6 +56,20 @@ def read(path: str) -> str:
 def count_and_read(ctx: dida.Context, path: str) -> str:
     count(ctx, path + "-other" * Path(path + "-diverge").exists())
     return read(path)
+
+@dida.flow
+async def approve(flow: dida.Flow, size: int) -> list[int]:
+    await flow.map(echo, map(str, range(size)), concurrency=50)
+    return [await flow.signal("go", int) for _ in range(4)]
+
+@dida.flow
+async def fickle(flow: dida.Flow, path: str) -> None:
+    await flow.call(echo, Path(path).read_text())
+    await flow.call(read, path + "-missing")
+
+@dida.flow
+async def outer(flow: dida.Flow, size: int) -> None:
+    await flow.call(approve, size)
 """
 
 
@@ -68,7 +84,8 @@ def system(tmp_path_factory):
         found = System(folder)
         patch.setenv("DIDA_TLS", str(folder / ".dida/tls/me.pem"))
         yield found
-    found.dida("down")
+    code, text = run_dida(folder, "down", "--wait", "5")
+    assert code == 0 and "waiting up to" not in text, "paused queues and idle flows must not hold up the shutdown"
 
 
 def cli(line, *more, status=0, input=None):
@@ -165,6 +182,44 @@ def test_bulk_retry_leaves_cancelled_runs_alone(system, tmp_path):
     assert len(data("retry --failed --queue bulk --dry-run")["runs"]) == 2
     assert "retried 2 of 2 runs, 1 failed" in cli("retry --failed --queue bulk --since 1h", status=1)
     assert sorted(run["phase"] for run in data("runs --queue bulk")["runs"]) == ["cancelled", "done", "failed"]
+
+
+def test_signals_from_every_interface(system):
+    run = cli("run 1 approve --detach")
+    until("it waits", lambda: "for signal go" in cli("show", run))
+    assert "invalid value for signal go" in cli(f"signal {run} go yes", status=2)
+    cli(f"signal {run} go -1")
+    post = f"POST /v1/runs/{run}/signals/go"
+    assert system.ask(post, system.viewer, 0)[0] == 403
+    for body, key in (({"value": 2}, "once"), ({"value": 2}, "once"), (3, "")):
+        assert system.ask(post, system.runner, body, key=key)[0] == 200
+    with dida.connect(system.gateway) as d:
+        d.find(run).signal("go", 4)
+        assert d.find(run).value(20) == [-1, 2, 3, 4]
+
+
+def test_a_large_flow_is_shown_in_part(system):
+    run = cli("run 60 outer --detach")
+    until("the child flow waits", lambda: "\n     ├─ signal go  waiting" in cli("show", run))
+    assert cli("show", run).endswith("31 more (61 in all: 60 done, 1 waiting)")
+    get = f"GET /v1/runs/{data('show', run)['children'][0]['run']}/children?limit=40"
+    first = json.loads(system.ask(get, system.viewer)[1])
+    rest = json.loads(system.ask(f"{get}&cursor={first['cursor']}", system.viewer)[1])
+    assert [child["number"] for child in first["children"] + rest["children"]] == list(range(61))
+
+
+def test_waiting_ends_when_a_flow_is_parked(system, tmp_path, monkeypatch):
+    monkeypatch.setattr("dida.client.conversation.STANDBY_LOOK", 0.5)
+    (tmp_path / "f").write_text("one")
+    run = cli("run", tmp_path / "f", "fickle", status=1).split()[2]
+    (tmp_path / "f").write_text("two")
+    assert "is parked: fickle diverged" in cli("retry", run, status=1)
+
+
+def test_the_documented_metrics_exist(system):
+    text = system.ask("GET /metrics", system.viewer, at=schedulers()[0]["metrics"])[1]
+    names = re.findall(r"`(dida_\w+)`", (ROOT / "docs/howto/queues.md").read_text())
+    assert names and all(f"\n{name}" in text for name in names)
 
 
 def test_http_roles(system):
