@@ -31,16 +31,19 @@ def main(words: Sequence[str]) -> int:
     options.add_argument("--seconds", type=float, help="length of one measurement in seconds (default 1, full 3)")
     options.add_argument("--turns", type=int, help="number of measurements of each side (default 3, full 5)")
     options.add_argument("--writes", type=int, help="number of writes of the memory row (default 1,000,000)")
-    options.add_argument("--no-peers", action="store_true", help="leave out Redis, etcd, Celery, Dask and Ray")
-    options.add_argument("--peers-python", default="", help="interpreter that has Celery, Dask and Ray")
+    options.add_argument("--backlog", type=int, help="number of queued runs and sleeping flows (default 100,000)")
+    options.add_argument("--no-peers", action="store_true", help="leave out other systems")
+    options.add_argument("--peers-python", default="", help="interpreter that has the peers' Python packages")
     options.add_argument("--json", type=Path, default=ROOT / "build" / "bench.json", help="file for the raw data")
     given = options.parse_args(words)
     names = [name for name in given.rows.replace(",", " ").split() if name]
     unknown = [name for name in names if name not in rows.GROUPS]
     if unknown:
         options.error(f"there are no rows {unknown[0]!r}: choose some of {', '.join(rows.GROUPS)}")
+    if given.backlog is not None and given.backlog < 1000:
+        options.error("--backlog must be at least 1000")
     bench = rows.Bench(with_peers=not given.no_peers, peers_python=given.peers_python)
-    chosen = {name: value for name in FULL if (value := getattr(given, name)) is not None}
+    chosen = {name: value for name in (*FULL, "writes", "backlog") if (value := getattr(given, name)) is not None}
     bench = evolve(bench, **(FULL | chosen if given.full else chosen))
     groups = names or list(rows.GROUPS if given.full else rows.TARGETED)
     return measure(bench, groups, given.json)
@@ -68,8 +71,6 @@ def measure(bench: rows.Bench, groups: Sequence[str], target: Path) -> int:
         except (LoadFailed, AssertionError) as problem:
             failed = True
             bench.note(f"{name} was not measured: {problem}")
-    if any(not beside.measured for row in found for beside in row.beside):
-        bench.note("* was not measured here: it is the published figure, from another machine")
     print("\n".join(["", *(f"note: {note}" for note in bench.notes)]))
     report.save(target, report.raw(found, bench.notes, begun))
     missed = [row.what for row in found if row.reached is False]

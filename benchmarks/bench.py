@@ -3,24 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from typing import TypeVar
 
 from attrs import define, field
 
 from benchmarks import peers
-from benchmarks.report import Beside, Figure
 
 _T = TypeVar("_T")
-PUBLISHED = {
-    "etcd writes": 3000.0,
-    "Celery p50": 9.7,
-    "Celery rate": 150.0,
-    "Dask p50": 23.0,
-    "Dask rate": 234.0,
-    "Ray p50": 2.9,
-    "Ray rate": 518.0,
-}
-"""The figures of November 2026, used where a peer is not installed."""
 
 
 @define
@@ -32,20 +22,25 @@ class Bench:
     turns: int = 3
     writes: int = 1_000_000
     """Of the memory row. By a fifth of fewer not all is there yet that is always there under such a load."""
+    backlog: int = 100_000
+    """Queued runs and sleeping flows. The largest `map` has a tenth as many children."""
     with_peers: bool = True
     peers_python: str = ""
-    """The interpreter that has Celery, Dask and Ray."""
+    """The interpreter that has the peers' Python packages."""
     notes: list[str] = field(factory=list)
 
-    def etcd(self) -> Beside:
-        """Return the rate of etcd with fsync; the published one where it is not installed."""
-        name = "etcd, 3 nodes, put"
+    def scaled(self, per_second: int) -> int:
+        """Return the number of requests in one measurement."""
+        return max(1, int(per_second * self.seconds))
+
+    def peer(self, stack: ExitStack, name: str, peer: AbstractContextManager[_T]) -> _T | None:
+        """Run a peer until the stack closes. If it is missing, note why and return None."""
         if self.with_peers:
             try:
-                return Beside(name, Figure(peers.etcd_writes(self.seconds * self.turns).rate, "/s"))
+                return stack.enter_context(peer)
             except peers.Missing as missing:
-                self.note(f"etcd is left out: {missing}")
-        return Beside(name, Figure(PUBLISHED["etcd writes"], "/s"), measured=False)
+                self.note(f"{name} is left out: {missing}")
+        return None
 
     def note(self, problem: object) -> None:
         """Print a note once."""

@@ -50,7 +50,6 @@ def _middle(loads: list[Load], what: str) -> float:
 
 def durable(bench: Bench) -> Iterator[Row]:
     """A group of four with disks in turns with one without."""
-    etcd = bench.etcd()
     with storage(4) as plain, storage(4, disks=True) as disks:
         ports = plain.ports[1], disks.ports[1]
         for port in ports:
@@ -69,7 +68,6 @@ def durable(bench: Bench) -> Iterator[Row]:
                 beside=(
                     Beside("without, plus one sync each", Figure(reachable, "/s")),
                     Beside("without", Figure(_middle(without, "rate"), "/s")),
-                    *([etcd] if verb == "updateif" else []),
                 ),
                 target=Target(0.8, least=True, ratio=True),
                 more=f"append and sync, four at once: p50 {sync:.3g} ms",

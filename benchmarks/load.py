@@ -66,13 +66,13 @@ def closed_loop(port: int, connections: int, in_flight: int, seconds: float, lin
     return Load(float(found[1]), float(found[2]) / 1000, float(found[3]) / 1000)
 
 
-def pipelined(port: int, lines: Iterable[str], window: int) -> float:
+def pipelined(port: int, lines: Iterable[str], window: int, expected: bytes = b"ok") -> float:
     """Return requests a second of these lines over one connection, at most `window` of them unanswered."""
     done = 0
     with Netcat(port, timeout=60) as node:
         begun = time.monotonic()
         for reply in _answers(node, iter(lines), window):
-            if not reply.startswith(b"ok"):
+            if not reply.startswith(expected):
                 raise LoadFailed(reply.decode())
             done += 1
         return done / (time.monotonic() - begun)
@@ -96,7 +96,7 @@ def _answers(node: Netcat, lines: Iterator[str], window: int) -> Iterator[bytes]
         yield from whole
 
 
-def one_by_one(port: int, line: str, count: int) -> Load:
+def one_by_one(port: int, line: str, count: int, expected: str = "ok") -> Load:
     """The same line again and again over one connection, each after the answer to the one before."""
     taken = []
     with Netcat(port) as node:
@@ -104,7 +104,7 @@ def one_by_one(port: int, line: str, count: int) -> Load:
             begun = time.perf_counter()
             reply = node.ask(line)
             taken.append(time.perf_counter() - begun)
-            if not reply.startswith("ok"):
+            if not reply.startswith(expected):
                 raise LoadFailed(reply)
     return timed(taken)
 

@@ -122,11 +122,25 @@ def resident(pid: int) -> int:
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and all its descendants, such as log writers and checkpoints."""
+    try:
+        own = time.clock_gettime(~pid << 3 | 2)  # clock_getcpuclockid(3): ticks are too coarse for an idle node
+        reaped = sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]))
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:  # it has just ended
+        return 0.0
+    return own + reaped / os.sysconf("SC_CLK_TCK") + sum(cpu_seconds(int(child)) for child in children)
+
+
 @define
 class Chains:
     """A scheduler that executes chains, and how to put load on it."""
 
     port: int
+    nodes: dict[str, NodeProcess]
+    start_scheduler: Callable[[str], NodeProcess]
+    """Starts a standby with that id."""
     _inputs: Iterator[int] = field(factory=count)
 
     def _run(self, operators: Iterable[str]) -> str:
@@ -196,32 +210,43 @@ def _now() -> float:
 
 
 @contextmanager
-def chains(replicas: int, *options: str, workers: int = 2, worker_options: Sequence[str] = ()) -> Iterator[Chains]:
+def chains(
+    replicas: int,
+    *options: str,
+    workers: int = 2,
+    worker_options: Sequence[str] = (),
+    storage_options: Sequence[str] = (),
+    disks: bool = False,
+) -> Iterator[Chains]:
     """A scheduler (with `options`) that is ready, with workers and storage nodes; the records are there."""
-    with storage(replicas) as cluster, tempfile.TemporaryDirectory() as folder:
-        nodes: list[NodeProcess] = []
+    with storage(replicas, *storage_options, disks=disks) as cluster, tempfile.TemporaryDirectory() as folder:
+        nodes = {f"s{number}": node for number, node in cluster.nodes.items()}
         try:
 
             def start(command: str, id: str, *more: str) -> NodeProcess:
                 port = free_port()
                 place = ("--id", id, "--url", f"http://127.0.0.1:{port}")
                 node = NodeProcess(command, *place, *more, folder=Path(folder), port=port)
-                nodes.append(node)
+                nodes[id] = node
                 return node
 
             named: list[str] = []
             for number in range(1, workers + 1):
                 worker = start("dida-worker", f"w{number}", "--operators", str(OPERATORS), *worker_options)
                 named += ["--worker", f"w{number}=http://127.0.0.1:{worker.port}"]
-            scheduler = start("dida-scheduler", "sc1", *named, *cluster.members, *options)
-            for node in nodes:
+
+            def start_scheduler(id: str) -> NodeProcess:
+                return start("dida-scheduler", id, *named, *cluster.members, *options).wait_ready()
+
+            scheduler = start_scheduler("sc1")
+            for node in nodes.values():
                 node.wait_ready()
             populate(cluster.ports[1])
             until("all workers can be reached", _reachable(scheduler, workers))
             assert scheduler.port is not None
-            yield Chains(scheduler.port)
+            yield Chains(scheduler.port, nodes, start_scheduler)
         finally:
-            for node in nodes:
+            for node in list(nodes.values())[replicas:]:
                 node.end()
 
 

@@ -1,31 +1,30 @@
-"""Other systems with the same work: Redis, etcd, Celery with Redis, Dask and Ray, as far as they are installed.
+"""Other systems with the same work: Redis, etcd, Celery, Dask, Ray, DBOS and Temporal, as far as they are installed.
 
-Redis and etcd are programs on the PATH, the others packages (`pip install '.[bench]'`). One that is not there is
-`Missing`: a note, and the figure of the published list stands in its place. Those in Python run in a process of
-their own, `python -m benchmarks.peers NAME …`, which prints what it measured as JSON.
+Servers are programs on the PATH, the others packages (`pip install '.[bench]'`). One that is `Missing` is left out,
+with a note. Those in Python run in a process of their own, which prints what it measured.
 """
 
 from __future__ import annotations
 
-import base64
 import importlib
 import importlib.util
 import json
 import os
-import selectors
+import select
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPConnection
+from pathlib import Path
 from typing import Any
 
 from attrs import frozen
 
-from benchmarks.load import Load, timed
+from benchmarks.load import LoadFailed, timed
 from benchmarks.nodes import listens
 from tools.harness.nodes import ROOT, environment, free_port, until
 
@@ -33,6 +32,13 @@ ONE_BY_ONE = 100
 """Chains that are measured one at a time, after a few to get warm."""
 TIMEOUT = 180.0
 """Seconds that a peer may take for all of it."""
+PACKAGES = {
+    "etcd": "apt install etcd-server",
+    "initdb": "apt install postgresql",
+    "redis-benchmark": "apt install redis-server",
+    "redis-server": "apt install redis-server",
+    "temporal": "conda install -c conda-forge temporalio-cli",
+}
 
 
 class Missing(Exception):
@@ -48,16 +54,18 @@ class ChainLoad:
 
 
 def _program(name: str) -> str:
-    found = shutil.which(name)
+    found = shutil.which(name) or max(map(str, Path("/usr/lib/postgresql").glob(f"*/bin/{name}")), default=None)
     if found is None:
-        raise Missing(f"{name} is not on the PATH")
+        raise Missing(f"{name} is not on the PATH ({PACKAGES[name]})")
     return found
 
 
 @contextmanager
-def _process(*words: str, cwd: str) -> Iterator[None]:
+def _process(*words: str, cwd: str, user: str | None = None) -> Iterator[None]:
     """Run a program until the end, without its output."""
-    process = subprocess.Popen(words, cwd=cwd, env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    process = subprocess.Popen(
+        words, cwd=cwd, user=user, env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
     try:
         yield
     finally:
@@ -96,7 +104,7 @@ def redis_loads(seconds: float) -> dict[str, float]:
 
 @contextmanager
 def etcd(nodes: int = 3) -> Iterator[int]:
-    """The client port of one of a group of etcd nodes on this machine."""
+    """The client port of the leader of a group of etcd nodes on this machine."""
     program = _program("etcd")
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
@@ -114,53 +122,69 @@ def etcd(nodes: int = 3) -> Iterator[int]:
             }
             words = [word for name, value in options.items() for word in (f"--{name}", value)]
             stack.enter_context(_process(program, *words, cwd=folder))
-        until("etcd listens", lambda: listens(ports[0][0]))
-        until("etcd has a leader", lambda: _put(ports[0][0]))
-        yield ports[0][0]
+        yield until("etcd has a leader", lambda: next((client for client, _ in ports if _leads(client)), 0))
 
 
-def _request(number: int) -> bytes:
-    """A put over etcd's JSON gateway: the one of its protocols that needs no library."""
-    key = base64.b64encode(b"key%d" % (number % 1000)).decode()
-    body = json.dumps({"key": key, "value": "dg=="}).encode()
-    return b"POST /v3/kv/put HTTP/1.1\r\nHost: e\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)
-
-
-def _put(port: int) -> bool:
-    with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=5) as connection:
-        connection.sendall(_request(0))
-        return connection.recv(4096).startswith(b"HTTP/1.1 200")
+def _leads(port: int) -> bool:
+    with suppress(OSError, ValueError, KeyError), closing(HTTPConnection("127.0.0.1", port, timeout=5)) as connection:
+        connection.request("POST", "/v3/maintenance/status", "{}")
+        status = json.load(connection.getresponse())
+        return bool(status["leader"] == status["header"]["member_id"])
     return False
 
 
-def etcd_writes(seconds: float, connections: int = 50) -> Load:
-    """Writes a second to three nodes, one request in flight on each connection."""
-    taken: list[float] = []
-    with etcd() as port, selectors.DefaultSelector() as selector:
-        sent: dict[socket.socket, float] = {}
-        for number in range(connections):
-            connection = socket.create_connection(("127.0.0.1", port))
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            selector.register(connection, selectors.EVENT_READ)
-            connection.sendall(_request(number))
-            sent[connection] = time.perf_counter()
-        begun = now = time.perf_counter()
-        number = connections
-        while now - begun < seconds:
-            for key, _ in selector.select(1):
-                connection = key.fileobj  # type: ignore[assignment]
-                if not connection.recv(65_536).startswith(b"HTTP/1.1 200"):  # an answer is some 300 bytes: one piece
-                    raise Missing("etcd does not take puts over its JSON gateway")
-                now = time.perf_counter()
-                taken.append(now - sent[connection])
-                connection.sendall(_request(number))
-                sent[connection] = now
-                number += 1
-            now = time.perf_counter()
-        for connection in sent:
-            connection.close()
-    found = timed(taken)
-    return Load(len(taken) / seconds, found.p50, found.p99)
+# --- durable workflows ----------------------------------------------------------------------------
+
+
+@contextmanager
+def _postgres(folder: str, port: int) -> Iterator[str]:
+    programs = Path(_program("initdb")).resolve().parent
+    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
+    if user:
+        shutil.chown(folder, user)
+    words = [str(programs / "initdb"), "--no-sync", "-A", "trust", "-U", "bench", "-E", "UTF8", "data"]
+    done = subprocess.run(words, check=False, cwd=folder, user=user, capture_output=True, text=True, timeout=TIMEOUT)
+    if done.returncode:
+        raise Missing(done.stderr.strip())
+    place = ("-h", "127.0.0.1", "-p", str(port))
+    with _process(str(programs / "postgres"), "-D", "data", "-k", folder, *place, cwd=folder, user=user):
+        until("PostgreSQL is ready", lambda: not subprocess.call([programs / "pg_isready", "-q", *place]))
+        yield f"postgresql://bench@127.0.0.1:{port}/bench"
+
+
+@contextmanager
+def _temporal(folder: str, port: int) -> Iterator[str]:
+    options = ("--headless", "--db-filename", "data", "--ip", "127.0.0.1", "--port", str(port))
+    with _process(_program("temporal"), "server", "start-dev", *options, cwd=folder):
+        until("Temporal listens", lambda: listens(port))
+        yield f"127.0.0.1:{port}"
+
+
+@contextmanager
+def workflows(name: str, python: str) -> Iterator[Callable[[str, int], float]]:
+    """Run dbos or temporal with its server. Yields a function that takes one measurement of `benchmarks.workflows`."""
+    with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        address = stack.enter_context({"dbos": _postgres, "temporal": _temporal}[name](folder, free_port()))
+        words, log = [python or sys.executable, "-m", "benchmarks.workflows", name, address], Path(folder, "log")
+        with log.open("w") as errors:
+            process = subprocess.Popen(words, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+
+        def reply(failure: type[Exception]) -> bytes:
+            assert process.stdout is not None
+            if select.select([process.stdout], [], [], TIMEOUT)[0] and (line := process.stdout.readline()):
+                return line
+            raise failure((log.read_text().strip().splitlines() or [f"{name} does not reply"])[-1])
+
+        def measure(what: str, count: int) -> float:
+            assert process.stdin is not None
+            os.write(process.stdin.fileno(), f"{what} {count}\n".encode())
+            return float(reply(LoadFailed))
+
+        reply(Missing)
+        yield measure
 
 
 # --- chains of three ------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ import importlib.metadata
 import json
 import os
 import platform
+import statistics
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -28,6 +29,11 @@ class Figure:
     value: float
     unit: str
     values: tuple[float, ...] = ()
+
+    @classmethod
+    def median(cls, values: Sequence[float], unit: str) -> Figure:
+        """Return the median of some turns."""
+        return cls(statistics.median(values), unit, tuple(values))
 
     def __str__(self) -> str:
         number = f"{self.value:,.0f}" if self.value >= 100 else f"{self.value:.3g}"
@@ -53,14 +59,13 @@ class Target:
 
 @frozen
 class Beside:
-    """The figure of another system; `measured` in this run, or else taken from the published list of targets.
+    """The figure of another system, measured in this run.
 
     `target`: for the ratio to it, if that is not the target of the row.
     """
 
     who: str
     figure: Figure
-    measured: bool = True
     target: Target | None = None
 
 
@@ -118,9 +123,8 @@ def _verdict(target: Target | None, value: float | None) -> str:
 def _said(beside: Beside | None, dida: Figure) -> tuple[str, str]:
     if beside is None:
         return "", ""
-    mark = "" if beside.measured else "*"
     ratio = dida.value / beside.figure.value
-    return f"{beside.who}{mark} {beside.figure}", f"{ratio:.2f}" if ratio < 100 else f"{ratio:.0f}"
+    return f"{beside.who} {beside.figure}", f"{ratio:.2f}" if ratio < 100 else f"{ratio:.0f}"
 
 
 def _columns(what: str, dida: str, beside: str, ratio: str, target: str) -> str:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 
-from benchmarks import crashes, peers, scripts
-from benchmarks.bench import PUBLISHED, Bench
+from benchmarks import crashes, ledger, peers, scripts
+from benchmarks.bench import Bench
 from benchmarks.browser import pages, streams, watched
 from benchmarks.delays import delays
 from benchmarks.durable import durable
@@ -21,6 +21,7 @@ from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident,
 from benchmarks.report import Beside, Figure, Row, Target
 from benchmarks.secured import tls
 from benchmarks.steps import steps
+from benchmarks.transactions import transactions
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
 
@@ -30,16 +31,12 @@ CHAIN = 3
 
 def rates(loads: Sequence[Load]) -> Figure:
     """The median of the requests a second."""
-    return _median([load.rate for load in loads], "/s")
+    return Figure.median([load.rate for load in loads], "/s")
 
 
 def halves(loads: Sequence[Load]) -> Figure:
     """The median of the p50s."""
-    return _median([load.p50 for load in loads], "ms")
-
-
-def _median(values: Sequence[float], unit: str) -> Figure:
-    return Figure(statistics.median(values), unit, tuple(values))
+    return Figure.median([load.p50 for load in loads], "ms")
 
 
 def _latency(loads: Sequence[Load]) -> str:
@@ -97,7 +94,6 @@ def write(bench: Bench) -> Iterator[Row]:
 
 def updateif(bench: Bench) -> Iterator[Row]:
     """A group of four; the load goes to one, which passes three of four on to the keys' homes."""
-    beside = bench.etcd()
     with bare() as bare_port, storage(4) as cluster:
         port = cluster.ports[1]
         populate(port)
@@ -107,8 +103,7 @@ def updateif(bench: Bench) -> Iterator[Row]:
             group="updateif",
             what=f"updateif, group of 4, {KEYS:,} keys, 50 × 1",
             dida=rates(ours),
-            beside=(beside, Beside("bare Twisted", rates(theirs))),
-            target=Target(1, least=True, ratio=True),
+            beside=(Beside("bare Twisted", rates(theirs)),),
             more=_latency(ours),
             raw={"dida": ours, "bare": theirs},
         )
@@ -197,7 +192,7 @@ def stateless(bench: Bench) -> Iterator[Row]:
                 lambda: one_by_one(relay, "write key v", count),
             )
             beside = [Beside("bare relay", halves(theirs), target=Target(of_relay, False, True))]
-            beside += [_peer("Ray", "p50", ray, "ms", Target(of_ray, False, True)), _peer("Dask", "p50", dask, "ms")]
+            beside += [*_peer("Ray", "p50", ray, "ms", Target(of_ray, False, True)), *_peer("Dask", "p50", dask, "ms")]
             yield Row(
                 group="chains",
                 what=f"chain of 3 {kind}, one at a time",
@@ -206,15 +201,15 @@ def stateless(bench: Bench) -> Iterator[Row]:
                 more=_latency(ours),
                 raw={"dida": ours, "bare": theirs},
             )
-            tail = _median([load.p99 / load.p50 for load in ours], "")
+            tail = Figure.median([load.p99 / load.p50 for load in ours], "")
             yield Row(group="chains", what="  its p99 of its p50", dida=tail, target=Target(3, False, False))
             many = [system.at_once(1000, chain) for _ in range(bench.turns)]
             floor = [pipelined(relay, ("write key v" for _ in range(5000)), 50) for _ in range(bench.turns)]
             first = _peer("Ray", "rate", ray, "/s", Target(of_rate, True, True))
-            rest = (_peer("Dask", "rate", dask, "/s"), Beside("bare relay", _median(floor, "/s")))
+            rest = (*_peer("Dask", "rate", dask, "/s"), Beside("bare relay", Figure.median(floor, "/s")))
             what = f"chain of 3 {kind}, 1,000 at once"
-            figure = _median(many, "/s")
-            at_once.append(Row(group="chains", what=what, dida=figure, beside=(first, *rest)))
+            figure = Figure.median(many, "/s")
+            at_once.append(Row(group="chains", what=what, dida=figure, beside=(*first, *rest)))
     yield from at_once
 
 
@@ -231,24 +226,22 @@ def stateful(bench: Bench) -> Iterator[Row]:
         group="chains-state",
         what="chain of 3, read and write, one at a time",
         dida=halves(ours),
-        beside=(_peer("Celery", "p50", celery, "ms"),),
-        target=Target(0.25, least=False, ratio=True),
+        beside=_peer("Celery", "p50", celery, "ms", Target(0.25, least=False, ratio=True)),
         more=_latency(ours),
         raw={"dida": ours},
     )
     yield Row(
         group="chains-state",
         what="chain of 3, read and write, 500 at once",
-        dida=_median(many, "/s"),
-        beside=(_peer("Celery", "rate", celery, "/s"),),
-        target=Target(10, least=True, ratio=True),
+        dida=Figure.median(many, "/s"),
+        beside=_peer("Celery", "rate", celery, "/s", Target(10, least=True, ratio=True)),
     )
 
 
-def _peer(name: str, what: str, found: peers.ChainLoad | None, unit: str, target: Target | None = None) -> Beside:
-    if found is None:
-        return Beside(name, Figure(PUBLISHED[f"{name} {what}"], unit), measured=False, target=target)
-    return Beside(name, Figure(found.p50 if what == "p50" else found.rate, unit), target=target)
+def _peer(
+    name: str, what: str, found: peers.ChainLoad | None, unit: str, target: Target | None = None
+) -> tuple[Beside, ...]:
+    return (Beside(name, Figure(getattr(found, what), unit), target),) if found else ()
 
 
 # --- time and memory of the whole -------------------------------------------------------------------
@@ -263,8 +256,8 @@ def startup(bench: Bench) -> Iterator[Row]:
     yield Row(
         group="startup",
         what="all 7 nodes of the baseline script ready",
-        dida=_median(taken, "s"),
-        beside=(Beside("9 bare twistd", _median(bare_ones, "s"), target=Target(1.6, False, True)),),
+        dida=Figure.median(taken, "s"),
+        beside=(Beside("9 bare twistd", Figure.median(bare_ones, "s"), target=Target(1.6, False, True)),),
         target=Target(2, least=False, ratio=False, unit="s"),
     )
 
@@ -276,11 +269,11 @@ def whole(bench: Bench) -> Iterator[Row]:
     for _ in range(bench.turns):
         for name, plays in played.items():
             plays.append(scripts.play(name))
-    four, one = (_median([each.whole_ms for each in plays], "ms") for plays in played.values())
+    four, one = (Figure.median([each.whole_ms for each in plays], "ms") for plays in played.values())
     target = Target(1.01, least=False, ratio=True)
     beside = (Beside("1 storage node", one),)
     yield Row(group="whole", what="baseline script, 4 storage nodes", dida=four, beside=beside, target=target)
-    four, one = (_median([each.completed_ms for each in plays], "ms") for plays in played.values())
+    four, one = (Figure.median([each.completed_ms for each in plays], "ms") for plays in played.values())
     more = "the third run updates a record: twice the gossip delay of 100 ms, which one node alone has not"
     beside = (Beside("1 storage node", one),)
     yield Row(group="whole", what="  to the last end of a run", dida=four, beside=beside, more=more)
@@ -293,7 +286,7 @@ def crash(bench: Bench) -> Iterator[Row]:
     for _ in range(bench.turns):
         for name, taken in played.items():
             taken.append(scripts.play(name).runs[0].ms)
-    with_it, without = (_median(played[name], "ms") for name in played)
+    with_it, without = (Figure.median(played[name], "ms") for name in played)
     target = Target(1.05, least=False, ratio=True)
     yield Row(
         group="crash",
@@ -304,7 +297,7 @@ def crash(bench: Bench) -> Iterator[Row]:
     )
     for name, what in (("worst_case", "  without it, absolute"), ("worst_case_crash", "  with it, absolute")):
         limit = Target(report[name], least=False, ratio=False, unit="ms")
-        yield Row(group="crash", what=what, dida=_median(played[name], "ms"), target=limit)
+        yield Row(group="crash", what=what, dida=Figure.median(played[name], "ms"), target=limit)
     found = crashes.measure(crashes.COORDINATOR, 1)
     worst = max(found, key=lambda each: each.added_ms)
     yield Row(
@@ -360,6 +353,12 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "chains": stateless,
     "chains-state": stateful,
     "steps": steps,
+    "transactions": transactions,
+    "queues": ledger.queues,
+    "backlog": ledger.backlog,
+    "flows": ledger.flows,
+    "children": ledger.children,
+    "sleeping": ledger.sleeping,
     "http": http,
     "metrics": metrics,
     "pages": pages,

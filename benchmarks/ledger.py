@@ -1,0 +1,186 @@
+"""Queues and flows on three storage nodes with fsync and two workers, beside DBOS and Temporal."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import repeat
+
+from benchmarks import peers
+from benchmarks.bench import Bench
+from benchmarks.load import LoadFailed, one_by_one, pipelined
+from benchmarks.nodes import RUN_DEADLINE, Chains, chains, cpu_seconds, resident
+from benchmarks.report import Beside, Figure, Row, Target
+from dida.ledger.leadership import TAKEOVER
+from tools.harness.netcat import ask, object_of
+from tools.harness.nodes import NodeProcess, until
+
+JOB = f'run {"x" * 100} empty {{"durable": true}}'
+AT_ONCE = 50
+at_least, at_most = partial(Target, least=True, ratio=True), partial(Target, least=False, ratio=True)
+
+
+def _flow(name: str, calls: int) -> str:
+    return f'run {calls} {name} {{"wait": {RUN_DEADLINE}}}'
+
+
+@contextmanager
+def durable_system() -> Iterator[Chains]:
+    """A system whose scheduler leads the ledger and has run some flows."""
+    with chains(3, storage_options=("--membership", "majority"), disks=True) as system:
+        one_by_one(system.port, JOB, 1)
+        one_by_one(system.port, _flow("in_a_row", 3), 20, "ok done")
+        yield system
+
+
+def _submit(system: Chains, line: str, count: int) -> None:
+    pipelined(system.port, repeat(f"#r {line}", count), 500, b"#r ok")
+
+
+def _drain(system: Chains, to: int = 0) -> None:
+    """Wait until at most so many runs are queued or running."""
+
+    def drained() -> bool:
+        time.sleep(0.02)
+        return _depth(system) <= to
+
+    until("the queue is drained", drained, 300)
+    if failed := object_of(ask(system.port, "status"))["failed"]:
+        raise LoadFailed(f"{failed} runs have failed")
+
+
+def _depth(system: Chains) -> int:
+    (queue,) = object_of(ask(system.port, "queues"))["queues"]
+    return int(queue["queued"] + queue["running"])
+
+
+def _cpu(system: Chains) -> float:
+    return sum(cpu_seconds(node.pid) for node in system.nodes.values())
+
+
+def _memory_row(group: str, what: str, system: Chains, fill: Callable[[], None], count: int, most: float) -> Row:
+    before = {id: resident(node.pid) for id, node in system.nodes.items()}
+    fill()
+    each = {id: (resident(node.pid) - before[id]) / count / 1024 for id, node in system.nodes.items()}
+    more = ", ".join(f"{id} {size:.2f}" for id, size in each.items())
+    target = Target(most, least=False, ratio=False, unit="KiB")
+    return Row(group=group, what=what, dida=Figure(max(each.values()), "KiB"), target=target, more=more)
+
+
+Other = tuple[str, Callable[[], float], Target | None]
+
+
+def _row(bench: Bench, group: str, what: str, unit: str, ours: Callable[[], float], others: Sequence[Other]) -> Row:
+    first, *rest = (Figure.median(side, unit) for side in bench.in_turns(ours, *(side for _, side, _ in others)))
+    beside = tuple(Beside(name, figure, target) for (name, _, target), figure in zip(others, rest, strict=True))
+    return Row(group=group, what=what, dida=first, beside=beside)
+
+
+def queues(bench: Bench) -> Iterator[Row]:
+    """Jobs per second, from the first submission to the last outcome."""
+
+    def rate(count: int) -> float:
+        begun = time.perf_counter()
+        _submit(system, JOB, count)
+        _drain(system)
+        return count / (time.perf_counter() - begun)
+
+    with durable_system() as system, ExitStack() as stack:
+        dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
+        others = [("DBOS", partial(dbos, "queue", bench.scaled(200)), at_least(5))] if dbos else []
+        yield _row(bench, "queues", "queued jobs finished", "/s", partial(rate, bench.scaled(2000)), others)
+
+
+def _cpu_per_job(system: Chains, depth: int, count: int) -> float:
+    """Return the milliseconds of CPU to finish a job from a backlog of `depth`, and to queue another."""
+    before = _cpu(system)
+    ask(system.port, "queue resume default")
+    _drain(system, depth - count)
+    ask(system.port, "queue pause default")
+    until("no job is running", lambda: not object_of(ask(system.port, "queues"))["queues"][0]["running"])
+    finished = depth - _depth(system)
+    _submit(system, JOB, finished)
+    return 1000 * (_cpu(system) - before) / finished
+
+
+def _failover(leader: NodeProcess, standby: NodeProcess) -> float:
+    until("the standby knows the leader", lambda: "leader" in standby.status())
+    assert leader.ask(JOB).startswith("ok")  # the worst case: the leader dies just after a heartbeat
+    begun = time.perf_counter()
+    leader.kill()
+    until("a run is accepted", lambda: standby.ask(JOB).startswith("ok"), RUN_DEADLINE)
+    return time.perf_counter() - begun
+
+
+def backlog(bench: Bench) -> Iterator[Row]:
+    """What a long queue costs: memory, CPU per job, and time to fail over."""
+    many, few = bench.backlog, bench.backlog // 10
+    with durable_system() as long:
+        ask(long.port, "queue pause default")
+        yield _memory_row("backlog", "memory per queued run", long, partial(_submit, long, JOB, many), many, 2)
+        with durable_system() as short:
+            ask(short.port, "queue pause default")
+            _submit(short, JOB, few)
+            ours, theirs = partial(_cpu_per_job, long, many, few // 4), partial(_cpu_per_job, short, few, few // 4)
+            what = f"CPU per job, {many:,} queued"
+            yield _row(bench, "backlog", what, "ms", ours, [(f"{few:,} queued", theirs, at_most(1.2))])
+        taken = [_failover(long.nodes[f"sc{n + 1}"], long.start_scheduler(f"sc{n + 2}")) for n in range(bench.turns)]
+    timeout = Beside("takeover timeout", Figure(TAKEOVER, "s"), at_most(1.5))
+    yield Row(group="backlog", what=f"failover, {many:,} queued", dida=Figure.median(taken, "s"), beside=(timeout,))
+
+
+def flows(bench: Bench) -> Iterator[Row]:
+    """Flows of three empty steps in a row."""
+    line = _flow("in_a_row", 3)
+
+    def p50() -> float:
+        return one_by_one(system.port, line, bench.scaled(60), "ok done").p50
+
+    def rate() -> float:
+        return pipelined(system.port, repeat(f"#r {line}", bench.scaled(400)), AT_ONCE, b"#r ok done")
+
+    with durable_system() as system, ExitStack() as stack:
+        dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
+        others = [("DBOS", partial(dbos, "rate", bench.scaled(100)), at_least(4))] if dbos else []
+        yield _row(bench, "flows", f"flow of 3 steps, {AT_ONCE} at once", "/s", rate, others)
+        others = [("DBOS", partial(dbos, "p50", bench.scaled(60)), at_most(1))] if dbos else []
+        if temporal := bench.peer(stack, "Temporal", peers.workflows("temporal", bench.peers_python)):
+            others.append(("Temporal", partial(temporal, "p50", bench.scaled(10)), at_most(0.1)))
+        yield _row(bench, "flows", "flow of 3 steps, one at a time, p50", "ms", p50, others)
+
+
+def children(bench: Bench) -> Iterator[Row]:
+    """CPU per child of a large flow, beside flows a tenth of its size."""
+
+    def cpu(name: str, calls: int, runs: int) -> float:
+        before = _cpu(system)
+        pipelined(system.port, repeat(_flow(name, calls), runs), 1, b"ok done")
+        return 1000 * (_cpu(system) - before) / calls / runs
+
+    with durable_system() as system:
+        for name, text, share in (("fan_out", "map of {:,}", 10), ("in_a_row", "{:,} in a row", 100)):
+            calls = bench.backlog // share
+            small = (text.format(calls // 10), partial(cpu, name, calls // 10, 3), at_most(1.3))
+            what = f"CPU per child, {text.format(calls)}"
+            yield _row(bench, "children", what, "ms", partial(cpu, name, calls, 1), [small])
+
+
+def sleeping(bench: Bench) -> Iterator[Row]:
+    """What flows cost while they sleep."""
+
+    def fill() -> None:
+        _submit(full, "run 86400 sleeper", bench.backlog)
+        _drain(full)
+
+    def idle(system: Chains) -> float:
+        before = _cpu(system)
+        time.sleep(2 * bench.seconds)
+        return 1000 * (_cpu(system) - before) / (2 * bench.seconds)
+
+    with durable_system() as full:
+        yield _memory_row("sleeping", "memory per sleeping flow", full, fill, bench.backlog, 4)
+        with durable_system() as empty:
+            what, other = f"idle CPU, {bench.backlog:,} sleeping flows", ("none", partial(idle, empty), at_most(1.5))
+            yield _row(bench, "sleeping", what, "ms/s", partial(idle, full), [other])

@@ -1,0 +1,36 @@
+"""Commits on three members, beside etcd's transactions. Clients connect to the coordinator, or to etcd's leader."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+
+from benchmarks import peers
+from benchmarks.bench import Bench
+from benchmarks.nodes import storage
+from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.swaps import clients, commits, etcd_grpc, etcd_json
+
+GRPC, JSON = "etcd, gRPC", "etcd, JSON gateway"
+
+
+def transactions(bench: Bench) -> Iterator[Row]:
+    """etcd always syncs, on a majority. DIDA waits for all members."""
+    with ExitStack() as stack:
+        sides = {}
+        for mode in ("in memory", "with fsync"):
+            port = stack.enter_context(storage(3, "--membership", "majority", disks=mode == "with fsync")).ports[1]
+            sides[mode] = clients(port, commits, "one")
+            sides[f"two-key commit {mode}"] = clients(port, partial(commits, size=2), "two")
+        if leader := bench.peer(stack, "etcd", peers.etcd()):
+            sides |= {GRPC: clients(leader, etcd_grpc, "one"), JSON: clients(leader, etcd_json, "two")}
+        turns = bench.in_turns(*(partial(stack.enter_context(side), bench.seconds) for side in sides.values()))
+    loads = dict(zip(sides, turns, strict=True))
+    rates = {name: Figure.median([load.rate for load in side], "/s") for name, side in loads.items()}
+    for mode, least in (("in memory", 1.2), ("with fsync", 0.7)):
+        target, pair = Target(least, least=True, ratio=True), f"two-key commit {mode}"
+        etcd = tuple(Beside(name, rates[name], target) for name in (GRPC, JSON) if name in rates)
+        yield Row(group="transactions", what=f"compare-and-swap {mode}", dida=rates[mode], beside=etcd, raw=loads)
+        one = Beside("one key", rates[mode], Target(0.7, least=True, ratio=True))
+        yield Row(group="transactions", what=pair, dida=rates[pair], beside=(one,))

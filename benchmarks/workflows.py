@@ -1,0 +1,110 @@
+"""Workflows of three empty steps on DBOS or Temporal, with client and worker in this process.
+
+    python -m benchmarks.workflows NAME ADDRESS
+
+It prints a line when it is ready, and answers each line `MEASUREMENT COUNT` with a number. It imports nothing of DIDA.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import importlib.util
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from statistics import median
+from timeit import repeat
+from uuid import uuid4
+
+AT_ONCE = 50
+POLL = 0.05
+"""Seconds between DBOS's polls of its queue. Its default of one second would dominate a short measurement."""
+
+
+def _serve(run: Callable[[], object], **batches: Callable[[int], None]) -> None:
+    def concurrently(count: int) -> None:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            list(pool.map(lambda _: run(), range(count)))
+
+    batches["rate"] = concurrently
+    concurrently(20)
+    print("ready", flush=True)
+    for what, count in map(str.split, sys.stdin):
+        if what == "p50":
+            print(1000 * median(repeat(run, number=1, repeat=int(count))), flush=True)
+        else:
+            begun = time.perf_counter()
+            batches[what](int(count))
+            print(int(count) / (time.perf_counter() - begun), flush=True)
+
+
+def _dbos(url: str) -> None:
+    dbos = importlib.import_module("dbos").DBOS
+
+    def empty(text: str) -> str:
+        return ""
+
+    def job(text: str) -> str:
+        return ""
+
+    def three() -> None:
+        for _ in range(3):
+            step("")
+
+    def enqueue(count: int) -> None:
+        for handle in [queue.enqueue(queued, "x" * 100) for _ in range(count)][-1:]:
+            handle.get_result(polling_interval_sec=POLL)
+        while dbos.list_queued_workflows(limit=1):
+            time.sleep(POLL)
+
+    dbos(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
+    step, queued, flow = dbos.step()(empty), dbos.workflow()(job), dbos.workflow()(three)
+    dbos.launch()
+    queue = dbos.register_queue("jobs", polling_interval_sec=POLL)
+    enqueue(5)
+    _serve(flow, queue=enqueue)
+
+
+class Three:
+    """Temporal's workflow, which may not be a local class."""
+
+    async def run(self) -> None:
+        execute = importlib.import_module("temporalio.workflow").execute_activity
+        for _ in range(3):
+            await execute("empty", "", start_to_close_timeout=timedelta(seconds=60))
+
+
+async def _temporal(address: str) -> None:
+    names = ("activity", "client", "worker", "workflow")
+    activity, clients, worker, workflow = (importlib.import_module(f"temporalio.{name}") for name in names)
+
+    async def empty(text: str) -> str:
+        return ""
+
+    def run() -> None:
+        work = client.execute_workflow("Three", id=uuid4().hex, task_queue="bench")
+        asyncio.run_coroutine_threadsafe(work, loop).result(60)
+
+    workflow.run(Three.run)
+    flow = workflow.defn(sandboxed=False)(Three)
+    client, loop = await clients.Client.connect(address), asyncio.get_running_loop()
+    async with worker.Worker(client, task_queue="bench", workflows=[flow], activities=[activity.defn(empty)]):
+        await asyncio.to_thread(_serve, run)
+
+
+def main(name: str, address: str) -> None:
+    """Serve measurements until standard input ends."""
+    package = "dbos" if name == "dbos" else "temporalio"
+    if importlib.util.find_spec(package) is None:
+        raise SystemExit(f"{package} is not installed (pip install '.[bench]')")
+    if name == "dbos":
+        _dbos(address)
+    else:
+        asyncio.run(_temporal(address))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
