@@ -36,6 +36,7 @@ DATES = {
     "dida.functions.context",
     "dida.client.calls",
     "dida.flows.api",
+    "dida.testing.client",
     "dida.ledger.calendar",
     "dida.cli.protect",
     "dida.security.authority",

@@ -12,6 +12,7 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cached_property
 from random import Random
+from traceback import walk_stack
 from types import coroutine
 from typing import Any, TypeVar
 
@@ -155,7 +156,8 @@ class Replay:
         before, self._current = self._current, task
         try:
             if (task.code.send(None) if error is None else task.code.throw(error)) is not _SUSPENDED:
-                self._finish(foreign(next(filter(None, map(self._place, _lineage(task))), "")))
+                frames = [each for outer in reversed(list(_lineage(task))) for each in awaiting(outer.code)]
+                self._finish(foreign(place([*reversed(list(walk_stack(inspect.currentframe()))), *frames], self.file)))
             return
         except StopIteration as end:
             task.value = end.value
@@ -168,9 +170,6 @@ class Replay:
         task.ended.append(task)
         if task.parent is not None:
             self._ready.append(task.parent)
-
-    def _place(self, task: Task) -> str:
-        return place(awaiting(task.code), self.file)
 
     def caused(self, error: E) -> E:
         """Mark an exception as the result of the current event."""

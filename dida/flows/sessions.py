@@ -38,7 +38,11 @@ class Sessions:
             replay.bytes += len(turn.input) + sum(200 + len(event.value) for event in turn.events)
             self._kept[turn.run] = (turn.session, turn.number + 1), replay
             self._bytes += replay.bytes
-        while len(self._kept) > self._max_flows or self._bytes > MAX_BYTES:
+        self.evict(self._max_flows)
+
+    def evict(self, keep: int) -> None:
+        """Keep at most so many flows."""
+        while len(self._kept) > keep or self._bytes > MAX_BYTES:
             self.evicted.append(self._pop(next(iter(self._kept)))[1])
 
     def _pop(self, run: str) -> tuple[tuple[str, int], Replay]:

@@ -11,6 +11,7 @@ from dida.chains.run_ids import computed
 from dida.errors import BadRequest
 from dida.ledger.families import Families
 from dida.ledger.history import MAX_BYTES, History, digest
+from dida.ledger.jobs import NO_QUEUE
 from dida.ledger.rows import (
     CANCELLED,
     COMPENSATING,
@@ -98,11 +99,8 @@ class Flows(Families):
             self._start(job)
         self._timers.update(self._timers_of(job))
         for number, call in () if inherited else list(self.histories[job.id].open.items()):  # after a retry
-            if (child := self.all.get(call.run)) and child.phase in ENDED:
-                self._requeue(child, job.fresh)
-                child.code = job.code
-            elif call.run and child is None:
-                self._record(job, Event("error", self._time(), number, "its run is no longer kept", "NoSuchRun"))
+            if call.run:
+                self._call_again(job, number, call.run)
         self.review(job)
 
     def _start(self, job: Job, input: str | None = None) -> None:
@@ -206,14 +204,30 @@ class Flows(Families):
             self.cancel_child(self.all.get(history.commands[it.target].run))
 
     def _call(self, job: Job, child: Job) -> None:
-        try:
-            if sum(1 for _ in self.lineage(job)) >= MAX_DEPTH:
-                raise BadRequest(f"flows are nested {MAX_DEPTH} deep: use a loop or flow.restart")
-            if self.open >= self.around.max_backlog + MAX_CHILDREN:
-                raise BadRequest(f"the backlog is full ({self.open} runs): start fewer calls at once")
-            self._adopt(job, child)
-        except BadRequest as problem:
-            self._record(job, Event("error", self._time(), child.command, problem.words[0], "BadRequest"))
+        """Start a child. One that is refused fails at once, so that a retry finds it."""
+        refusal, queue = self._refusal(job, child), child.queue
+        child.queue = DEFAULT_QUEUE if refusal else queue
+        self._adopt(job, child)
+        if refusal:
+            child.failure = Failure(refusal, error=("BadRequest", refusal))
+            self._end(child, FAILED)
+            child.queue = queue
+
+    def _refusal(self, job: Job, child: Job) -> str:
+        if sum(1 for _ in self.lineage(job)) >= MAX_DEPTH:
+            return f"flows are nested {MAX_DEPTH} deep: use a loop or flow.restart"
+        if self.open >= self.around.max_backlog + MAX_CHILDREN:
+            return f"the backlog is full ({self.open} runs): start fewer calls at once"
+        return "" if child.queue in self.backlogs else NO_QUEUE.format(child.queue)
+
+    def _call_again(self, job: Job, number: int, id: str) -> None:
+        child = self.all.get(id)
+        if child is None or self._refusal(job, child):
+            why = self._refusal(job, child) if child else "its run is no longer kept: start a new run"
+            self._record(job, Event("error", self._time(), number, why, "BadRequest", id))
+        elif child.phase in ENDED:
+            self._requeue(child, job.fresh)
+            child.code = job.code
 
     def _adopt(self, parent: Job, child: Job) -> None:
         super()._adopt(parent, child)
@@ -246,6 +260,13 @@ class Flows(Families):
         if history and history.bytes + len(value) > 0.9 * MAX_BYTES:
             raise BadRequest(f"run {job.id} {TOO_LONG}")
         self._record(job, Event("signal", self._time(), -1, value, name, id))
+
+    def is_unread(self, run: str, signal: str) -> bool:
+        """Return True if a flow has not read the signal with that id. Raises BadRequest if it has rejected it."""
+        fate = self.histories[run].signals.get(signal) if run in self.histories else None
+        if fate and isinstance(fate, str):
+            raise BadRequest(f"{fate}; the flow is still waiting")
+        return bool(fate)
 
     def fail(self, job: Job, why: str) -> None:
         """End a flow without asking its code."""
@@ -315,9 +336,6 @@ class Flows(Families):
         elif job.flow:
             history = self.histories[job.id]
             events, commands = job.rewind or (len(history.events), len(history.commands))
-            cause = history.events[events : events + 1]
-            if cause and cause[0].kind == "error" and not cause[0].id and cause[0].target == commands - 1:
-                commands -= 1  # the call was refused, so it has no run to retry
             history.replace(history.rewound(events, commands, self._time()))
             job.generation, job.fresh = job.generation + 1, fresh
         job.rewind, job.unwanted = None, False

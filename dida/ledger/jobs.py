@@ -17,6 +17,7 @@ from dida.ledger.table import Table
 
 MAX_RUNNING = 5000
 """The most runs that hold a slot, over all queues."""
+NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
 AT_ONCE = 1000
 """The most timers that fire in one batch."""
 
@@ -61,7 +62,7 @@ class Jobs:
     def backlog(self, name: str) -> Backlog:
         """Return a queue. Raises BadRequest."""
         if name not in self.backlogs:
-            raise BadRequest(f"there is no queue {name}: create it with dida queue set {name}")
+            raise BadRequest(NO_QUEUE.format(name))
         return self.backlogs[name]
 
     def check_room(self) -> None:

@@ -23,5 +23,6 @@ def dida_client(pytestconfig: pytest.Config) -> Iterator[Client]:
 
     folder = pytestconfig.getini("dida_operators")
     in_root = pytestconfig.rootpath / folder
-    yield local_client(str(in_root if in_root.is_dir() else pytestconfig.invocation_params.dir / folder))
+    with local_client(str(in_root if in_root.is_dir() else pytestconfig.invocation_params.dir / folder)) as client:
+        yield client
     close_resources()

@@ -10,16 +10,17 @@ from dida.testing.chains import (
     NotDeterministic,
     Operators,
     Records,
-    every_crash,
     execute_chain,
     run_chain,
 )
-from dida.testing.client import local_client
+from dida.testing.client import LocalClient, local_client
+from dida.testing.crashes import every_crash
 from dida.testing.memory import MemoryStorage
 
 __all__ = [
     "Crash",
     "Execution",
+    "LocalClient",
     "MemoryStorage",
     "NotDeterministic",
     "Operators",

@@ -26,7 +26,7 @@ from attrs import frozen
 from msgspec.structs import replace
 from zope.interface import implementer
 
-from dida.chains.journal import History, Kept, resume
+from dida.chains.journal import History, Kept, mark_before, resume
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, Step, steps
 from dida.chains.texts import NotAnOutput, output_of, raised
@@ -74,6 +74,8 @@ class Crash:
     position: int
     call: int | None = None
     update: int | None = None
+    event: int | None = None
+    """Of a flow, from 1; only `every_crash` sets it."""
 
     def __attrs_post_init__(self) -> None:
         if self.call is not None and self.update is not None:
@@ -92,6 +94,8 @@ class Execution:
     crash: Crash | None = None
     calls: tuple[int, ...] = ()
     """The number of storage calls of each step, in its last attempt."""
+    reason: str = ""
+    """Why a flow that was allowed to fail has failed."""
 
 
 def run_chain(
@@ -209,6 +213,9 @@ class LocalRun:
         self._meanwhile = meanwhile
         self._zombie = zombie
         self._calls: dict[int, int] = {}
+        self.stopped = False
+        self.untouched = False
+        """True if the step that failed has changed no record."""
         self.request: Execute | None = None
         """That of the latest attempt."""
 
@@ -224,6 +231,10 @@ class LocalRun:
         """Execute the next step; return the request with its outcome."""
         tries, first = 0, ""
         history = History(request)
+        if request.ask:
+            shards = await self._client.fence(request.meta.run, request.epoch, self._storage.deadline)
+            request, known = resume(request, shards)
+            history = History(request, known)
         while True:
             kind = self._kinds[request.next]
             self.request = request
@@ -261,6 +272,7 @@ class LocalRun:
                 if view.run.differs:
                     raise NotDeterministic(_text(request, first, view.run.differs)) from None
                 if tries >= getattr(kind, "retries", 0) or is_final(kind, problem):
+                    self.untouched = history.mark.updates == mark_before(request).updates
                     raise
                 tries, first = tries + 1, f" {raised(problem).reason}; then"
                 meta = replace(before.meta, after=request.meta.after)
@@ -270,12 +282,12 @@ class LocalRun:
                 return self._done(request, history, Outcome(output, view.run.records, mark, view.run.known, stop))
 
     def _done(self, request: Execute, history: History, it: Outcome) -> Execute:
-        self._calls[request.next] = history.calls
+        self._calls[request.next], self.stopped = history.calls, it.stop
         done = request.with_step(output=it.output, records=it.records, after=dict(request.meta.after), mark=it.mark)
         done = replace(done, number=history.number, bytes=history.bytes, kept=history.travelling(), known=it.known)
         return replace(done, size=done.next + 1, chain=done.chain[: done.next + 1]) if it.stop else done
 
-    async def _again(self, request: Execute, worker: str) -> tuple[Execute, Mapping[int, Kept]]:
+    async def _again(self, request: Execute, worker: str) -> tuple[Execute, dict[int, Kept]]:
         """Return the request of a new execution, and what is known of the older ones, which are fenced."""
         epoch = Epoch(request.epoch.number + 1, "test")
         request = replace(request, epoch=epoch).with_step(worker=worker, attempt=request.assignment.attempt + 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from datetime import timedelta
 from threading import RLock
 from typing import Any
 
@@ -12,26 +13,46 @@ from dida.chains.run_record import RunRecord, outcome
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.chains.texts import raised
-from dida.client.conversation import Ask, Conversation
+from dida.client.conversation import Ask, Call, Conversation
+from dida.client.outcomes import Outcome, Started
 from dida.client.sync import Client, Driver
-from dida.errors import DidaError
+from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.definition import name_of
 from dida.security.client import Access
-from dida.testing.chains import START, LocalRun, Operator, driven, kind_of
+from dida.testing.chains import START, LocalRun, Operator, driven
+from dida.testing.ledger import WORKERS, LocalCatalog, LocalLedger
 from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.wire import grammar
+from dida.wire.durable import DURABLE, Retry, Signal
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
-from dida.wire.runs import DONE, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
+from dida.wire.runs import DONE, GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
 from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.execution import DEFAULT_TIMEOUT, policy_of
 
-WORKERS = {"w1": (ADDRESS.address.host, ADDRESS.address.port)}
 
-
-def local_client(folder: str = "operators") -> Client:
+def local_client(folder: str = "operators") -> LocalClient:
     """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`."""
-    system = LocalSystem(folder)
-    return Client(_Conversation(system), drive=system)
+    return LocalClient(LocalSystem(folder))
+
+
+class LocalClient(Client):
+    """A client with virtual time. Waiting for a run skips its sleeps, delays and timeouts; `status` skips nothing."""
+
+    def __init__(self, system: LocalSystem) -> None:
+        super().__init__(_Conversation(system), drive=system)
+        self.system = system
+
+    def advance(self, seconds: float | timedelta) -> None:
+        """Let virtual time pass, so that timers fire and schedules run."""
+        with self.system.lock:
+            self.system.durable.advance(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
+
+    def close(self) -> None:
+        self.system.durable.close()
+
+    def __enter__(self) -> LocalClient:
+        return self
 
 
 class _Conversation(Conversation):
@@ -42,8 +63,18 @@ class _Conversation(Conversation):
         self._system = system
 
     def names(self, operators: Sequence[Operator]) -> list[str]:
-        self._system.given.update((name_of(each), each) for each in operators if callable(each))
+        self._system.catalog.given.update((name_of(each), each) for each in operators if callable(each))
         return super().names(operators)
+
+    def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
+        if timeout != 0:
+            with self._system.lock:
+                self._system.durable.wait(run.id)
+        try:
+            return (yield from super().result(run, 0))
+        except TimedOut as late:
+            text = f"run {run.id} is waiting for {late.object.get('waiting_for', 'a step')}"
+            raise TimedOut(text, object=late.object) from None
 
 
 class LocalSystem(Driver):
@@ -52,38 +83,49 @@ class LocalSystem(Driver):
     def __init__(self, folder: str) -> None:
         super().__init__((), Access())
         self.storage = MemoryStorage()
-        self.given: dict[str, Operator] = {}
         self._folder = folder
         self._runs = Runs(LeastActive(), "test")
         self._runs.policy.on_worker("w1")
-        self._turn = RLock()
+        self.catalog = self._runs.catalog = LocalCatalog(folder)
+        self.durable = LocalLedger(self._runs, self.catalog, self.storage, self._execute)
+        self.lock = RLock()
 
     async def pause(self, seconds: float) -> None:
-        with self._turn:
+        with self.lock:
             self.storage.node.tick(seconds)
 
     async def ask(self, step: Ask) -> Reply:
         try:
-            with self._turn:
+            with self.lock:
                 reply = self._answer(step.request)
         except DidaError as problem:
             reply = Error(problem.code, problem.words, problem.object)
         return grammar.decode_reply(grammar.encode_reply(reply))[1]
 
     def _answer(self, request: Request) -> Reply:
-        runs = self._runs
+        runs, ledger = self._runs, self.durable.ledger
         match request:
             case Run():
-                known = runs.ids.known(request.id or "", request.input, request.operator, request.application)
-                return Ok((known,), {"repeated": True}) if known else Ok((self._start(request).id,))
+                return self._start(request)
             case Result():
-                run = runs[request.run]
+                run = self._find(request.run)
+                if run.state == GOING_ON:
+                    raise TimedOut(object={"state": GOING_ON, **outcome(run, detail=True)})
                 return Ok((run.state, run.output if run.state == DONE else run.reason), outcome(run, detail=True))
             case Cancel():
-                runs[request.run]
-                return Ok(("ended",))
+                return self._settled(ledger.answer(request)) if self._find(request.run).more else Ok(("ended",))
+            case Retry() if not (run := self._find(request.run)).more:
+                reply = ledger.take_over(run, request)
+                runs.remove(run)
+                return self._settled(reply)
+            case Signal():
+                sent = self._settled(ledger.answer(request)).object
+                self.durable.ledger.jobs.is_unread(sent["run"], sent["id"])
+                return Ok()
+            case _ if isinstance(request, DURABLE):
+                return self._settled(ledger.answer(request))
             case ListRuns():
-                return Ok((), runs.listing(request, runs[request.from_] if request.from_ else None))
+                return Ok((), runs.listing(request, self._find(request.from_) if request.from_ else None))
             case ListOperators():
                 folder = OperatorFolder(self._folder)
                 return Ok((), {"operators": (found := folder.operators()), "details": folder.details(found)})
@@ -95,21 +137,45 @@ class LocalSystem(Driver):
                 return Ok((), {"ready": True})
         return self.storage.node.answer(request)
 
-    def _start(self, it: Run) -> RunRecord:
-        kinds: list[Any] = [kind_of(self.given.get(name, name), self._folder) for name in it.operator]
-        runs, now = self._runs, self.storage.node.now
-        run = runs.on_run(it.input, it.operator, it.after, WORKERS, now, it.id or "", it.application)
+    def _find(self, name: str) -> RunRecord:
+        if (run := self._runs.shown(name)) is None:
+            raise NoSuchRun(name)
+        return run
+
+    def _settled(self, reply: Ok) -> Ok:
+        self.durable.settle()
+        return reply
+
+    def _start(self, it: Run) -> Ok:
+        if known := self._runs.ids.known(it.id or "", it.input, it.operator, it.application):
+            return Ok((known,), {"repeated": True})
+        for name in it.operator:
+            self.catalog.kind(name)
+        if it.durable or any(map(self.catalog.is_flow, it.operator)):
+            return self._settled(self.durable.ledger.answer(it))
+        now = self.durable.now()
+        run = self._runs.on_run(it.input, it.operator, it.after, WORKERS, now, it.id or "", it.application)
         run.start = START + now
+        self._execute(run)
+        return Ok((run.id,))
+
+    def _execute(self, run: RunRecord) -> None:
+        runs, now = self._runs, self.durable.now()
         request = runs.request(run, str(ADDRESS.address), (str(ADDRESS),), 0, now)
+        kinds: list[Any] = []
         local = LocalRun(kinds, self.storage, None, None, False)
         try:
+            for step in run.chain:
+                kinds.append(self.catalog.kind(step.operator))
+                policy_of(kinds[-1], DEFAULT_TIMEOUT)  # refuses the options that a worker would
             done, _ = driven(local.execute(request))
         except Exception as problem:  # noqa: BLE001 - whatever an operator raises is its failure
             at, error = local.request or request, raised(problem)
             sys.stderr.write(f"{error.trace}\n")  # as in a worker's log; pytest shows it if the test fails
             runs.on_printed(run.id, at.next, "", error.trace)
-            reason = f"{at.assignment.operator} at position {at.next} on w1 {error.reason}"
+            reason = f"{at.assignment.operator} at position {at.place[1]} on w1 {error.reason}"
             runs.on_failed(run.id, reason, now, at.next, at.chain[: at.next], at.meta.after)
+            run.error, run.untouched = (error.kind, error.text) if error.kind else None, local.untouched
         else:
-            runs.on_ended(run.id, done.chain, done.meta.after, now)
-        return run
+            run.stopped = local.stopped
+            runs.on_ended(run.id, done.chain, done.meta.after, now, epoch=done.epoch)

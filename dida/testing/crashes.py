@@ -1,0 +1,65 @@
+"""`every_crash`: runs a chain or a flow once for each moment at which it can be interrupted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from dida.flows.definition import FlowDefinition
+from dida.functions.encoding import encode
+from dida.testing import chains
+from dida.testing.chains import Crash, Execution, Meanwhile, NotDeterministic, Operators, kind_of
+from dida.testing.client import local_client
+from dida.wire.runs import GOING_ON
+
+Signals = Mapping[str, object] | Sequence[tuple[str, object]]
+
+
+def every_crash(
+    operators: Operators,
+    input: object = "",
+    records: Mapping[str, str] | None = None,
+    folder: str = "operators",
+    meanwhile: Meanwhile = None,
+    zombie: bool = False,
+    *,
+    signals: Signals = (),
+    may_fail: bool = False,
+) -> Iterator[Execution]:
+    """Run a chain once for each moment at which a worker can die: after each storage call, and at each step's end.
+
+    A flow is run once for each of its events, at which scheduler and worker both lose their memory. It gets the
+    ``signals`` one by one whenever it is waiting. `meanwhile` and `zombie` are those of `run_chain`.
+
+    :raises NotDeterministic: if a replay differs.
+    :raises RunFailed: if a flow fails. With ``may_fail`` the execution has a ``reason`` instead.
+    """
+    chain = [operators] if callable(operators) or isinstance(operators, str) else operators
+    if not any(isinstance(getattr(kind_of(each, folder), "definition", None), FlowDefinition) for each in chain):
+        yield from chains.every_crash(operators, input, records, folder, meanwhile, zombie)
+        return
+
+    def execute(event: int) -> tuple[Execution, int]:
+        def crashes(turn: int) -> bool:
+            if turn == event and meanwhile is not None:
+                meanwhile(system.storage)
+            return turn == event
+
+        with local_client(folder) as client:
+            system = client.system
+            system.durable.crashes = crashes
+            for key, value in (records or {}).items():
+                system.storage.write(key, value)
+            run = client.run(encode(input, "the input"), chain)
+            for name, given in signals.items() if isinstance(signals, Mapping) else signals:
+                if run.status()["state"] == GOING_ON:
+                    run.signal(name, given)
+            system.durable.wait(run.id)
+            if (status := run.status())["phase"] == "parked":
+                raise NotDeterministic(status["reason"])
+            end, steps = run.outcome() if may_fail else run.result(), system.durable.ledger.job(run.id).steps
+            meta, crash = system.storage.new_run(), Crash(0, event=event)
+            meta.run = run.id
+            return Execution(end.output, steps, meta, system.storage, crash, reason=end.reason), system.durable.turns
+
+    for event in range(1, execute(0)[1] + 1):
+        yield execute(event)[0]

@@ -1,0 +1,135 @@
+import asyncio
+from datetime import timedelta
+
+import pytest
+from twisted.internet.defer import Deferred
+
+import dida
+from dida.ledger import flows
+from dida.testing import NotDeterministic, every_crash
+from tests.support.flows import do, echo, log, reason, undo
+
+
+def test_time_ids_and_chance_are_stable_on_replay_and_differ_between_runs(d):
+    @dida.flow
+    async def stable(flow) -> str:
+        began = flow.now()
+        text = await flow.call(echo, f"{flow.uuid()} {flow.random.random()} {began}")
+        await flow.sleep(timedelta(days=3))
+        assert (flow.now() - began).days == 3
+        return text
+
+    assert not set(d.call(stable).split()[:2]) & set(d.call(stable).split()[:2])
+
+
+def test_a_flow_runs_chains_and_can_be_a_step_of_one(d):
+    @dida.flow
+    async def twice(flow, text: str) -> str:
+        return await flow.run(text * 2, [echo, do])
+
+    assert d.run("a", [do, twice, twice, do]).result().output == "aaaa"
+    assert log(d) == ["a", "aa", "aaaa", "aaaa"]
+
+
+def test_a_failure_has_the_original_type_and_message(d):
+    @dida.flow
+    async def catching(flow) -> list[str]:
+        try:
+            await flow.call(do, "a")
+        except dida.StepFailed as failed:
+            return [failed.operator, failed.type_name, failed.message]
+
+    d.state.set("broken", ["a"])
+    assert d.call(catching) == ["do", "ValueError", "a is broken"]
+
+
+@pytest.mark.parametrize("foreign", [lambda: asyncio.sleep(1), lambda: asyncio.sleep(0), Deferred])
+@pytest.mark.parametrize("gathered", [False, True])
+def test_a_foreign_awaitable_fails_with_its_line(dida_client, foreign, gathered):
+    @dida.flow
+    async def wrong(flow):
+        await (flow.gather(foreign()) if gathered else foreign())
+
+    line = wrong.__code__.co_firstlineno + 2
+    assert f"at test_flow_calls.py line {line}: use flow.sleep" in reason(dida_client.submit(wrong))
+
+
+def test_bad_signals_are_refused_and_the_flow_keeps_waiting(d):
+    @dida.flow
+    async def ask(flow) -> int:
+        return await flow.signal("n", int)
+
+    run = d.submit(ask)
+    with pytest.raises(dida.errors.BadRequest, match="signal n: Expected `int`, got `array`"):
+        run.signal("n", [1])
+    run.signal("n", 1)
+    assert run.value() == 1
+    with pytest.raises(dida.errors.BadRequest, match="already ended"):
+        run.signal("n", 2)
+    with pytest.raises(dida.errors.BadRequest, match="not a flow"):
+        d.options(delay=5).submit(echo, "").signal("n", 1)
+
+
+def test_an_oversized_history_fails_and_compensates(d, monkeypatch):
+    @dida.flow
+    async def endless(flow):
+        flow.on_failure(undo, "a")
+        while True:
+            await flow.sleep(1)
+
+    monkeypatch.setattr(flows, "MAX_BYTES", 5000)
+    assert "use flow.restart" in reason(d.submit(endless))
+    assert log(d) == ["-a"]
+
+
+def test_endless_recursion_is_refused(dida_client):
+    @dida.flow
+    async def deep(flow):
+        await flow.call(deep)
+
+    assert "nested 100 deep" in reason(dida_client.submit(deep))
+
+
+def test_a_history_of_many_pages_is_replayed(dida_client):
+    @dida.flow
+    async def large(flow) -> int:
+        texts = await flow.map(echo, [str(n) * 150_000 for n in range(5)])
+        return len(set(texts)) + await flow.signal("n", int)
+
+    run = dida_client.submit(large)
+    dida_client.system.durable.crash()
+    run.signal("n", 1)
+    assert run.value() == 6
+
+
+def test_all_rows_of_a_flow_expire(d):
+    @dida.flow
+    async def brief(flow):
+        await flow.options(undo=undo).map(do, "abc")
+
+    d.call(brief)
+    d.advance(timedelta(days=8))
+    assert d.system.durable.records == {}
+
+
+def test_every_crash_interrupts_a_flow_at_each_event():
+    @dida.flow
+    async def order(flow, item: str):
+        await flow.options(undo=undo).call(do, item)
+        await flow.signal("paid", bool)
+        await flow.signal("shipped", timeout=60)
+
+    runs = list(every_crash(order, "a", signals={"paid": True}, may_fail=True))
+    assert [run.crash.event for run in runs] == [1, 2, 3, 4]
+    assert all("no signal shipped" in run.reason and run.storage.values["log"] == '["a","-a"]' for run in runs)
+
+
+def test_every_crash_finds_a_flow_that_is_not_deterministic():
+    numbers = iter(range(100))
+
+    @dida.flow
+    async def gambler(flow):
+        await flow.call(echo, str(next(numbers)))
+
+    with pytest.raises(NotDeterministic, match="diverged"):
+        list(every_crash(gambler))
