@@ -13,6 +13,11 @@ MAX_OPERATORS = 1000
 """The most operators of one chain."""
 
 
+def is_child(run: str) -> bool:
+    """Return True for the id under which one step of a durable run is executed."""
+    return "~" in run
+
+
 def is_class_name(name: str) -> bool:
     """Return True if an operator's class can have that name."""
     return name.isidentifier() and not iskeyword(name)

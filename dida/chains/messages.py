@@ -48,11 +48,6 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """How many updates the journal must have: this is a retry of a step that failed after making them."""
 
 
-def is_child(run: str) -> bool:
-    """Return True for the id of a child."""
-    return "~" in run
-
-
 class Execute(Request, frozen=True, kw_only=True):
     """The request that travels from worker to worker; `next` is the position to execute."""
 

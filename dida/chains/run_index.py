@@ -8,10 +8,10 @@ from itertools import dropwhile
 from typing import Protocol
 
 from dida.chains.kept_run import KeptRun, restored
-from dida.chains.messages import is_child
 from dida.chains.run_ids import RunIds
 from dida.chains.run_record import RunRecord, summary
 from dida.errors import NO_SUCH_RUN, DidaError
+from dida.records import is_child
 from dida.wire.runs import ListRuns
 
 MAX_BYTES = 2**28

@@ -74,7 +74,11 @@ class QueuesAndSchedules:
     @driven
     def purge_queue(self, name: str) -> Call[int]:
         """Cancel the runs that have not started, and return their number."""
-        return int((yield from self._change(ChangeQueue, "purge", name)).object["purged"])
+        purged, more = 0, True
+        while more:
+            reply = yield from self._change(ChangeQueue, "purge", name)
+            purged, more = purged + reply.object["purged"], "more" in reply.object
+        return purged
 
     @driven
     def delete_queue(self, name: str) -> Call[None]:

@@ -42,7 +42,7 @@ async def _awaited(awaitable: Awaitable[Any]) -> Any:
 class Task:
     """One coroutine. It is appended to `ended` when it ends."""
 
-    __slots__ = ("calls", "code", "ended", "error", "parent", "value")
+    __slots__ = ("calls", "cancelled", "code", "ended", "error", "parent", "value")
 
     def __init__(self, code: Coroutine[Any, Any, Any], parent: Task | None, ended: deque[Task]) -> None:
         self.code: Coroutine[Any, Any, Any] | None = code
@@ -50,8 +50,9 @@ class Task:
         self.ended = ended
         self.value: Any = None
         self.error: BaseException | None = None
+        self.cancelled = False
         self.calls: list[int] = []
-        """Its calls, and those of its subtasks."""
+        """Its calls, and those of its subtasks, until it was cancelled."""
 
 
 class Replay:
@@ -202,6 +203,8 @@ class Replay:
         """Issue a call or a timer, and return the event that ends it."""
         number = self._begin(command)
         for task in _lineage(self._current) if command.kind == "call" else ():
+            if task.cancelled:
+                break
             task.calls.append(number)
         try:
             while number not in self._outcomes:
@@ -253,9 +256,13 @@ class Replay:
                     return tasks, None
         finally:
             for task in tasks:
+                task.cancelled = True
                 self._step(task, Cancelled())
             for unstarted in filter(inspect.iscoroutine, rest) if isinstance(awaitables, tuple) else ():
                 unstarted.close()
+            for task in tasks:
+                while task.code is not None and not self.closed:  # it is cleaning up
+                    await _suspend()
 
 
 def _lineage(task: Task | None) -> Iterator[Task]:

@@ -7,6 +7,7 @@ waits for its children to end, and then runs its compensations one by one, newes
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain, islice
 
 from dida.chains.run_ids import computed
 from dida.errors import BadRequest
@@ -14,6 +15,9 @@ from dida.ledger.effects import Interrupt
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import Backlog
 from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, DONE, ENDED, Debt, Job
+
+MAX_PURGED = 50_000
+"""The most runs that one request purges: more would hold up the heartbeat."""
 
 
 class Families(Jobs):
@@ -28,7 +32,31 @@ class Families(Jobs):
         for debt in sorted(self.table[Debt].values(), key=lambda debt: debt.number):
             self.debts.setdefault(debt.owner, {}).setdefault(debt.origin, []).append(debt)
             self._debt_number = debt.number
+        self.unpaid: dict[str, dict[Job, None]] = {}
+        """The failed compensations, under each of their ancestors."""
+        for job in self.all.values():
+            if job.undoing and job.failure and job.phase in ENDED:
+                self._mark_unpaid(job, True)
         super()._load()
+
+    def _mark_unpaid(self, job: Job, unpaid: bool) -> None:
+        for each in self.lineage(self.all.get(job.parent)):
+            failed = self.unpaid.setdefault(each.id, {})
+            failed[job] = None
+            if not unpaid:
+                del failed[job]
+            if not failed:
+                del self.unpaid[each.id]
+
+    def _revive(self, job: Job) -> None:
+        self._mark_unpaid(job, False)
+        super()._revive(job)
+
+    def _dropped(self, job: Job) -> None:
+        if job.undoing:
+            self._mark_unpaid(job, False)
+        self.unpaid.pop(job.id, None)
+        super()._dropped(job)
 
     def lineage(self, job: Job | None) -> Iterator[Job]:
         """Yield a job and its ancestors."""
@@ -81,7 +109,8 @@ class Families(Jobs):
 
     def _interrupt(self, job: Job) -> None:
         """Let the step end by itself if a compensation may follow, which must not race it."""
-        gently = any(each.undo or each.id in self.debts for each in self.lineage(job))
+        near = chain(self.lineage(job), islice(self.children.get(job.parent, ()), 100))
+        gently = any(each.undo or each.id in self.debts for each in near)
         self.table.effects.append(Interrupt(job.child, gently))
 
     def _is_immune(self, job: Job) -> bool:
@@ -94,12 +123,19 @@ class Families(Jobs):
 
     def purge(self, backlog: Backlog) -> int:
         """Cancel the queued runs of a queue, except compensations, and return their number."""
-        return sum(self.cancel(job) for job in list(backlog.queued) if not self._is_immune(job))
+        jobs = list(islice((job for job in backlog.queued if not self._is_immune(job)), MAX_PURGED))
+        for job in jobs:
+            self.cancel(job)
+        return len(jobs)
 
     def _end(self, job: Job, phase: str) -> None:
         if phase == DONE:
             self._bequeath(job)
             self._disown_all(job)
+            for child in self.children.pop(job.id, ()) if job.parent else ():  # its compensations must wait for them
+                child.parent = job.parent
+                self.children[job.parent][child] = None
+                self.table.put(child)
         if phase == DONE or not (job.id in self.children or job.id in self.debts):
             self._finish(job, phase)
             return
@@ -153,13 +189,9 @@ class Families(Jobs):
         del self.children[job.parent][job]
         if not self.children[job.parent]:
             del self.children[job.parent]
+        if job.undoing and phase != DONE:
+            self._mark_unpaid(job, True)
         if parent := self.all.get(job.parent):
-            for each in self.lineage(parent) if job.undoing else ():
-                if (job.id in each.unpaid) != (phase != DONE):
-                    each.unpaid = (
-                        (*each.unpaid, job.id) if phase != DONE else tuple(id for id in each.unpaid if id != job.id)
-                    )
-                    self.table.put(each)
             self._on_child(parent, job)
 
     def _on_child(self, parent: Job, child: Job) -> None:
@@ -167,10 +199,11 @@ class Families(Jobs):
 
     def _retry_compensations(self, job: Job, fresh: bool) -> None:
         """Run the failed compensations of an ended run again; it then ends as it did before. Raises BadRequest."""
-        failed = [each for each in map(self.all.get, job.unpaid) if each and each.phase in ENDED]
+        failed = [each for each in self.unpaid.get(job.id, ()) if each.id in self.all]
         if not failed:
             raise BadRequest(f"run {job.id} was compensated, and has no failed compensation to retry: start a new run")
         for each in failed:
+            self._mark_unpaid(each, False)
             each.parent = job.id
             self._requeue(each, fresh)
         self._revive(job)

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dida.chains.records import Step
 from dida.chains.run_ids import computed
-from dida.errors import BadRequest
+from dida.errors import BadRequest, Unavailable
 from dida.ledger.families import Families
 from dida.ledger.history import MAX_BYTES, History, digest
 from dida.ledger.jobs import NO_QUEUE
@@ -40,7 +40,7 @@ FORCE_AFTER = 10.0
 TOO_LONG = (
     f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
 )
-_DEADLINE = -1
+_DEADLINE, _OVERFLOW = -1, -2
 
 
 class Session(Struct, gc=False):
@@ -130,7 +130,8 @@ class Flows(Families):
         return [*waits, (job.began + job.deadline, job.id, _DEADLINE)] if job.deadline else waits
 
     def _suspend(self, job: Job) -> None:
-        self._timers.difference_update(self._timers_of(job))
+        for timer in (*self._timers_of(job), (0.0, job.id, _OVERFLOW)):
+            self._timers.discard(timer)
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
 
@@ -138,6 +139,8 @@ class Flows(Families):
         job = self.all[id]
         if number is None:
             super()._fire(time, id)
+        elif number == _OVERFLOW:
+            self.fail(job, TOO_LONG)
         elif number == _DEADLINE:
             self.fail(job, f"did not end within the run's deadline of {job.deadline:g} s")
         else:
@@ -150,6 +153,7 @@ class Flows(Families):
             self._suspend(job)
             began, job.flow = history.start.time if history.start else job.began, False
             step = Step(job.operator, worker, command.value, round(max(0.0, self._time() - began) * 1000, 3), began)
+            self.backlogs[job.queue].running.add(job)
             job.phase = RUNNING
             self.on_step(job, step, command.kind == "stop", journalled=False)
             self._disown_all(job)
@@ -174,7 +178,9 @@ class Flows(Families):
         run = computed(f"{job.id} {job.generation} {number}", "", (), "") if it.kind in ("call", "owe") else ""
         until = 0.0 if it.seconds is None else now + it.seconds
         history.append(Issued(it.kind, now, it.name, value, spare.id if spare else run, it.target, until))
-        if spare:
+        if spare and spare.kind == "failure":
+            self._call_again(job, number, spare.id)
+        elif spare:
             self._record(job, Event("result", now, number, spare.value))
         elif it.kind == "call":
             self._call(
@@ -227,7 +233,7 @@ class Flows(Families):
             self._record(job, Event("error", self._time(), number, why, "BadRequest", id))
         elif child.phase in ENDED:
             self._requeue(child, job.fresh)
-            child.code = job.code
+            child.code, child.command = job.code, number
 
     def _adopt(self, parent: Job, child: Job) -> None:
         super()._adopt(parent, child)
@@ -245,6 +251,8 @@ class Flows(Families):
                     child.failure.reason,
                 )
                 self._record(parent, Event("error", self._time(), number, text, name, child.id))
+        if parent.flow and parent.phase in (*ACTIVE, PARKED) and history.bytes > MAX_BYTES:
+            self._timers.add((0.0, parent.id, _OVERFLOW))  # not at once: this may be in the middle of its turn
         self.review(parent)
         super()._on_child(parent, child)
 
@@ -259,6 +267,8 @@ class Flows(Families):
             raise BadRequest(f"run {job.id} is not a flow, so it takes no signals")
         if history and history.bytes + len(value) > 0.9 * MAX_BYTES:
             raise BadRequest(f"run {job.id} {TOO_LONG}")
+        if self.halted:
+            raise Unavailable("the storage is full, so it takes no signals: delete records, or raise --max-memory")
         self._record(job, Event("signal", self._time(), -1, value, name, id))
 
     def is_unread(self, run: str, signal: str) -> bool:
@@ -302,6 +312,9 @@ class Flows(Families):
             if self._time() >= asked + FORCE_AFTER:
                 self._end(job, CANCELLED)
                 return True
+        for child in list(self.children.get(job.id, ())) if job.phase == COMPENSATING else ():
+            if not self._is_immune(child):
+                self.cancel(child)
         return super().cancel(job)
 
     def _end(self, job: Job, phase: str) -> None:
@@ -309,8 +322,11 @@ class Flows(Families):
             self._suspend(job)
         super()._end(job, phase)
 
-    def _size(self, job: Job) -> int:
-        return self.histories[job.id].bytes if job.id in self.histories else 0
+    def _retain(self, job: Job) -> None:
+        if job.id in self.unpaid or (job.undoing and job.failure):
+            self.retention.hold(job)
+        else:
+            self.retention.add(job, self.histories[job.id].bytes if job.id in self.histories else 0)
 
     def _dropped(self, job: Job) -> None:
         super()._dropped(job)
@@ -325,13 +341,38 @@ class Flows(Families):
             self.review(job)
         elif job.parent and not job.undoing:
             raise BadRequest(f"run {job.id} is a call of the flow {job.parent}: retry that")
-        elif job.phase in ENDED and (job.compensated or job.unpaid):
+        elif job.phase in ENDED and (job.compensated or job.id in self.unpaid):
             self._retry_compensations(job, fresh)
+        elif job.phase in (FAILED, CANCELLED) and not fresh and (undone := self._undone(job)):
+            raise BadRequest(f"part of {undone.operator} was already compensated: retry with --fresh to start it over")
         else:
             super().retry(job, fresh)
 
+    def _is_undone(self, job: Job) -> bool:
+        """Return True if a retry would rely on calls that have been compensated."""
+        if job.compensated or not (job.flow and job.rewind):
+            return job.compensated
+        history = self.histories[job.id]
+        raced = any(each.kind == "undo" for each in history.commands[job.rewind[1] :])
+        return raced and any(isinstance(each, Memo) and each.kind == "compensation" for each in history)
+
+    def _undone(self, job: Job) -> Job | None:
+        """Return a run of that kind among a job and the descendants that its retry would continue."""
+        if self._is_undone(job):
+            return job
+        if not job.flow:
+            return None
+        history = self.histories[job.id]
+        events, commands = job.rewind or (None, None)
+        settled = {each.target for each in history.events[:events]} | {
+            each.target for each in history.commands[:commands]
+        }
+        calls = (self.all.get(each.run) for number, each in enumerate(history.commands) if number not in settled)
+        return next(filter(None, (self._undone(each) for each in calls if each and each.failure)), None)
+
     def _requeue(self, job: Job, fresh: bool) -> None:
-        if job.flow and job.compensated:  # a child whose work was all undone
+        if self._is_undone(job):
+            self._abandon_journal(job)
             job.flow, job.compensated, job.steps = False, False, ()
         elif job.flow:
             history = self.histories[job.id]

@@ -95,7 +95,7 @@ class History:
         self.signals: dict[str, Event | str] = {}
         """By id: the event until it is read; then why it was rejected, if it was."""
         self.spare: dict[tuple[str, str], list[Memo]] = {}
-        """The results of calls that a retry has rewound: they are not run again."""
+        """The calls that a retry has rewound. If the flow repeats one, it gets its result, or that run is retried."""
         self.bytes = 0
 
     def __iter__(self) -> Iterator[Entry]:
@@ -138,7 +138,7 @@ class History:
             self.commands.append(entry)
         elif entry.kind == "signal":
             self.signals[entry.id] = ""
-        elif entry.kind == "result":
+        elif entry.kind != "compensation":
             self.spare.setdefault((entry.name, entry.input), []).append(entry)
 
     def replace(self, entries: Iterable[Entry]) -> None:
@@ -158,16 +158,19 @@ class History:
     def rewound(self, events: int, commands: int, now: float) -> Iterator[Entry]:
         """Yield the history without the failure at that point and what it caused. Successes and signals stay."""
         cause = self.events[events].target if events < len(self.events) else -1
-        yield from (entry for entry in self if isinstance(entry, Memo) and entry.kind != "result")
+        yield from (entry for entry in self if isinstance(entry, Memo) and entry.kind in ("signal", "compensation"))
         yield from (
             replace(each, time=now, until=now + each.until - each.time) if number == cause and each.until else each
             for number, each in enumerate(self.commands[:commands])
         )
         yield from self.events[:events]
+        results = {event.target: event.value for event in self.events if event.kind == "result"}
         for event in self.events[events:]:
             if event.kind == "signal" or (event.kind == "result" and event.target < commands):
                 yield event
-            elif event.kind == "result":
-                call = self.commands[event.target]
-                yield Memo("result", call.run, call.name, event.value, call.value)
+        for number, it in enumerate(self.commands[commands:], commands):
+            if it.kind == "call":
+                yield Memo(
+                    "result" if number in results else "failure", it.run, it.name, results.get(number, ""), it.value
+                )
         yield from (memo for memos in self.spare.values() for memo in memos)

@@ -34,6 +34,8 @@ class Jobs:
         """The current deployment."""
         self.crowded = False
         """True while the storage is nearly full."""
+        self.halted = False
+        """True while it is so full that no run or turn may start."""
         self.open = 0
         self.number = 0
         self.scheduled: Counter[str] = Counter()
@@ -57,7 +59,7 @@ class Jobs:
             if job.phase not in ENDED:
                 self._opened(job)
         for job in sorted((job for job in jobs if job.phase in ENDED), key=lambda job: job.ended):
-            self.retention.add(job, self._size(job))
+            self._retain(job)
 
     def backlog(self, name: str) -> Backlog:
         """Return a queue. Raises BadRequest."""
@@ -102,7 +104,7 @@ class Jobs:
 
     def tick(self) -> float:
         """Start what may start. Return the seconds until more may, without another input."""
-        now, wall, room = self.around.now(), self.around.wall(), self.around.room()
+        now, wall, room = self.around.now(), self.around.wall(), 0 if self.halted else self.around.room()
         for _ in range(AT_ONCE):
             if not self._timers or self._timers[0][0] > wall:
                 break
@@ -135,9 +137,8 @@ class Jobs:
             if not self.unsaved[change.job]:
                 del self.unsaved[change.job]
 
-    def _size(self, job: Job) -> int:
-        """Return the bytes of other rows that are kept with a job."""
-        return 0
+    def _retain(self, job: Job) -> None:
+        self.retention.add(job)
 
     def _interrupt(self, job: Job) -> None:
         self.table.effects.append(Interrupt(job.child))
@@ -181,7 +182,7 @@ class Jobs:
         self._timers.discard((job.not_before, job.id))
         self.backlogs[job.queue].remove(job)
         self._enter(job, phase)
-        self.retention.add(job, self._size(job))
+        self._retain(job)
 
     def cancel(self, job: Job) -> bool:
         """Cancel a run; a running one ends when its step is fenced. Return False if it has ended."""

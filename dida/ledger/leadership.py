@@ -10,7 +10,7 @@ names them is its commit point, and whoever leads then applies it piece by piece
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -33,6 +33,8 @@ POLL = 0.2
 """Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The limits of one commit."""
+ROWS_PER_SECOND = 10_000
+"""How fast even a slow leader indexes its rows."""
 MAX_URLS = 20
 LEADER, STAGED = "leader", "staged/"
 TRANSIENT = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
@@ -51,6 +53,8 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     staged: int = 0
     """The number of staging records of a batch that is committed but not yet applied."""
     after: Timestamp = {}
+    busy: float = 0.0
+    """Further seconds that standbys must wait while the leader indexes its rows."""
 
 
 class Sleep(Struct, frozen=True):
@@ -90,6 +94,7 @@ class Leadership:
         """When the last successful commit was sent."""
         self._after: Timestamp = {}
         self._lost: set[str] = set()
+        self._storage: Mapping[str, Any] = {}
 
     @property
     def certain(self) -> bool:
@@ -123,7 +128,7 @@ class Leadership:
             if self.leader != before or now - asked > HEARTBEAT:  # if the storage stalled, so did the leader
                 since = now
             alive |= before not in (None, self.leader)
-            if now - since >= TAKEOVER and not (alive and self._around.splittable):
+            if now - since >= TAKEOVER + self.leader.busy and not (alive and self._around.splittable):
                 return
             if before is None or before.term != self.leader.term:
                 yield RoleChanged()
@@ -143,6 +148,8 @@ class Leadership:
             batch: Writes = msgspec.json.decode("".join(records[f"{STAGED}{n}"] for n in range(old.staged)) or "{}")
             yield from self._apply(batch, staging)
             records = {key: text for key, text in (records | batch).items() if text is not None}
+        if len(records) > ROWS_PER_SECOND:
+            yield from self._commit({}, busy=len(records) / ROWS_PER_SECOND)
         return Ledger(Table(records), self._around, term, self._after, self._lost)
 
     def _load(self) -> Work[dict[str, str]]:
@@ -157,8 +164,8 @@ class Leadership:
         return records
 
     def _lead(self, ledger: Ledger) -> Work[None]:
-        self.ledger = ledger
-        yield from self._commit({})
+        yield from self._commit({}, busy=0.0)
+        self.ledger, ledger.storage = ledger, self._storage
         yield RoleChanged()
         while True:
             idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._around.now())
@@ -199,6 +206,7 @@ class Leadership:
         reply = yield from self._ask(LedgerCommit({LEADER: self._version}, writes, after=row.after))
         if isinstance(reply, Ok):
             self._version = Version.parse(str(reply.object["versions"][LEADER]))
+            self._storage = reply.object
             if self.ledger is not None:
                 self.ledger.storage = reply.object
         else:

@@ -14,6 +14,7 @@ from dida.chains.run_record import RunRecord
 from dida.errors import BadRequest, DidaError
 from dida.ledger.deployments import Deployments
 from dida.ledger.effects import Surroundings
+from dida.ledger.families import MAX_PURGED
 from dida.ledger.flows import Flows
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.rows import DEFAULT_QUEUE, Job, Queue, Schedule
@@ -54,7 +55,7 @@ class Ledger:
 
     def tick(self) -> float:
         """Do what is due. Return the seconds until something may be."""
-        self.jobs.crowded = bool(self.storage.get("crowded"))
+        self.jobs.crowded, self.jobs.halted = "crowded" in self.storage, "brimming" in self.storage
         return min(self.schedules.tick(self.around.wall()), self.jobs.tick())
 
     def depend(self, after: Timestamp) -> None:
@@ -173,7 +174,8 @@ class Ledger:
             backlogs[it.name] = Backlog(Queue(it.name), -NEVER)
         backlog = self.jobs.backlog(it.name)
         if it.action == "purge":
-            return Ok((), {"purged": self.jobs.purge(backlog)})
+            purged = self.jobs.purge(backlog)
+            return Ok((), {"purged": purged, **({"more": True} if purged == MAX_PURGED else {})})
         if it.action == "delete":
             self._delete(backlog)
             return Ok()

@@ -15,7 +15,7 @@ SPACING = 1.02
 CATCH_UP = 0.02
 """Seconds of unused rate that may be made up for, so that high rates survive the granularity of batches."""
 
-_Entry = tuple[int, int, Job]
+_Entry = tuple[int, int, int, Job]
 
 
 def _key(job: Job) -> tuple[bool, str]:
@@ -43,12 +43,12 @@ class Backlog:
     def offer(self, job: Job) -> None:
         """Let a queued run start when it is its turn."""
         self.queued[job] = next(self._tickets)
-        heappush(self._ready, (-job.priority, self.queued[job], job))
+        heappush(self._ready, (-job.priority, job.number, self.queued[job], job))
 
     def reorder(self) -> None:
         """Look at all queued runs afresh, after a change of the settings."""
         self._blocked.clear()
-        self._ready = sorted((-job.priority, ticket, job) for job, ticket in self.queued.items() if ticket)
+        self._ready = sorted((-job.priority, job.number, ticket, job) for job, ticket in self.queued.items() if ticket)
 
     def hold(self, job: Job) -> None:
         """Count a run as started."""
@@ -97,7 +97,7 @@ class Backlog:
     def take(self, room: int, now: float) -> Iterator[Job]:
         """Yield the runs that start now. `room` is the concurrency of a queue that has none."""
         while not self.wait(room, now):
-            _, ticket, job = entry = heappop(self._ready)
+            _, _, ticket, job = entry = heappop(self._ready)
             if self.queued.get(job) != ticket:  # cancelled, perhaps when it was its key's turn
                 self._unblock(_key(job))
             elif self._is_blocked(job):

@@ -12,6 +12,8 @@ MAX_BYTES = 2**27
 MAX_AGE = 7 * 86_400.0
 KEY_AGE = 86_400.0
 """Seconds after the end of its run for which an idempotency key holds, at least."""
+UNPAID_AGE = 30 * 86_400.0
+"""For a failed compensation and its flows, since they are the only record of what is owed."""
 CROWDED_AGE = 60.0
 """In place of MAX_AGE while the storage is nearly full."""
 AT_ONCE = 1000
@@ -26,9 +28,15 @@ class Retention:
         self._keep = keep
         self._ended: OrderedDict[Job, int] = OrderedDict()
         self._bytes = 0
+        self._held: OrderedDict[Job, None] = OrderedDict()
         self._calls: deque[Job] = deque()
         """Those that are successful calls of flows. They go first, so that a large `map` displaces nothing else."""
         self._keys = deque(sorted(table[Key].values(), key=lambda key: key.until))
+
+    def hold(self, job: Job) -> None:
+        """Keep an ended job for UNPAID_AGE, whatever the other limits."""
+        self.remove(job)
+        self._held[job] = None
 
     def add(self, job: Job, more: int = 0) -> None:
         """Note that a job has ended; `more` are the bytes of other rows that go with it."""
@@ -42,6 +50,7 @@ class Retention:
     def remove(self, job: Job) -> None:
         """Note that a job is open again."""
         self._bytes -= self._ended.pop(job, 0)
+        self._held.pop(job, None)
 
     def expire(self, now: float, crowded: bool) -> Iterator[Job]:
         """Delete some of what is past the limits, and yield those jobs."""
@@ -50,6 +59,8 @@ class Retention:
                 break
             self._table.remove(key := self._keys.popleft())
             del self.runs[key.id]
+        while self._held and now >= next(iter(self._held)).ended + UNPAID_AGE:
+            self.add(self._held.popitem(last=False)[0])
         for _ in range(min(AT_ONCE, len(self._ended))):
             job = next(iter(self._ended))
             young = now < job.ended + (CROWDED_AGE if crowded else MAX_AGE)

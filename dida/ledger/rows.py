@@ -92,8 +92,6 @@ class Job(Row, eq=False):
     outcome: str = ""
     """The phase in which it ends after compensating."""
     compensated: bool = False
-    unpaid: tuple[str, ...] = ()
-    """The failed compensations among its descendants."""
 
     @property
     def operator(self) -> str:
@@ -131,9 +129,9 @@ class Issued(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", 
 
 
 class Memo(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc=False):
-    """An entry that is not replayed: the id of a read signal, a result from before a retry, or a compensation."""
+    """An entry that is not replayed: the id of a read signal, a call from before a retry, or a compensation."""
 
-    kind: Literal["signal", "result", "compensation"]
+    kind: Literal["signal", "result", "failure", "compensation"]
     id: str
     name: str = ""
     value: str = ""

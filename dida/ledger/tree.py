@@ -80,7 +80,7 @@ def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:
     for memo in history:
         if isinstance(memo, Memo) and memo.kind == "compensation":
             child = flows.all.get(memo.id)
-            yield memo, None, child.phase if child else FAILED if memo.id in job.unpaid else DONE
+            yield memo, None, child.phase if child else DONE
 
 
 def _shown(flows: Flows, it: Issued | Memo, end: Event | Issued | None, phase: str) -> dict[str, Any]:

@@ -40,7 +40,7 @@ class Turns:
     def due(self, workers: Places) -> Iterator[tuple[str, Turn]]:
         """Yield the turns to send now, with their workers. Each must be followed by `on_reply` or `on_lost`."""
         flows = self._flows
-        while workers and flows.runnable and len(self.in_flight) < IN_FLIGHT:
+        while workers and flows.runnable and not flows.halted and len(self.in_flight) < IN_FLIGHT:
             job, _ = flows.runnable.popitem(last=False)
             if job.id in self.in_flight:
                 continue
@@ -48,6 +48,7 @@ class Turns:
             if session is None or session.worker not in workers:
                 able = flows.around.catalog.with_flow(job.operator, job.code or "", workers)
                 if not able:
+                    flows.backlogs[job.queue].running.discard(job)
                     self.stalled[job] = None
                     continue
                 number = next(self._numbers)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import dropwhile
+from itertools import dropwhile, islice
 
 from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
@@ -68,7 +68,12 @@ class Views:
         more = {"queue_key": job.queue_key, "priority": job.priority, "schedule": job.schedule}
         more |= {"phase": RUNNING if unsaved else job.phase, "waiting_for": self._obstacle(job, child)}
         history = self._ledger.jobs.histories.get(job.id)
-        more |= {"flow": history is not None, "parent": job.parent, "failed_compensations": job.unpaid[:100]}
+        unpaid = list(islice(self._ledger.jobs.unpaid.get(job.id, ()), 100))
+        more |= {
+            "flow": history is not None,
+            "parent": job.parent,
+            "failed_compensations": [each.id for each in unpaid],
+        }
         if history is not None and job.phase in ACTIVE:
             more["signals"] = awaited_signals(history)
         if failure is not None and job.phase in (PARKED, COMPENSATING):
@@ -80,11 +85,13 @@ class Views:
         if failure is not None and job.phase in ENDED:
             run.reason, run.traceback, run.failed_at = failure.reason, failure.traceback, position
             run.printed = {position: failure.printed}
-            for each in map(self._ledger.jobs.all.get, job.unpaid[:3]):
-                run.reason += f"; a compensation failed: {each.failure.reason}" if each and each.failure else ""
+            for each in unpaid[:3]:
+                run.reason += f"; a compensation failed: {each.failure.reason}" if each.failure else ""
         return run
 
     def _obstacle(self, job: Job, child: RunRecord | None) -> str:
+        if self._ledger.jobs.halted and child is None and job.phase in (QUEUED, RUNNING):
+            return "room in the storage: delete records, purge a queue, or raise --max-memory"
         if job.phase == QUEUED:
             backlog = self._ledger.jobs.backlogs[job.queue]
             if not backlog.queued[job]:

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from attrs import define, field
 
+from dida.records import is_child
 from dida.replication.batches import batches
 from dida.replication.keys import client_key
 from dida.timestamps import Timestamp, merge_into
@@ -36,6 +37,8 @@ MAX_BYTES = 2**28
 
 CROWDED_TTL = 300.0
 """Time after which an idle session expires when the table is half full, in seconds."""
+DURABLE_TTL = 7 * 86_400.0
+"""The same for a step of a durable run, until the table is nearly full: it must outlast an outage of all schedulers."""
 
 
 def whole(session: str, number: int) -> str:
@@ -83,6 +86,8 @@ class _Session:
     numbers: list[int] = field(factory=list)
     """The numbers of the replies, as a heap."""
     bytes: int = 0
+    spared: float = 0.0
+    """Seconds of idleness before `used`, if the session was kept beyond its time."""
     promised: Epoch = FIRST
     """Nothing of the run is executed in a lower epoch."""
     journals: dict[int, tuple[str, Journal]] = field(factory=dict)
@@ -183,7 +188,7 @@ class ReplyCache:
         for name in names:
             if (session := self._sessions.pop(name, None)) is not None:
                 self._sessions[name] = session
-                session.used = now
+                session.used, session.spared = now, 0.0
         return min(self.ttl, CROWDED_TTL)
 
     def tick(self, now: float) -> list[str]:
@@ -196,6 +201,11 @@ class ReplyCache:
             idle = min(self.ttl, CROWDED_TTL) if crowded else self.ttl
             if session.used + idle > now:
                 break
+            session.spared += now - session.used
+            roomy = self.size < 0.75 * MAX_IDS and self.bytes < 0.75 * MAX_BYTES
+            if is_child(name) and roomy and session.spared < DURABLE_TTL:
+                self._sessions[name], session.used = self._sessions.pop(name), now
+                continue
             self.forget(name, ended=False)
             expired.append(name)
         return expired

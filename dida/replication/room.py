@@ -24,6 +24,8 @@ OVERWRITING = 1.05
 """Share of the limit up to which writes go on that only replace a version: the log has both for a while."""
 LEDGER_RESERVE = 1.15
 """Share of the limit up to which the ledger may grow, so that accepted runs can finish in a full store."""
+LEDGER_BRAKE = 1.1
+"""Share of the limit above which the ledger starts nothing, so that it can still record outcomes and cancellations."""
 SHORTAGE = 60.0
 """Seconds that memory still counts as short after it was above `WARN_AT`, so that a bulk delete frees all of it."""
 LOGGED = 500
@@ -81,6 +83,7 @@ def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Repl
         return reply
     most, view = state.context.config.max_memory, state.context.view
     flags = {"crowded": most is not None and used(state) >= most, "memory": view is not None and not view.disks}
+    flags["brimming"] = most is not None and used(state) >= LEDGER_BRAKE * most
     return Ok((), {**reply.object, **{name: True for name, holds in flags.items() if holds}})
 
 

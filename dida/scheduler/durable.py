@@ -117,9 +117,7 @@ class Durable:
 
     async def _signal(self, ledger: Ledger, run: str, stored: Deferred[Reply]) -> Reply:
         reply, ends = await stored, self._reactor.seconds() + VERDICT
-        while (history := ledger.jobs.histories.get(run)) and (fate := history.signals.get(reply.object["id"])):
-            if isinstance(fate, str):
-                raise BadRequest(f"{fate}; the flow is still waiting")
+        while ledger.jobs.is_unread(run, reply.object["id"]):
             if run not in ledger.turns.in_flight or self._reactor.seconds() >= ends:
                 break
             await self._turns.waiting.wait(run, ends - self._reactor.seconds())
@@ -192,7 +190,7 @@ class Durable:
         """Record the outcome of a durable run's step."""
         assert self._children is not None
         if run.state == DONE:
-            self._children.on_done(run)
+            self._election.guarded(self._children.on_done, run)
             if not self._turns.send():
                 self._election.wake()
             return
@@ -215,7 +213,7 @@ class Durable:
                 if problem.code == errors.SUPERSEDED:
                     run.epoch = epoch_of(problem)
             await deferLater(self._reactor, POLL)
-        children.on_fenced(run, epoch, shards)
+        self._election.guarded(children.on_fenced, run, epoch, shards)
         self._election.wake()
 
     def tick(self) -> None:
@@ -227,6 +225,9 @@ class Durable:
             if any(run.waits for run in self._runs.children.values()) and self._reactor.seconds() > self._asked + 1:
                 self._asked = self._reactor.seconds()
                 self._workers.ask_for_operators()  # a file may have been added since they last listed theirs
+            for run in self._runs.children.values():  # the step may have moved since it was first asked
+                if (job := self._children.job_of(run)) and job.cancelling:
+                    self._workers.tell(CancelStep(run.id, gently=True))
             for run in self._children.resume(self._workers.reachable):
                 (self._dispatch.send if run.state == GOING_ON else self.on_child_end)(run)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -22,6 +22,8 @@ from dida.ledger.effects import Surroundings
 from dida.ledger.leadership import LEADER, TRANSIENT, Leadership, RoleChanged, Sleep, Work
 from dida.ledger.ledger import Ledger
 from dida.wire.messages import LedgerRead, Reply, Request
+
+T = TypeVar("T")
 
 PROBE = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
@@ -181,6 +183,8 @@ class Election:
             )
             while not isinstance(step, Request | Sleep):
                 self._publish(step)
+                if not self.active:
+                    return
                 step = next(self._work)
         except DidaError as problem:
             hint = ": upgrade the storage nodes" if problem.code == errors.UNKNOWN_VERB else ""
@@ -196,6 +200,18 @@ class Election:
                 self._asked.addBoth(self._resume)
             for ticked in self.on_tick:
                 ticked()
+
+    def guarded(self, change: Callable[..., T], *arguments: Any) -> T | None:
+        """Give the ledger an input. After a bug, load the rows again instead of committing half a change."""
+        try:
+            return change(*arguments)
+        except DidaError:
+            raise
+        except Exception:  # noqa: BLE001 - nothing uncommitted was acknowledged
+            _log.failure("the ledger ended in a bug")
+            self.stop()
+            self._give_up("")
+            return None
 
     def _give_up(self, why: str) -> None:
         if why and why != self._refusal:

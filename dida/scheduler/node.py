@@ -35,7 +35,6 @@ from dida.chains.messages import (
     Reassign,
     Register,
     ReportTo,
-    is_child,
 )
 from dida.chains.reported import on_outcome, on_report
 from dida.chains.run_record import DOUBT, FOREVER, RunRecord
@@ -49,6 +48,7 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.links import ReconnectingClient
 from dida.protocols.tls import is_private
+from dida.records import is_child
 from dida.scheduler.admission import Admission
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.dispatch import Dispatch

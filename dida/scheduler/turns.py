@@ -38,8 +38,12 @@ class TurnSender:
         return bool(due)
 
     def _answered(self, ledger: Ledger, turn: Turn, reply: Reply | DidaError) -> None:
+        try:
+            turned = structure(reply.object, Turned) if isinstance(reply, Ok) else None
+        except DidaError as problem:
+            turned, reply = None, problem
         if isinstance(reply, Ok | No):
-            ledger.turns.on_reply(turn, structure(reply.object, Turned) if isinstance(reply, Ok) else None)
+            self._election.guarded(ledger.turns.on_reply, turn, turned)
         elif reply.code in (errors.UNAVAILABLE, errors.TIMED_OUT):
             ledger.turns.on_lost(turn, died=isinstance(reply, Unavailable) and not isinstance(reply, Unreachable))
         else:

@@ -122,3 +122,54 @@ def test_a_compensated_flow_cannot_be_continued(d):
     run = d.submit(steps, "ab")
     with pytest.raises(dida.errors.BadRequest, match="start a new run"):
         run.retry()
+
+
+@dida.flow
+async def raced(flow):
+    await flow.first(flow.call(do, "b"), flow.options(undo=undo).call(do, "a"))
+
+
+@dida.flow
+async def chained(flow):
+    await flow.run("a", [steps, do_b])
+
+
+@dida.operator
+def do_b(ctx):
+    do(ctx, "b")
+
+
+@pytest.mark.parametrize("flow", [raced, chained])
+def test_a_retry_never_relies_on_what_was_undone(d, flow):
+    d.state.set("broken", ["b"])
+    run = d.submit(flow)
+    d.state.delete("broken")
+    with pytest.raises(dida.errors.BadRequest, match="--fresh"):
+        run.retry()
+    run.retry(fresh=True).value()
+    assert log(d).count("a") == 2
+
+
+def test_a_failed_compensation_outlives_other_outcomes(d):
+    d.state.set("broken", ["b", "-a"])
+    run = d.submit(steps, "ab")
+    d.advance(20 * 86_400)
+    d.system.durable.crash()
+    d.state.delete("broken")
+    reason(run.retry())
+    assert log(d) == ["a", "-a"]
+
+
+def test_a_loser_may_clean_up(d):
+    @dida.flow
+    async def race(flow):
+        async def locked():
+            try:
+                await flow.sleep(100)
+            finally:
+                await flow.options(delay=1).call(do, "unlock")
+
+        await flow.first(locked(), flow.sleep(1))
+
+    d.call(race)
+    assert log(d) == ["unlock"]

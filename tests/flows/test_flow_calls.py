@@ -133,3 +133,27 @@ def test_every_crash_finds_a_flow_that_is_not_deterministic():
 
     with pytest.raises(NotDeterministic, match="diverged"):
         list(every_crash(gambler))
+
+
+def test_results_alone_can_overflow_a_history(d, monkeypatch):
+    @dida.flow
+    async def greedy(flow):
+        await flow.map(echo, ["x" * 3000] * 5)
+
+    monkeypatch.setattr(flows, "MAX_BYTES", 5000)
+    assert "limit of its history" in reason(d.submit(greedy))
+
+
+def test_a_full_storage_holds_flows_back_until_there_is_room(dida_client):
+    @dida.flow
+    async def later(flow) -> str:
+        await flow.sleep(1)
+        return await flow.call(do, "a")
+
+    run = dida_client.submit(later)
+    dida_client.system.durable.ledger.storage = {"crowded": True, "brimming": True}
+    dida_client.advance(2)
+    assert "room in the storage" in run.status()["waiting_for"]
+    dida_client.system.durable.ledger.storage = {}
+    dida_client.advance(1)
+    assert run.value() == "a"

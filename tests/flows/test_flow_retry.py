@@ -99,3 +99,21 @@ def test_a_diverging_replay_parks_names_the_difference_and_keeps_signals(d, fres
     name = "new" if fresh else "old"
     assert run.retry(fresh).value() == 1
     assert log(d) == ["old", "new"][: 1 + fresh]
+
+
+def test_calls_that_failed_after_the_cause_resume_their_journals_too(d):
+    failures = [ValueError(), ValueError()]
+
+    @dida.operator
+    def half(ctx, name: str):
+        append(ctx, name)
+        if failures:
+            raise failures.pop()
+
+    @dida.flow
+    async def both(flow):
+        if failed := (await flow.map(half, "ab", concurrency=1, return_exceptions=True))[0]:
+            raise failed
+
+    d.submit(both).retry().value()
+    assert log(d) == ["a", "b"]

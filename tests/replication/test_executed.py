@@ -190,3 +190,10 @@ def test_an_id_of_no_session_is_remembered_whatever_lowest_says() -> None:
     executed.note("x", 5, Ok(("1.1",)), 0.0)
     assert executed.answer("x") == Ok(("1.1",))
     assert not executed.expired("x")
+
+
+def test_the_journal_of_a_durable_step_outlasts_an_outage_of_the_schedulers():
+    cache = ReplyCache()
+    for run in ("r1-plain", "r2-durable~0.0"):
+        cache.note(f"{run}:1", 0, Ok(("1.1",)), 0.0)
+    assert [cache.tick(days * 86_400.0) for days in (1, 6, 8)] == [["r1-plain"], [], ["r2-durable~0.0"]]
