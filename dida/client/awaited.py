@@ -27,6 +27,7 @@ from dida.wire.messages import Ok, Request
 from dida.wire.runs import ListRuns
 
 if TYPE_CHECKING:
+    from dida.flows.api import Flow
     from dida.functions.context import AsyncContext, Context
 
 T = TypeVar("T")
@@ -133,6 +134,10 @@ class Client(QueuesAndSchedules, CodeDeployment):
         self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]: ...
     @overload
+    def call(
+        self, fn: Callable[Concatenate[Flow, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[R]: ...
+    @overload
     def call(self, fn: Callable[Concatenate[Context, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
     @overload
     def call(self, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
@@ -150,6 +155,10 @@ class Client(QueuesAndSchedules, CodeDeployment):
     @overload
     def submit(
         self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[Run[R]]: ...
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[Flow, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[Run[R]]: ...
     @overload
     def submit(

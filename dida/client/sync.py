@@ -43,6 +43,7 @@ from dida.wire.runs import ListRuns
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from dida.flows.api import Flow
     from dida.functions.context import AsyncContext, Context
 
 T = TypeVar("T")
@@ -158,6 +159,8 @@ class Client(QueuesAndSchedules, CodeDeployment):
         self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
     @overload
+    def call(self, fn: Callable[Concatenate[Flow, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
     def call(self, fn: Callable[Concatenate[Context, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     @overload
     def call(self, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
@@ -175,6 +178,10 @@ class Client(QueuesAndSchedules, CodeDeployment):
     @overload
     def submit(
         self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Run[R]: ...
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[Flow, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Run[R]: ...
     @overload
     def submit(self, fn: Callable[Concatenate[Context, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...

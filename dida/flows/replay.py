@@ -30,6 +30,10 @@ MAX_UNSENT = 400_000
 _SUSPENDED = object()
 
 
+class _Discarded(BaseException):
+    """Unlike GeneratorExit, it lets a coroutine await again."""
+
+
 @coroutine
 def _suspend() -> Generator[object, None, None]:
     yield _SUSPENDED
@@ -106,11 +110,10 @@ class Replay:
         tasks, self._tasks = self._tasks, {}
         for task in tasks:
             self._current = task
-            for _ in range(100):  # each await in a `finally` block takes another one
-                with suppress(BaseException):
+            with suppress(BaseException):
+                for _ in range(1000):  # each await in a `finally` block takes another one
                     if task.code is not None:
-                        self._context.run(task.code.close)
-                    break
+                        self._context.run(task.code.throw, _Discarded())
 
     def _deliver(self, event: Event) -> None:
         self._before, self.time = (self.events, self._commands), max(self.time, event.time)

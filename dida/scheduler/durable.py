@@ -92,7 +92,9 @@ class Durable:
     def answer(self, request: Request) -> Deferred[Reply]:
         """Apply a request to the ledger, and reply once that is committed. Raises DidaError."""
         ledger = self._election.ledger()
-        return self.hold(ledger, request, ledger.answer(request))
+        if (reply := self._election.guarded(ledger.answer, request)) is None:
+            raise DidaError(errors.INTERNAL, "a bug at the scheduler; its log has the details")
+        return self.hold(ledger, request, reply)
 
     async def read(self, request: Request) -> Reply:
         """Answer a request that changes no row. It does not wake a dormant election."""
