@@ -5,16 +5,29 @@ import shutil
 import subprocess
 import sys
 import urllib.request
+from pathlib import Path
 
 import pytest
 
 import dida
 from dida.disk import archive
 from dida.errors import BadRequest, NoSuchOperator, Unavailable
+from dida.worker.server.bundles import MAX_IDLE
 from tests.support.bundles import release
+from tests.support.engines import cluster_of
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 
 pytestmark = pytest.mark.system
+CLOSING = """
+@dida.resource
+def pool():
+    yield __file__
+    Path("{}").touch()
+
+@dida.operator
+def where():
+    return pool()
+"""
 
 
 class Cluster:
@@ -151,6 +164,31 @@ def test_a_late_worker_that_lacks_a_library_passes_its_steps_on(cluster, d, tmp_
 
 
 @pytest.mark.long
+def test_an_engine_gets_the_data_files(cluster, d, tmp_path, request):
+    request.addfinalizer((engine := cluster_of("dask", tmp_path)).end)
+    d.deploy(release(tmp_path, "v6", "@dida.operator(engine='dask')\ndef remote(): return data.version()"))
+    with pytest.raises(NoSuchOperator, match="--engine dask"):
+        d.call("remote")
+    cluster.start("w2", more={"DIDA_ENGINES": f"dask={engine.address}", **engine.variables})
+    until("it is connected", lambda: cluster.nodes["w2"].status()["engines"] == {"dask": "connected"})
+    assert d.call("remote") == "v6"
+    cluster.kill("w2")
+
+
+@pytest.mark.long
+def test_a_worker_removes_idle_versions_and_downloads_them_again(cluster, d, tmp_path):
+    d.deploy(release(tmp_path, "old", CLOSING.format(tmp_path / "closed")))
+    flow, file = d.submit("waits"), Path(d.call("where"))
+    until("the flow waits", lambda: flow.status().phase == "waiting")
+    for number in range(MAX_IDLE + 1):
+        d.deploy(release(tmp_path, f"v{number}"))
+    until("its resource is closed", (tmp_path / "closed").exists)
+    assert not file.exists()
+    cluster.nodes["sc1"].ask(f"signal {flow.id} go 1")
+    assert flow.result(20).output == "old old old"
+
+
+@pytest.mark.long
 def test_an_adopted_run_keeps_its_version(cluster, d, tmp_path):
     d.deploy(release(tmp_path, "v1"))
     run = held(d, tmp_path / "gate")
@@ -176,7 +214,7 @@ def test_everything_is_killed_and_the_storage_comes_back_last(cluster, d, tmp_pa
         (tmp_path / name).touch()
     cluster.start("sc1", "w1")
     with dida.connect(cluster.url, deadline=0.3) as impatient, pytest.raises(Unavailable):
-        impatient.call("tag")
+        impatient.submit("tag")
     cluster.start("s1")
     assert d.call("only_v2") == "v2"
     d.deploy(release(tmp_path, "v3"))
