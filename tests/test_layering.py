@@ -23,6 +23,7 @@ CLOCKS = {"time", "datetime"}
 CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
 TIME_OF_DAY = {
+    "dida.worker.server.bundles",
     "dida.cli.runs",
     "dida.scheduler.node",
     "dida.scheduler.admission",
@@ -33,6 +34,7 @@ TIME_OF_DAY = {
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
 DATES = {
+    "dida.cli.deploy",
     "dida.functions.context",
     "dida.client.calls",
     "dida.flows.api",

@@ -198,7 +198,10 @@ async def test_a_worker_without_the_engine(stage: Stage) -> None:
     stage.put("from ops import Op\nclass Below(Op):\n    pass\n", "below.py")
     stage.put(PLAIN.format(name="Other", body="return 'other'"), "other.py")
     assert (await stage.ask("w1", ListOperators())).object == {
-        "operators": {"Op": "ops.py", "Below": "below.py", "Other": "other.py"}
+        "operators": {"Op": "ops.py", "Below": "below.py", "Other": "other.py"},
+        "threads": 4,
+        "deployable": True,
+        "engines": ["dask"],
     }
     assert (await stage.ask("w2", ListOperators())).object == {
         "operators": {"Other": "other.py"},
