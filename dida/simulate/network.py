@@ -36,7 +36,7 @@ from dida.replication.replica import Replica
 from dida.simulate.events import Events
 from dida.simulate.node import FIRST_PORT, Node, incarnation_name, name_of
 from dida.wire import grammar
-from dida.wire.messages import Ok, Read, Reply, Request, Write, verb_of, vocabulary
+from dida.wire.messages import Fence, Ok, Read, Reply, Request, Write, verb_of, vocabulary
 
 TICK = 0.02
 """Time between two ticks of a replica, in seconds of virtual time."""
@@ -103,6 +103,9 @@ class Cluster(Events):
         """Called when a node has found out that it was removed while it was alive."""
         self.check: Callable[[Node], None] = lambda node: None
         """Called after each tick of a node: a test's invariants."""
+        self.on_fenced: Callable[[Fence, Node], None] = lambda fence, node: None
+        """Called when a node confirms a fence."""
+        self._fences: dict[Any, Fence] = {}
         self.on_beat: Callable[[Node, str], None] = lambda node, view: None
         """Called when a node confirms a heartbeat of the view of that name."""
         self.disks = False
@@ -241,6 +244,8 @@ class Cluster(Events):
 
         `plain`: it is `read KEY` or `write KEY VALUE` and nothing else, which takes the fast path if that can serve it.
         """
+        if isinstance(request, Fence):
+            self._fences[token] = request
         node = self.nodes[url]
 
         def take(replica: Replica) -> list[Output]:
@@ -465,6 +470,8 @@ class Cluster(Events):
     def _answer(self, node: Node, answer: Answer) -> None:
         place = self._replies.pop(answer.token, None)
         if place is None:
+            if (fence := self._fences.pop(answer.token, None)) and isinstance(answer.reply, Ok):
+                self.on_fenced(fence, node)
             if answer.token[0] != "peer":
                 self.on_reply(answer.token, answer.reply, node)
             return

@@ -12,6 +12,7 @@ from dida.simulate.node import Node
 from dida.simulate.plan import Plan
 from dida.timestamps import Timestamp
 from dida.versions import Version
+from dida.wire.messages import FIRST, Fence
 
 
 class Witness:
@@ -23,6 +24,20 @@ class Witness:
         self._report = report
         self.holders: dict[Shown, list[str]] = {}
         """Acknowledged plain writes to the incarnations that had them when the acknowledgement left."""
+        cluster.on_fenced = self.check_fenced
+
+    def check_fenced(self, fence: Fence, node: Node) -> None:
+        """A fence is confirmed: all who serve in the node's view refuse the run's lower epochs."""
+        view = node.replica.context.view_name if node.replica is not None else ""
+        for other in self.cluster.nodes.values() if not self.plan.forks else ():
+            replica = other.replica
+            if replica is not None and replica.context.serving and replica.context.view_name == view:
+                executed = replica.state.executed
+                if (
+                    not executed.has_expired(fence.run)
+                    and (executed.superseded(f"{fence.run}:0", FIRST) or FIRST) < fence.epoch
+                ):
+                    self._report(f"{fence.run} is fenced to {fence.epoch}, but {other.name} has not promised that")
 
     def check_in_force(self, event: Event, node: Node) -> None:
         """A plain reply leaves: no node serves in a view from which its node was removed."""
