@@ -222,7 +222,7 @@ async def test_operators_that_await_more() -> None:
     assert (await execute_chain([Sleeper, Sleeper])).output == "slept"
 
 
-def test_the_examples_of_the_documentation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_examples_of_the_documentation(dida_client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests that docs/howto/test-an-operator.md shows pass, with the operators of docs/reference/operators.md."""
     pages = [ROOT / "docs" / "reference" / "operators.md", ROOT / "docs" / "howto" / "test-an-operator.md"]
     text = "\n".join(page.read_text() for page in pages)
@@ -238,4 +238,4 @@ def test_the_examples_of_the_documentation(tmp_path: Path, monkeypatch: pytest.M
     found = [test for name, test in tests.items() if name.startswith("test_")]
     assert len(found) >= 3
     for test in found:
-        test()
+        test(*[dida_client] * test.__code__.co_argcount)
