@@ -204,6 +204,8 @@ async def test_a_worker_without_the_engine(stage: Stage) -> None:
         "engines": ["dask"],
     }
     assert (await stage.ask("w2", ListOperators())).object == {
+        "threads": 4,
+        "deployable": True,
         "operators": {"Other": "other.py"},
         "unable": dict.fromkeys(("Op", "Below"), "it needs the engine dask: start a worker with --engine dask=ADDRESS"),
     }
