@@ -11,7 +11,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from secrets import token_hex
 from tempfile import TemporaryDirectory
@@ -140,7 +140,7 @@ def _settle(ghost: Ghost) -> None:
 
 def restore(file: Path, folder: Path, id: str | None = None, replica: int | None = None) -> Saved:
     """Make the data folder of a node that begins with a backup, alone; by default of the node that it is from."""
-    with _explained(file), sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True) as connection:
+    with _explained(file), closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)) as connection:
         try:
             owner = json.loads(connection.execute("SELECT value FROM state WHERE what = 'owner'").fetchone()[0])
         except (sqlite3.DatabaseError, TypeError, ValueError):

@@ -89,14 +89,24 @@ def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
             raise UserError(f"an entry in {where} is damaged: {problem}") from None
 
 
+@contextmanager
+def _closed_on_error(connection: sqlite3.Connection) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        connection.close()
+        raise
+
+
 def _for_reading(file: Path) -> sqlite3.Connection:
     """Return a connection to what was saved last; to empty tables if nothing was."""
     if file.exists():
         where = f"{file.absolute().as_uri()}?mode=rw"  # SQLite undoes a save whose process has died
         connection = sqlite3.connect(where, timeout=WAIT, isolation_level=None, uri=True)
-        connection.execute("BEGIN")
-        if connection.execute("SELECT 1 FROM sqlite_master").fetchone():
-            return connection
+        with _closed_on_error(connection):
+            connection.execute("BEGIN")
+            if connection.execute("SELECT 1 FROM sqlite_master").fetchone():
+                return connection
         connection.close()
     connection = sqlite3.connect(":memory:")
     connection.executescript(_SCHEMA)
@@ -117,11 +127,12 @@ class Checkpoint:
         self._file = folder / file
         if changes:
             self._connection = sqlite3.connect(self._file, timeout=WAIT, isolation_level=None)
-            self._connection.execute("PRAGMA synchronous = FULL")
-            self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere
-            self._connection.execute("BEGIN IMMEDIATE")
-            for statement in _SCHEMA.split(";"):
-                self._connection.execute(statement)
+            with _closed_on_error(self._connection):
+                self._connection.execute("PRAGMA synchronous = FULL")
+                self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere
+                self._connection.execute("BEGIN IMMEDIATE")
+                for statement in _SCHEMA.split(";"):
+                    self._connection.execute(statement)
         else:
             self._connection = _for_reading(self._file)
         self._sums = {"records": 0, "sessions": 0}
@@ -131,7 +142,8 @@ class Checkpoint:
         self._now = now
         self.position = 0
         """The segment with which the log goes on from here."""
-        self._load_rest()
+        with _closed_on_error(self._connection):
+            self._load_rest()
 
     def close(self) -> None:
         """Let others have the file; what was not saved is not in it."""
