@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
@@ -500,6 +501,9 @@ def _page(url: str) -> str:
     try:
         with urlopen(url, timeout=10) as response:
             return str(response.read().decode())
+    except HTTPError as refused:
+        refused.close()
+        return ""
     except OSError:
         return ""
 

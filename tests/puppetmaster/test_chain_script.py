@@ -64,7 +64,7 @@ async def test_chain_py(tmp_path: Path, run: Reply, result: Reply, status: int, 
     (tmp_path / "chain.py").write_text(script)
     try:
         out, errors, ended = await getProcessOutputAndValue(
-            sys.executable, [str(tmp_path / "chain.py")], env=environment(), path=str(tmp_path)
+            sys.executable, [str(tmp_path / "chain.py")], env=environment()
         )
     finally:
         scheduler.close()

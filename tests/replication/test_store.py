@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from itertools import count
 from random import Random
 
@@ -88,7 +89,9 @@ def test_garbage_is_not_sought_in_the_store() -> None:
     gc.collect()
     before = len(gc.get_objects())
     for number in range(10_000):
-        store.put(f"k{number}", Entry(1, 1, str(number), "id:1", {"1:1": number}))
+        # Python 3.14 tracks every dict; an entry has one only until all members hold it.
+        ts = {"1:1": number} if sys.version_info < (3, 14) else None
+        store.put(f"k{number}", Entry(1, 1, str(number), "id:1", ts))
     gc.collect()
     assert len(gc.get_objects()) < before + 1000
 

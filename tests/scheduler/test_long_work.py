@@ -74,6 +74,7 @@ async def test_a_failed_run_does_not_start_later(system):
     calls = define(system, "Job", "time.sleep(float(input))")
     system.start(1)
     busy = [await submit(system, "1.5 Job") for _ in range(4)]
+    await until(lambda: len(calls()) == 4)  # steps that wait for the first import can be overtaken
     state, reason = (await system.run('0 Job {"run_deadline": 0.7}')).words
     assert state == "failed"
     assert "free thread" in reason

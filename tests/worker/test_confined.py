@@ -103,7 +103,11 @@ def test_it_can_not_limit_its_worker(tmp_path: Path) -> None:
         ("socket.socket(socket.AF_INET, socket.SOCK_STREAM, 262)", "PermissionError"),
         ("socket.socket(socket.AF_UNIX)", "PermissionError"),
         ("os.setsid()", "PermissionError"),
-        ("os.memfd_create('x')", "PermissionError"),
+        (  # some builds of Python lack os.memfd_create
+            "import ctypes\nif ctypes.CDLL(None, use_errno=True).memfd_create(b'x', 0) < 0:\n"
+            "    raise OSError(ctypes.get_errno(), '')",
+            "PermissionError",
+        ),
         ("open('test_confined.py').read()", "PermissionError"),
         ("subprocess.run(['cat', os.environ['KEY']], check=True, stderr=-3)", "CalledProcessError"),
     ],

@@ -124,7 +124,7 @@ async def test_a_blocked_loop_is_replaced(stage: Stage) -> None:
         "asyncio.get_running_loop()",
         "asyncio.create_task(asyncio.sleep(1))",
         "await asyncio.wait_for(asyncio.sleep(0.01), 1)",
-        "await asyncio.get_event_loop_policy().new_event_loop().create_future()",
+        "await asyncio.new_event_loop().create_future()",
     ],
 )
 @pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore::ResourceWarning")
