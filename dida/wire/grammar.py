@@ -258,8 +258,8 @@ def decode(
 ) -> tuple[str | None, Request]:
     """Return the request and the tag of a line. Raises BadRequest or UnknownVerb; `tag_of` finds the tag then.
 
-    Unknown members of the object are ignored. Those of a client's line are added to `ignored`, so that the reply can
-    name them (`with_ignored`).
+    Unknown members of the object are ignored, unless the verb is `strict`. Those of a client's line are added to
+    `ignored`, so that the reply can name them (`with_ignored`).
     """
     match = _WORDLESS.match(line)
     if match is not None:
@@ -287,6 +287,10 @@ def decode(
         raise BadRequest(f"expected: {form.usage}; got {given} word{'' if given == 1 else 's'} after {words[0]}")
     if not members.keys() <= form.names:
         unknown = [name for name in members if name not in form.names and name not in form.words[given:]]
+        if unknown and kind.strict:
+            raise BadRequest(
+                f"unknown member {unknown[0][:MAX_NAME]!r}: {form.verb} takes {', '.join(sorted(form.names))}"
+            )
         for name in unknown:
             del members[name]
         if ignored is not None and kind.permission is not Permission.NODE:

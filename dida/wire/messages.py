@@ -140,6 +140,8 @@ class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_
     """True if the reply depends on who is at the other end of the connection."""
     speaks_for: ClassVar[str] = ""
     """The field with the id of the node that sends it, which must be that of its certificate."""
+    strict: ClassVar[bool] = False
+    """True if unknown members are refused, because ignoring a misspelt one could lose data."""
     held: ClassVar[bool] = False
     """True if the request is cancelled when the client closes its side: it counts only while it is open."""
     permission: ClassVar[Permission]
@@ -372,6 +374,7 @@ class Commit(Update, frozen=True):
     writes: dict[str, str | None] = {}
     """The new value of each key; None deletes it."""
     max_keys: ClassVar[int] = 100
+    strict: ClassVar[bool] = True
 
 
 class Note(Dependent, frozen=True):
