@@ -11,11 +11,13 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 from attrs import frozen
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -27,6 +29,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dida.disk.folder import sync_folder
 from dida.errors import UserError, shown
+from dida.security.client import encrypted
 from dida.security.files import write
 from dida.security.identity import Identity, cluster_in
 
@@ -39,6 +42,8 @@ CLOCKS_DIFFER = timedelta(hours=1)
 """A certificate is valid from so long ago on."""
 LOCAL = ("localhost", "127.0.0.1", "::1")
 """The hosts of a node that only this machine reaches."""
+_EDWARDS = (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)
+"""Keys that sign without a separate hash."""
 RULES = x509.KeyUsage(
     digital_signature=True,
     content_commitment=False,
@@ -107,13 +112,11 @@ def issue(folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] 
         .add_extension(RULES, critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()),
-            critical=False,
-        )
-        .sign(authority_key, SHA256())
+        .add_extension(_key_identifier(authority), critical=False)
+        .sign(authority_key, None if isinstance(authority_key, _EDWARDS) else SHA256())
     )
-    _write_pair(folder, identity.id, key, certificate)
+    issuers = issuers_of(certificate, [authority, *load_all(folder / f"{CA}.pem")])
+    _write_pair(folder, identity.id, key, certificate, *(each for each in issuers if each.issuer != each.subject))
     return folder / f"{identity.id}.pem"
 
 
@@ -128,7 +131,10 @@ def renew(folder: Path, id: str, now: datetime, days: int = DAYS) -> Path:
 
 def look(path: Path) -> Issued:
     """Return what a certificate says; UserError if the file has none."""
-    certificate = load(path)
+    return _issued(path, load(path))
+
+
+def _issued(path: Path, certificate: x509.Certificate) -> Issued:
     names = _names(certificate)
     hosts = [str(host) for kind in (x509.DNSName, x509.IPAddress) for host in names.get_values_for_type(kind)]
     return Issued(path, identity_of(certificate), tuple(hosts), certificate.not_valid_after_utc)
@@ -136,23 +142,66 @@ def look(path: Path) -> Issued:
 
 def cluster_of(folder: Path) -> str:
     """Return the name of the cluster whose authority is in a folder; UserError if there is none."""
-    if not (folder / f"{CA}.pem").exists():
-        raise UserError(f"{folder} has no authority: create one with dida ca init, or pass --folder")
-    uris = _names(load(folder / f"{CA}.pem")).get_values_for_type(x509.UniformResourceIdentifier)
-    return cluster_in(uris[0]) if uris else "dida"
+    if (folder / f"{CA}.pem").exists() and (named := cluster_named_by(load_all(folder / f"{CA}.pem"))):
+        return named
+    return next((each.identity.cluster for each in issued_in(folder) if each.identity), "dida")
+
+
+def cluster_named_by(authorities: Iterable[x509.Certificate]) -> str | None:
+    """Return the cluster that CA certificates name. Those from other tools usually name none."""
+    uris = (uri for each in authorities for uri in _names(each).get_values_for_type(x509.UniformResourceIdentifier))
+    return next(filter(None, map(cluster_in, uris)), None)
 
 
 def issued_in(folder: Path) -> list[Issued]:
-    """Return the certificates in a folder, that of the authority first."""
-    cluster_of(folder)
-    found = [look(path) for path in sorted(folder.glob("*.pem"))]
+    """Return the certificates in a folder, those of the authority first."""
+    if not (bundle := folder / f"{CA}.pem").exists():
+        raise UserError(f"{folder} has no authority: create one with dida ca init, or pass --folder")
+    found = [_issued(bundle, each) for each in load_all(bundle)]
+    found += [look(path) for path in sorted(folder.glob("*.pem")) if path != bundle and not _is_other_pem(path)]
     return sorted(found, key=lambda each: each.identity is not None)
 
 
-def load(path: Path) -> x509.Certificate:
-    """Read a certificate; UserError if the file has none."""
+def _is_other_pem(path: Path) -> bool:
+    """Return True for a key or a signing request, which other tools also name *.pem."""
     try:
-        return x509.load_pem_x509_certificate(path.read_bytes())
+        text = path.read_bytes()
+    except OSError:
+        return False  # loading reports it
+    return b"-----BEGIN " in text and b"CERTIFICATE-----" not in text
+
+
+def issuers_of(certificate: x509.Certificate, candidates: Iterable[x509.Certificate]) -> list[x509.Certificate]:
+    """Return the path from a certificate's issuer towards the root. Of a renewed CA, the later expiry counts."""
+    rest = sorted(candidates, key=lambda each: each.not_valid_after_utc, reverse=True)
+    for issuer in rest if certificate.issuer != certificate.subject else ():
+        try:
+            certificate.verify_directly_issued_by(issuer)
+        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+            continue
+        return [issuer, *issuers_of(issuer, (each for each in rest if each != issuer))]
+    return []
+
+
+def load_key(path: Path) -> Any:
+    """Read a private key of any type; UserError if the file has no usable one."""
+    try:
+        return load_pem_private_key(path.read_bytes(), None)
+    except TypeError:
+        raise encrypted(path) from None
+    except (OSError, ValueError, UnsupportedAlgorithm):
+        raise UserError(f"{path} is missing, or has no key in PEM: see dida ca issue") from None
+
+
+def load(path: Path) -> x509.Certificate:
+    """Read a file's first certificate; UserError if it has none."""
+    return load_all(path)[0]
+
+
+def load_all(path: Path) -> list[x509.Certificate]:
+    """Read all certificates in a file; UserError if it has none."""
+    try:
+        return x509.load_pem_x509_certificates(path.read_bytes())
     except OSError as problem:
         raise UserError(f"cannot read {path}: {(problem.strerror or '').lower()}: see dida ca issue") from None
     except ValueError:
@@ -202,19 +251,28 @@ def _builder(
     )
 
 
-def _authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    certificate = load(folder / f"{CA}.pem")
+def _authority(folder: Path) -> tuple[x509.Certificate, Any]:
+    """Return the signing key, and the certificate in the bundle that belongs to it."""
+    certificates = load_all(folder / f"{CA}.pem")
+    if not (path := folder / f"{CA}.key").exists():
+        raise UserError(f"{folder} has no {CA}.key: issue certificates where you ran dida ca init")
+    key = load_key(path)
+    for certificate in certificates:
+        if certificate.public_key() == key.public_key():
+            return certificate, key
+    raise UserError(f"{path} is not the key of any certificate in {CA}.pem: add its certificate to that file")
+
+
+def _key_identifier(authority: Any) -> x509.AuthorityKeyIdentifier:
+    """Copy the CA's own identifier if it has one, because tools compute it in different ways."""
     try:
-        key = load_pem_private_key((folder / f"{CA}.key").read_bytes(), None)
-    except OSError:
-        raise UserError(f"{folder} has no {CA}.key: issue certificates where you ran dida ca init") from None
-    except (ValueError, TypeError):
-        raise UserError(f"{folder / f'{CA}.key'} has no key in PEM") from None
-    assert isinstance(key, ec.EllipticCurvePrivateKey)
-    return certificate, key
+        own = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
 
 
-def _write_pair(folder: Path, name: str, key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> None:
+def _write_pair(folder: Path, name: str, key: ec.EllipticCurvePrivateKey, *chain: x509.Certificate) -> None:
     secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     write(folder / f"{name}.key", secret, 0o600)
-    write(folder / f"{name}.pem", certificate.public_bytes(Encoding.PEM))
+    write(folder / f"{name}.pem", b"".join(each.public_bytes(Encoding.PEM) for each in chain))

@@ -52,7 +52,8 @@ class Access(Struct):
         context = _context(Path(where))
         authorities: list[dict[str, Any]] = context.get_ca_certs()
         names = [name for found in authorities for kind, name in found.get("subjectAltName", ()) if kind == "URI"]
-        return cls(context, token or None, cluster_in(names[0]) if names else None, Path(where).absolute(), stamp)
+        cluster = next(filter(None, map(cluster_in, names)), None)
+        return cls(context, token or None, cluster, Path(where).absolute(), stamp)
 
     @classmethod
     def by(cls, authority: str, cluster: str) -> Access:
@@ -61,7 +62,7 @@ class Access(Struct):
             return cls()
         context = _insistent()
         context.load_verify_locations(cadata=authority)
-        return cls(context, cluster=cluster)
+        return cls(context, cluster=cluster or None)
 
     def check(self, host: str, certificate: Any) -> None:
         """Raise UserError if the certificate of a server, as `ssl` shows it, is not that of a node of the cluster."""
@@ -93,18 +94,27 @@ def _insistent() -> ssl.SSLContext:
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate in ca.pem needs no root
     return context
+
+
+def encrypted(key: Path) -> UserError:
+    """Return the error for a key that has a passphrase."""
+    return UserError(f"{key} is encrypted: remove its passphrase with openssl pkey")
 
 
 def _context(where: Path) -> ssl.SSLContext:
     import ssl
+
+    def refuse_passphrase() -> str:  # OpenSSL would prompt on the terminal
+        raise encrypted(where.with_suffix(".key"))
 
     folder = where if where.is_dir() else where.parent
     context = _insistent()
     try:
         context.load_verify_locations(folder / "ca.pem")
         if where not in (folder, folder / "ca.pem"):
-            context.load_cert_chain(where, where.with_suffix(".key"))
+            context.load_cert_chain(where, where.with_suffix(".key"), refuse_passphrase)
     except FileNotFoundError:
         missing = folder / "ca.pem" if not (folder / "ca.pem").exists() else where
         raise UserError(f"{missing} or its key is missing: see dida ca") from None

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.hazmat.primitives.serialization import Encoding
 from OpenSSL import SSL, crypto
-from service_identity import VerificationError
+from service_identity import CertificateError, VerificationError
 from service_identity.cryptography import verify_certificate_hostname, verify_certificate_ip_address
 
 from dida.errors import UserError
-from dida.security.authority import CA, cluster_of, identity_of, load
+from dida.security.authority import CA, cluster_named_by, identity_of, issuers_of, load_all, load_key
 from dida.security.files import Watched
 from dida.security.identity import Identity
 
@@ -35,38 +35,43 @@ class Credentials:
         """
         self.folder = folder
         self.name = name
-        self._authority = load(folder / f"{CA}.pem")
         self._server: SSL.Context | None = None
-        self._watched = Watched(folder / f"{name or CA}.pem", self._take)
+        self._trusted = Watched(folder / f"{CA}.pem", self._take_authorities)
+        self._chain = self._trusted if name is None else Watched(folder / f"{name}.pem", self._take)
 
-    def _take(self, text: bytes) -> x509.Certificate:
-        """Check a certificate and its key, and build the contexts again with the next connection."""
-        certificate = load(self.folder / f"{self.name or CA}.pem")
-        if self.name is not None:
-            if identity_of(certificate) is None:
-                raise UserError(f"{self.folder / self.name}.pem has no DIDA identity: issue it with dida ca issue")
-            key = self._read_key()
-            if key.public_key() != certificate.public_key():
-                raise UserError(f"{self.folder / self.name}.key is not the key of {self.name}.pem: see dida ca issue")
-            self._key = key
+    def _take_authorities(self, text: bytes) -> list[x509.Certificate]:
+        authorities = load_all(self.folder / f"{CA}.pem")
         self._server = None
-        return certificate
+        return authorities
 
-    def _read_key(self) -> Any:
-        path = self.folder / f"{self.name}.key"
+    def _take(self, text: bytes) -> list[x509.Certificate]:
+        """Check a certificate and its key, and build the contexts again with the next connection."""
+        stem = f"{self.folder / str(self.name)}"
+        chain = load_all(Path(f"{stem}.pem"))
+        if identity_of(chain[0]) is None:
+            raise UserError(
+                f"{stem}.pem has no DIDA identity: issue it with dida ca issue,"
+                " or with the subject alternative name URI:dida://CLUSTER/KIND/ID"
+            )
+        key = load_key(Path(f"{stem}.key"))
+        if key.public_key() != chain[0].public_key():
+            raise UserError(f"{stem}.key is not the key of {self.name}.pem: see dida ca issue")
         try:
-            return load_pem_private_key(path.read_bytes(), None)
-        except (OSError, ValueError, TypeError):
-            raise UserError(f"{path} is missing, or has no key in PEM: see dida ca issue") from None
+            _present(SSL.Context(SSL.TLS_METHOD), chain, key)
+        except SSL.Error as problem:
+            reason = ", ".join(each[-1] for each in problem.args[0])
+            raise UserError(f"{stem}.pem can't be used ({reason}): issue a stronger certificate") from None
+        self._key, self._server = key, None
+        return chain
 
     @property
     def problem(self) -> str:
-        """Return why the newest certificate is not used; empty if it is."""
-        return self._watched.problem
+        """Return why the newest certificate or CA bundle is not used; empty if they are."""
+        return self._chain.problem or self._trusted.problem
 
     @property
     def certificate(self) -> x509.Certificate:
-        return self._watched.value()
+        return self._chain.value()[0]
 
     @property
     def identity(self) -> Identity | None:
@@ -75,16 +80,19 @@ class Credentials:
 
     @property
     def authority(self) -> tuple[str, str]:
-        """The authority's certificate, in PEM, and the name of its cluster."""
-        text = self._authority.public_bytes(Encoding.PEM).decode()
-        return text, self.identity.cluster if self.identity is not None else cluster_of(self.folder) or ""
+        """The trusted certificates, in PEM, and the name of the cluster."""
+        return "".join(each.public_bytes(Encoding.PEM).decode() for each in self._trusted.value()), self._cluster or ""
+
+    @property
+    def _cluster(self) -> str | None:
+        return identity.cluster if (identity := self.identity) else cluster_named_by(self._trusted.value())
 
     @property
     def ends(self) -> datetime:
-        """When the certificate expires."""
-        return self.certificate.not_valid_after_utc
+        """When the certificate, or the first of its issuers, expires."""
+        return _expiry(*self._chain.value(), *self._trusted.value())
 
-    def _context(self, certificate: x509.Certificate) -> SSL.Context:
+    def _context(self, chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> SSL.Context:
         context = SSL.Context(SSL.TLS_METHOD)
         context.set_min_proto_version(SSL.TLS1_3_VERSION)
         context.set_options(SSL.OP_NO_TICKET)
@@ -92,26 +100,38 @@ class Credentials:
         context.set_mode(SSL.MODE_RELEASE_BUFFERS)  # an idle connection takes 34 KiB less
         store = context.get_cert_store()
         assert store is not None
-        store.add_cert(crypto.X509.from_cryptography(self._authority))
+        store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)  # an intermediate in ca.pem needs no root
+        for authority in trusted:
+            store.add_cert(crypto.X509.from_cryptography(authority))
         if self.name is not None:
-            context.use_certificate(certificate)
-            context.use_privatekey(self._key)
+            _present(context, chain, self._key)
         return context
 
     def server(self) -> SSL.Context:
         """Return the context for connections from others."""
-        certificate = self.certificate
+        chain, trusted = self._chain.value(), self._trusted.value()
         if self._server is None:
-            self._server = self._context(certificate)
+            self._server = self._context(chain, trusted)
             self._server.set_verify(SSL.VERIFY_PEER, _trusted)
         return self._server
 
     def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
         """Return the context for a connection to `host`; `refuse` gets the reason if the server is wrong."""
-        context = self._context(self.certificate)
-        cluster = self.identity.cluster if self.identity is not None else cluster_of(self.folder)
-        context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, cluster, refuse))
+        context = self._context(self._chain.value(), self._trusted.value())
+        context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, self._cluster, refuse))
         return context
+
+
+@lru_cache(maxsize=1)  # every `status` asks, and finding the issuers verifies signatures
+def _expiry(certificate: x509.Certificate, *others: x509.Certificate) -> datetime:
+    return min(each.not_valid_after_utc for each in (certificate, *issuers_of(certificate, others)))
+
+
+def _present(context: SSL.Context, chain: list[x509.Certificate], key: Any) -> None:
+    context.use_certificate(chain[0])
+    for intermediate in chain[1:]:
+        context.add_extra_chain_cert(intermediate)
+    context.use_privatekey(key)
 
 
 def _trusted(connection: SSL.Connection, found: crypto.X509, error: int, depth: int, ok: int) -> bool:
@@ -138,7 +158,8 @@ def _is_node_at(
 
 
 def _reason(error: int) -> str:
-    return {10: "it has expired", 9: "it is not valid yet"}.get(error, "another authority has issued it")
+    reasons = {10: "it has expired", 9: "it is not valid yet", 26: "its extended key usage lacks serverAuth"}
+    return reasons.get(error, "another authority has issued it")
 
 
 def why_not(certificate: x509.Certificate, host: str, cluster: str | None) -> str:
@@ -153,7 +174,7 @@ def why_not(certificate: x509.Certificate, host: str, cluster: str | None) -> st
             verify_certificate_ip_address(certificate, host)
         else:
             verify_certificate_hostname(certificate, host)
-    except VerificationError:
+    except (VerificationError, CertificateError):
         return f"{identity} has no certificate for {host}: issue one with --host {host}"
     return ""
 

@@ -24,8 +24,8 @@ KINDS = NODES | PEOPLE
 
 
 def cluster_in(uri: str) -> str:
-    """Return the name of the cluster in the URI of its authority, `dida://CLUSTER`."""
-    return unquote(urlsplit(uri).netloc)
+    """Return the name of the cluster in the URI of its authority, `dida://CLUSTER`; empty for any other URI."""
+    return unquote(urlsplit(uri).netloc) if uri.startswith("dida://") else ""
 
 
 class Identity(Struct, frozen=True):
