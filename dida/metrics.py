@@ -6,29 +6,32 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-BOUNDS = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0)
+BOUNDS = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
 """Upper bounds of the classes of durations, in seconds; the last class has none."""
+LONG_BOUNDS = tuple(sorted((*BOUNDS, 30.0, 300.0, 900.0, 3600.0, 21_600.0, 86_400.0)))
+"""The same for runs and steps."""
 
 
 class Durations:
     """How often something took how long."""
 
-    __slots__ = ("counts", "total")
+    __slots__ = ("bounds", "counts", "total")
 
-    def __init__(self) -> None:
-        self.counts = [0] * (len(BOUNDS) + 1)
+    def __init__(self, bounds: tuple[float, ...] = BOUNDS) -> None:
+        self.bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
         """By class."""
         self.total = 0.0
         """All of them together, in seconds."""
 
     def add(self, seconds: float) -> None:
         """Count one more."""
-        self.counts[bisect_left(BOUNDS, seconds)] += 1
+        self.counts[bisect_left(self.bounds, seconds)] += 1
         self.total += seconds
 
     def with_short(self, number: int) -> Durations:
         """Return the same with so many more that took no time worth measuring."""
-        other = Durations()
+        other = Durations(self.bounds)
         other.counts = [self.counts[0] + number, *self.counts[1:]]
         other.total = self.total
         return other

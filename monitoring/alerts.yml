@@ -2,11 +2,36 @@
 groups:
   - name: dida
     rules:
+      # Discovery drops a dead node, so this looks back a week. It matches by node, because a restart may change the
+      # port, and leaves out workers that were drained since they last started.
       - alert: NodeGone
-        expr: up{job="dida"} == 0 or (up{job="dida"} offset 5m unless up{job="dida"})
+        expr: |
+          group without (instance) (last_over_time(up{job="dida"}[7d]))
+          unless ignoring (instance) up{job="dida"} == 1
+          unless on (node) (
+            label_replace(max by (worker) (last_over_time(dida_worker_drained_timestamp_seconds[7d])), "node", "$1", "worker", "(.+)")
+            > on (node) max by (node) (last_over_time(process_start_time_seconds{job="dida"}[7d]))
+          )
         for: 1m
         annotations:
-          summary: "{{ $labels.node }} has been gone for a minute: dida status, and the end of its log"
+          summary: '{{ or $labels.node "the gateway" }} has been gone for a minute: dida status, and the end of its log'
+      # Every scheduler has dida_workers. One without dida_leader needs no election.
+      - alert: NoLeader
+        expr: |
+          group(last_over_time(dida_leader[7d]) or last_over_time(dida_workers[7d]))
+          unless group(dida_leader == 1 or (dida_workers unless dida_leader))
+        for: 1m
+        annotations:
+          summary: "no scheduler is leading, so no run can start: check the schedulers and storage with dida status"
+      - alert: QueueAgeHigh
+        expr: max by (queue) (dida_queue_oldest_wait_seconds unless dida_queue_paused == 1) > 300
+        for: 5m
+        annotations:
+          summary: "a run has waited {{ $value | humanizeDuration }} in queue {{ $labels.queue }}: add workers, or raise its limits"
+      - alert: CertificateExpiring
+        expr: dida_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        annotations:
+          summary: 'the certificate of {{ or $labels.node "the gateway" }} or its CA expires within 14 days: dida ca show, dida ca renew'
       - alert: NodeNotReady
         expr: dida_ready == 0
         for: 2m

@@ -77,3 +77,56 @@ tests:
       - {series: 'dida_stuck_threads{node="w1"}', values: "0x30"}
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 20m, exp_samples: [{value: 0}]}
+  - name: a node is gone until it is back, unless it was drained
+    interval: 1m
+    input_series:
+      - {series: 'up{job="dida", node="moved", instance="a:1"}', values: "1x3 0 stale"}
+      - {series: 'up{job="dida", node="moved", instance="a:2"}', values: "_x20 1x200"}
+      - {series: 'up{job="dida", node="drained"}', values: "1x3 0 stale"}
+      - {series: 'process_start_time_seconds{job="dida", node="drained"}', values: "10x3 stale"}
+      - {series: 'dida_worker_drained_timestamp_seconds{node="sc1", worker="drained"}', values: "_x3 200x9 stale"}
+      - {series: 'up{job="dida", node="crashed"}', values: "1x9 0 stale"}
+      - {series: 'process_start_time_seconds{job="dida", node="crashed"}', values: "10x3 230x5 stale"}
+      - {series: 'dida_worker_drained_timestamp_seconds{node="sc1", worker="crashed"}', values: "_x3 200x200"}
+    alert_rule_test:
+      - eval_time: 3h
+        alertname: NodeGone
+        exp_alerts:
+          - exp_labels: {job: dida, node: crashed}
+            exp_annotations: {summary: "crashed has been gone for a minute: dida status, and the end of its log"}
+  - name: a leader, then only a standby, then no scheduler, then one that needs no election
+    interval: 1m
+    input_series:
+      - {series: 'dida_leader{node="sc1"}', values: "1x9 stale"}
+      - {series: 'dida_leader{node="sc2"}', values: "0x19 stale"}
+      - {series: 'dida_workers{node="sc2"}', values: "2x19 stale _x20 2x20"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: NoLeader}
+      - eval_time: 15m
+        alertname: NoLeader
+        exp_alerts: &leaderless
+          - exp_annotations:
+              summary: "no scheduler is leading, so no run can start: check the schedulers and storage with dida status"
+      - {eval_time: 35m, alertname: NoLeader, exp_alerts: *leaderless}
+      - {eval_time: 50m, alertname: NoLeader}
+  - name: old queues and expiring certificates
+    interval: 1m
+    input_series:
+      - {series: 'dida_queue_oldest_wait_seconds{queue="mail"}', values: "0+60x20"}
+      - {series: 'dida_queue_oldest_wait_seconds{queue="quick"}', values: "5x20"}
+      - {series: 'dida_queue_oldest_wait_seconds{queue="paused"}', values: "0+60x20"}
+      - {series: 'dida_queue_paused{queue="paused"}', values: "1x20"}
+      - {series: 'dida_certificate_expiry_timestamp_seconds{role="http"}', values: "86400x20"}
+      - {series: 'dida_certificate_expiry_timestamp_seconds{node="s1"}', values: "8640000x20"}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: QueueAgeHigh
+        exp_alerts:
+          - exp_labels: {queue: mail}
+            exp_annotations: {summary: "a run has waited 15m 0s in queue mail: add workers, or raise its limits"}
+      - eval_time: 15m
+        alertname: CertificateExpiring
+        exp_alerts:
+          - exp_labels: {role: http}
+            exp_annotations:
+              summary: "the certificate of the gateway or its CA expires within 14 days: dida ca show, dida ca renew"

@@ -1,5 +1,9 @@
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
 scrape_configs:
   - job_name: dida
     http_sd_configs:
       - url: http://localhost:8080/sd
+        refresh_interval: 15s
 rule_files: [alerts.yml]

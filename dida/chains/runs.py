@@ -22,7 +22,7 @@ from dida.chains.run_index import MAX_BYTES, MAX_LOOKED, RunIndex
 from dida.chains.run_record import DOUBT, GRACE, Carried, RunRecord
 from dida.chains.scheduling import LeastActive
 from dida.errors import SUPERSEDED, DidaError, Unavailable
-from dida.metrics import Durations
+from dida.metrics import LONG_BOUNDS, Durations
 from dida.wire.messages import FIRST, Epoch
 from dida.wire.runs import DONE, FAILED, GOING_ON
 
@@ -54,7 +54,7 @@ class Runs(RunIndex):
         self.policy = policy
         self.deadline = deadline
         self.started = self.done = self.failed = 0
-        self.durations = {DONE: Durations(), FAILED: Durations()}
+        self.durations = {DONE: Durations(LONG_BOUNDS), FAILED: Durations(LONG_BOUNDS)}
         self.adopted = 0
         """Runs of other incarnations of the scheduler."""
         self.reassigned = 0

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.task import LoopingCall
 
 from dida import __version__
-from dida.metrics import BOUNDS, Durations, Metric, gauge
+from dida.metrics import Durations, Metric, gauge
 from dida.protocols import tls
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ def _families(metrics: Iterable[Metric]) -> Iterator[Family]:
             for given, durations in values:
                 assert isinstance(durations, Durations)
                 buckets, below = [], 0
-                for bound, count in zip((*map(str, BOUNDS), "+Inf"), durations.counts, strict=True):
+                for bound, count in zip((*map(str, durations.bounds), "+Inf"), durations.counts, strict=True):
                     below += count
                     buckets.append((bound, below))
                 histogram.add_metric([given[label] for label in labels], buckets, durations.total)

@@ -23,11 +23,13 @@ from dida.chains.messages import HOP_TIMEOUT, ReportTo
 from dida.chains.records import Assignment
 from dida.chains.scheduling import LeastActive, Load
 from dida.errors import BadRequest, DidaError, Unavailable
+from dida.protocols.clock import time_of_day
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
 from dida.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.wire.runs import ListOperators
 
 MAX_WORKERS = 1000
+MAX_DRAINED = 200
 REPORT_PATIENCE = 5.0
 """Time for a declared worker to report the runs of earlier schedulers, in seconds."""
 ASK_EVERY = 10.0
@@ -173,6 +175,8 @@ class Workers:
         self._to_ask: list[Deferred[bool]] = []
         """Those that came later and wait for the next round of asking."""
         self._all: dict[str, Worker] = {}
+        self.drained: dict[str, float] = {}
+        """The Unix time at which each of the last MAX_DRAINED workers began to leave."""
         self._began = self._now()
 
     def start(self) -> None:
@@ -261,6 +265,10 @@ class Workers:
         worker = self._all.get(id)
         if worker is not None and not worker.leaving:
             worker.leaving = True
+            self.drained.pop(id, None)
+            self.drained[id] = time_of_day()
+            if len(self.drained) > MAX_DRAINED:
+                del self.drained[next(iter(self.drained))]
             _log.info("{id} is leaving", id=id)
             self.look()
 

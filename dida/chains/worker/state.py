@@ -16,7 +16,7 @@ from dida.chains.worker.leader import KnownLeader
 from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.timing import Timing
 from dida.errors import SUPERSEDED, DidaError, Unavailable
-from dida.metrics import Durations
+from dida.metrics import LONG_BOUNDS, Durations
 from dida.wire.messages import Epoch, Ok
 
 MAX_OPERATORS_COUNTED = 100
@@ -91,7 +91,7 @@ class WorkerState:
         """Count a step for the metrics."""
         if (operator, outcome) not in self.durations:
             operator = operator if len(self.durations) < MAX_OPERATORS_COUNTED else "others"
-            self.durations.setdefault((operator, outcome), Durations())
+            self.durations.setdefault((operator, outcome), Durations(LONG_BOUNDS))
         self.durations[operator, outcome].add(seconds)
 
 
