@@ -407,6 +407,8 @@ class SchedulerNode(NodeCommands):
         yield counter("steps_reassigned_total", "Steps that were given to another worker.", runs.reassigned)
         there = sum(worker.there for worker in self.workers)
         yield gauge("workers", "Workers that can be reached.", there)
+        drained = [({"worker": id}, when) for id, when in self.workers.drained.items()]
+        yield Metric("worker_drained_timestamp_seconds", "When a worker was last drained.", drained)
         yield gauge("ready", "1 if runs can be started.", int(self.ready))
 
     # --- verbs for workers ----------------------------------------------------------------------
