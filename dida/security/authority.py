@@ -135,8 +135,7 @@ def look(path: Path) -> Issued:
 
 
 def _issued(path: Path, certificate: x509.Certificate) -> Issued:
-    names = _names(certificate)
-    hosts = [str(host) for kind in (x509.DNSName, x509.IPAddress) for host in names.get_values_for_type(kind)]
+    hosts = _names(certificate, x509.DNSName) + _names(certificate, x509.IPAddress)
     return Issued(path, identity_of(certificate), tuple(hosts), certificate.not_valid_after_utc)
 
 
@@ -149,7 +148,7 @@ def cluster_of(folder: Path) -> str:
 
 def cluster_named_by(authorities: Iterable[x509.Certificate]) -> str | None:
     """Return the cluster that CA certificates name. Those from other tools usually name none."""
-    uris = (uri for each in authorities for uri in _names(each).get_values_for_type(x509.UniformResourceIdentifier))
+    uris = (uri for each in authorities for uri in _names(each))
     return next(filter(None, map(cluster_in, uris)), None)
 
 
@@ -210,7 +209,7 @@ def load_all(path: Path) -> list[x509.Certificate]:
 
 def identity_of(certificate: x509.Certificate) -> Identity | None:
     """Return who a certificate says it is of; None if it does not say."""
-    for uri in _names(certificate).get_values_for_type(x509.UniformResourceIdentifier):
+    for uri in _names(certificate):
         try:
             return Identity.parse(uri)
         except UserError:
@@ -218,11 +217,12 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
     return None
 
 
-def _names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
+def _names(certificate: x509.Certificate, kind: Any = x509.UniformResourceIdentifier) -> list[str]:
     try:
-        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        return x509.SubjectAlternativeName([])
+        return []
+    return list(map(str, names.get_values_for_type(kind)))
 
 
 def _host(host: str) -> x509.GeneralName:
