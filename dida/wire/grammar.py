@@ -287,7 +287,7 @@ def decode(
         raise BadRequest(f"expected: {form.usage}; got {given} word{'' if given == 1 else 's'} after {words[0]}")
     if not members.keys() <= form.names:
         unknown = [name for name in members if name not in form.names and name not in form.words[given:]]
-        if unknown and kind.strict:
+        if unknown and kind.strict and kind.permission is not Permission.NODE:
             raise BadRequest(
                 f"unknown member {unknown[0][:MAX_NAME]!r}: {form.verb} takes {', '.join(sorted(form.names))}"
             )

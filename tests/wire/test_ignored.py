@@ -60,7 +60,7 @@ def test_nodes_are_not_told(node: str) -> None:
         found: list[str] = []
         with suppress(BadRequest):  # of those whose words or members are not all there
             grammar.decode(f'{verb}{words} {{"later": 1}}'.encode(), NODES[node], found)
-        assert found == ([] if kind.permission is Permission.NODE else ["later"]), verb
+        assert found == ([] if kind.permission is Permission.NODE or kind.strict else ["later"]), verb
 
 
 @pytest.mark.parametrize(
