@@ -427,7 +427,7 @@ class SchedulerNode(NodeCommands):
     cmd_returned = cmd_superseded = cmd_holding = cmd_reassign
 
     def cmd_leaving(self, request: Leaving) -> Answer:
-        self.workers.leave(request.worker)
+        self.workers.leave(request.worker, time_of_day())
         return Ok()
 
     def cmd_adopt(self, request: Adopt) -> Answer:

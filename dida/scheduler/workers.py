@@ -23,7 +23,6 @@ from dida.chains.messages import HOP_TIMEOUT, ReportTo
 from dida.chains.records import Assignment
 from dida.chains.scheduling import LeastActive, Load
 from dida.errors import BadRequest, DidaError, Unavailable
-from dida.protocols.clock import time_of_day
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
 from dida.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.wire.runs import ListOperators
@@ -260,13 +259,13 @@ class Workers:
         if old is None or old.address != address or not old.leaving:  # a leaving worker has registered before it left
             self.add(id, address, named=old is not None and old.named)
 
-    def leave(self, id: str) -> None:
+    def leave(self, id: str, when: float = 0.0) -> None:
         """Give no more operators to a worker that is leaving."""
         worker = self._all.get(id)
         if worker is not None and not worker.leaving:
             worker.leaving = True
             self.drained.pop(id, None)
-            self.drained[id] = time_of_day()
+            self.drained[id] = when
             if len(self.drained) > MAX_DRAINED:
                 del self.drained[next(iter(self.drained))]
             _log.info("{id} is leaving", id=id)

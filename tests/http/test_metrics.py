@@ -21,6 +21,7 @@ from tools.harness.nodes import ROOT, NodeProcess, free_port
 pytestmark = pytest.mark.system
 MONITORING = ROOT / "monitoring"
 MAX_SERIES = 500
+with_ledger = pytest.mark.parametrize("targets", ["ledger"], indirect=True)
 
 
 def get(where: str, path: str = "/metrics", method: str = "GET") -> tuple[int, str]:
@@ -44,7 +45,7 @@ def values(text: str) -> dict[str, float]:
 
 
 @pytest.fixture(scope="module")
-def targets(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+def targets(tmp_path_factory: pytest.TempPathFactory, request) -> Iterator[dict[str, str]]:
     """Where the metrics of each node are, as the gateway lists them; a run has ended and another has failed."""
     whole = Whole(tmp_path_factory.mktemp("whole"), "--metrics", "0")
     gateway, port = whole.start_gateway()
@@ -56,6 +57,9 @@ def targets(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
             connection.request("POST", "/v1/runs", body, headers)
             assert connection.getresponse().status == 200
             connection.close()
+        if getattr(request, "param", None):
+            assert get(f"127.0.0.1:{port}", "/v1/queues/default/resume", "POST")[0] == 200
+        assert get(f"127.0.0.1:{port}", "/v1/records/missing")[0] == 404
         status, text = get(f"127.0.0.1:{port}", "/sd")
         assert status == 200
         found: list[dict[str, Any]] = json.loads(text)
@@ -126,24 +130,6 @@ def test_a_taken_port_is_told_in_one_line(tmp_path: Path) -> None:
     assert line in node.output
 
 
-def test_monitoring_asks_for_metrics_that_exist(targets: dict[str, str]) -> None:
-    """The names in alerts, in the dashboard and in the reference are those of nodes."""
-    there = {
-        sample.name
-        for where in targets.values()
-        for family in text_string_to_metric_families(get(where)[1])
-        for sample in family.samples
-    }
-    by_options = {"dida_disk_full", "dida_unsynced_entries", "dida_certificate_expiry_timestamp_seconds"}
-    for name in ("alerts.yml", "dashboard.json"):
-        asked = set(re.findall(r"\b(?:dida|process)_\w+", (MONITORING / name).read_text()))
-        assert len(asked) > 5
-        assert asked <= there | by_options
-    named = set(re.findall(r"`(dida_\w+)`", (ROOT / "docs" / "reference" / "metrics.md").read_text()))
-    parts = re.compile("_(bucket|sum|count)$")
-    assert named == {parts.sub("", name) for name in there if name.startswith("dida_")} | by_options
-
-
 def test_a_plain_system_sends_nothing_to_the_ledger(targets):
     texts = "".join(get(where)[1] for where in targets.values())
     verbs = set(re.findall(r'verb="([^"]+)"', texts))
@@ -159,3 +145,48 @@ def test_alerts_fire(targets: dict[str, str]) -> None:
     for where in targets.values():
         checked = subprocess.run(["promtool", "check", "metrics"], input=get(where)[1], capture_output=True, text=True)
         assert (checked.returncode, checked.stdout, checked.stderr) == (0, "", "")
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool: it comes with Prometheus")
+@with_ledger
+def test_every_panel_has_data_with_one_scrape_a_minute(targets, tmp_path):
+    series = [
+        {"series": f'{name}{{job="dida",node="{node}",{labels}}}', "values": f"0+{float(value):f}x10"}
+        for node, where in targets.items()
+        for name, labels, value in re.findall(r"(?m)^(\w+)(?:{(.*)})? (\S+)$", get(where)[1])
+    ]
+    checks = [
+        {"expr": f"group({target['expr']})", "eval_time": "9m30s", "exp_samples": [{"value": 1}]}
+        for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+        for target in panel["targets"]
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "panels.yml").write_text(json.dumps({"tests": [test]}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "panels.yml"], check=True)
+
+
+@with_ledger
+def test_histograms_keep_their_buckets_and_cover_long_work(targets):
+    for node, name in (("sc1", "run"), ("w1", "step")):
+        bounds = re.findall(rf'dida_{name}_duration_seconds_bucket{{le="(.*?)"', get(targets[node])[1])
+        assert {"0.001", "0.005", "0.025", "0.1", "0.5", "2.5", "10.0", "300.0", "86400.0"} <= set(bounds)
+
+
+@with_ledger
+def test_monitoring_asks_for_metrics_that_exist(targets: dict[str, str]) -> None:
+    """The names in alerts, in the dashboard and in the reference are those of nodes."""
+    there = {
+        sample.name
+        for where in targets.values()
+        for family in text_string_to_metric_families(get(where)[1])
+        for sample in family.samples
+    }
+    by_options = {"dida_disk_full", "dida_unsynced_entries", "dida_certificate_expiry_timestamp_seconds"}
+    by_options |= {"dida_worker_drained_timestamp_seconds", "dida_schedule_skipped_total", "dida_deployment_current"}
+    for name in ("alerts.yml", "dashboard.json"):
+        asked = set(re.findall(r"\b(?:dida|process)_\w+", (MONITORING / name).read_text()))
+        assert len(asked) > 5
+        assert asked <= there | by_options
+    named = set(re.findall(r"`(dida_\w+)`", (ROOT / "docs" / "reference" / "metrics.md").read_text()))
+    parts = re.compile("_(bucket|sum|count)$")
+    assert named == {parts.sub("", name) for name in there if name.startswith("dida_")} | by_options

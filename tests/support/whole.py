@@ -44,14 +44,14 @@ class Writes(Fails):
 class Whole:
     """Two storage nodes, a worker and a scheduler, as processes."""
 
-    def __init__(self, folder: Path, *options: str, storage=(), scheduler=()) -> None:
-        """`options` are for all nodes but the gateway."""
+    def __init__(self, folder: Path, *options: str, storage=(), scheduler=(), code="") -> None:
+        """`options` are for all nodes but the gateway. `code` has further operators."""
         self.folder = folder
         self._options = options
         self.storage = StorageCluster(folder, 2, *options, *storage)
         operators = folder / "operators"
         shutil.copytree(ROOT / "operators", operators, ignore=shutil.ignore_patterns("__pycache__"))
-        (operators / "of_the_test.py").write_text(OPERATORS)
+        (operators / "of_the_test.py").write_text(OPERATORS + code)
         self.port, worker = free_port(), free_port()
         self.worker = self._start("dida-worker", "w1", worker, "--operators", str(operators))
         self._rest = ("--worker", f"w1=http://127.0.0.1:{worker}", *self.storage.members, *scheduler)
