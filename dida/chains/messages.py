@@ -46,6 +46,9 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """True if its queue has a rate, so that each further attempt needs a `permit`."""
     updates: Counter = 0
     """How many updates the journal must have: this is a retry of a step that failed after making them."""
+    root: str = ""
+    began: float = 0.0
+    """These two identify the step's span (`dida.chains.run_record.Lineage`)."""
 
 
 class Execute(Request, frozen=True, kw_only=True):

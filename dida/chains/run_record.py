@@ -46,6 +46,18 @@ class Carried(NamedTuple):
         return cls(message.number, message.bytes, message.kept, message.known)
 
 
+class Lineage(NamedTuple):
+    """A durable run's place in its trace."""
+
+    root: str
+    """The outermost flow's run, or its own."""
+    began: float = 0.0
+    """When it last left its queue."""
+    retried: bool = False
+    caller: tuple[str, float, int] | None = None
+    """The run, `began` and position of the flow that called it."""
+
+
 @define(eq=False)
 class RunRecord:
     """One run."""
@@ -138,6 +150,7 @@ class RunRecord:
     """True if its failed step is known to have changed no record."""
     more: Mapping[str, Any] = MappingProxyType({})
     """Further members of replies, if it is the snapshot of a durable run."""
+    lineage: Lineage | None = None
     _first_open: int = 0
     """All steps before this position are confirmed."""
 

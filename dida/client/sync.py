@@ -17,6 +17,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
+from contextvars import copy_context
 from copy import copy
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, TypeVar, Unpack, overload
@@ -249,7 +250,7 @@ class Client(QueuesAndSchedules, CodeDeployment):
             future: Future[Mapped] = Future()
             if threads < at_once:  # the program may end before they do
                 try:
-                    threading.Thread(target=work, daemon=True).start()
+                    threading.Thread(target=copy_context().run, args=[work], daemon=True).start()
                     threads += 1
                 except RuntimeError:  # at the process's limit: fewer run at a time
                     if not threads:

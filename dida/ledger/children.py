@@ -57,6 +57,8 @@ class Children:
                 position=len(job.steps),
                 previous=job.steps[-1].output if job.steps else "",
                 term=ledger.term,
+                root=ledger.jobs.root(job) if job.parent else "",
+                began=job.began,
                 limited=bool(ledger.jobs.backlogs[job.queue].settings.rate),
                 updates=job.updates,
             ),

@@ -64,6 +64,11 @@ class Families(Jobs):
             yield job
             job = self.all.get(job.parent)
 
+    def root(self, job: Job) -> str:
+        """Return the id of a job's outermost ancestor, or its own."""
+        *_, top = self.lineage(job)
+        return top.parent or top.id
+
     def _opened(self, job: Job) -> None:
         if job.parent:
             self.children.setdefault(job.parent, {})[job] = None

@@ -7,7 +7,7 @@ from itertools import dropwhile, islice
 
 from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
-from dida.chains.run_record import RunRecord
+from dida.chains.run_record import Lineage, RunRecord
 from dida.ledger import calendar
 from dida.ledger.flows import ACTIVE
 from dida.ledger.ledger import Ledger
@@ -80,11 +80,14 @@ class Views:
             more["reason"] = failure.reason
         run.more = {"durable": True, "queue": job.queue} | {name: value for name, value in more.items() if value}
         if job.phase in ENDED:
+            parent = self._ledger.jobs.all.get(job.parent)
+            caller = (parent.id, parent.began, min(len(parent.steps), len(parent.operators) - 1)) if parent else None
+            run.lineage = Lineage(self._ledger.jobs.root(job), job.began, bool(job.retry_id), caller)
             run.state = DONE if job.phase == DONE else FAILED
             run.ms = round(max(0.0, job.ended - job.began) * 1000, 3) if job.began else 0.0
         if failure is not None and job.phase in ENDED:
             run.reason, run.traceback, run.failed_at = failure.reason, failure.traceback, position
-            run.printed = {position: failure.printed}
+            run.printed, run.error = {position: failure.printed}, failure.error
             for each in unpaid[:3]:
                 run.reason += f"; a compensation failed: {each.failure.reason}" if each.failure else ""
         return run

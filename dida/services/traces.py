@@ -1,66 +1,91 @@
-"""A trace of each run for OpenTelemetry, made from the run's record when it has ended.
-
-It is sent where OTEL_EXPORTER_OTLP_ENDPOINT says, by a thread of the library, which drops what it can't send in time.
-Without that variable nothing is imported.
-"""
+"""Tracing in nodes, and the spans of a run that has ended. `dida.protocols.tracing` explains their ids."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from dida import __version__
-from dida.chains.run_record import RunRecord
-
-VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-FLUSH = 1000
-"""The longest time that the end of a node waits for the last traces, in milliseconds."""
+from dida.chains.records import Step
+from dida.chains.run_record import Lineage, RunRecord
+from dida.protocols.tracing import context_of, flush, hashed_id, new_provider, step_traceparent
 
 _log = Logger()
 
 
-def tracing(node: str, reactor: Any) -> Callable[[RunRecord], None] | None:
-    """Return what sends the trace of a run that has ended; None if no collector is named, or its extra is missing."""
-    where = next((os.environ[name] for name in VARIABLES if os.environ.get(name)), "")
-    if not where:
-        return None
+class _PresetIds:
+    """An IdGenerator that returns what it was given."""
+
+    trace = span = 0
+
+    def generate_trace_id(self) -> int:
+        return self.trace
+
+    def generate_span_id(self) -> int:
+        return self.span
+
+    def is_trace_id_random(self) -> bool:
+        return False
+
+
+def node_provider(node: str, reactor: Any, **options: Any) -> Any:
+    """Return a node's TracerProvider; None if tracing is off or misconfigured, which never stops a node."""
     try:
-        from opentelemetry import trace
-        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-        from opentelemetry.sdk.resources import Resource
-        from opentelemetry.sdk.trace import TracerProvider
-        from opentelemetry.sdk.trace.export import BatchSpanProcessor
-        from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+        if provider := new_provider(node, **options):
+            reactor.addSystemEventTrigger("after", "shutdown", flush, provider)
+        return provider
     except ImportError:
-        _log.warn("no traces go to {where}: pip install '.[otel]' in DIDA's source directory", where=where)
-        return None
-    resource = Resource.create({"service.name": "dida", "service.instance.id": node})
-    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
-    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
-    tracer = provider.get_tracer("dida", __version__)
-    client = TraceContextTextMapPropagator()
-    reactor.addSystemEventTrigger(
-        "during", "shutdown", lambda: deferToThreadPool(reactor, reactor.getThreadPool(), provider.force_flush, FLUSH)
-    )
+        reason = "pip install '.[otel]' in DIDA's source directory"
+    except ValueError as problem:
+        reason = str(problem)
+    reactor.callWhenRunning(_log.warn, "no traces are exported: {reason}", reason=reason)
+    return None
 
-    def send(run: RunRecord) -> None:
-        begin = round(run.start * 1e9)
-        names = {"dida.run": run.id, "dida.application": run.application}
-        parent = client.extract({"traceparent": run.traceparent}) if run.traceparent else None
-        whole = tracer.start_span(run.application or "run", parent, attributes=names, start_time=begin)
-        for step in run.steps:
-            about: dict[str, str | int] = {"dida.worker": step.worker, "dida.attempt": step.attempt}
-            start = round(step.start * 1e9)
-            span = tracer.start_span(
-                step.operator, trace.set_span_in_context(whole), attributes=about, start_time=start
-            )
-            span.end(start + round(step.ms * 1e6))
-        if run.reason:
-            whole.set_status(trace.Status(trace.StatusCode.ERROR, run.reason))
-        whole.end(begin + round(run.ms * 1e6))
 
-    return send
+def tracing(node: str, reactor: Any) -> Callable[[RunRecord], None] | None:
+    """Return a function that exports the spans of a run that has ended; None if tracing is off."""
+    provider = node_provider(node, reactor, id_generator=_PresetIds())
+    return partial(_export, provider, provider.get_tracer("dida", __version__)) if provider else None
+
+
+def _export(provider: Any, tracer: Any, run: RunRecord) -> None:
+    from opentelemetry.trace import StatusCode, set_span_in_context
+
+    lineage, ids = run.lineage or Lineage(run.id), provider.id_generator
+    parent = run.traceparent
+    if lineage.caller:
+        parent = step_traceparent(provider, parent, lineage.root, lineage.caller)
+    ids.trace, ids.span = hashed_id(16, lineage.root), hashed_id(8, run.id, lineage.began)
+    clock = lineage.began or run.start
+    start, end = clock if lineage.retried else run.start, clock + run.ms / 1000
+    about: dict[str, Any] = {"dida.run": run.id, "dida.application": run.application}
+    whole = tracer.start_span(run.application or "run", context_of(parent), attributes=about, start_time=_ns(start))
+
+    steps = run.executed[: run.failed_at]
+    if run.failed_at is not None:
+        failed = run.chain[run.failed_at]
+        steps.append(Step(failed.operator, failed.worker, "", 0.0, attempt=failed.attempt))
+    for position, step in enumerate(steps):
+        if lineage.retried and 0 < step.start < start:
+            continue  # exported when the run failed
+        ids.span, clock = hashed_id(8, run.id, lineage.began, position), step.start or clock
+        about = {"dida.worker": step.worker, "dida.attempt": step.attempt, "dida.position": position}
+        span = tracer.start_span(step.operator, set_span_in_context(whole), attributes=about, start_time=_ns(clock))
+        clock += step.ms / 1000
+        if run.failed_at is not None and step is steps[-1]:
+            clock = max(clock, end)
+            span.set_status(StatusCode.ERROR, run.reason)
+            if run.error:
+                names = ("exception.type", "exception.message", "exception.stacktrace")
+                span.add_event("exception", dict(zip(names, (*run.error, run.traceback), strict=True)), _ns(clock))
+        span.end(_ns(clock))
+    if run.reason:
+        whole.set_status(StatusCode.ERROR, run.reason)
+    whole.end(_ns(max(clock, end)))
+
+
+def _ns(seconds: float) -> int:
+    return round(seconds * 1e9)

@@ -14,6 +14,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, Protocol
@@ -28,6 +29,7 @@ from dida.functions import storage
 from dida.functions.definition import Stop, instantiate, is_final
 from dida.functions.link import StepLink
 from dida.functions.resources import close_resources
+from dida.protocols import tracing
 from dida.protocols.clock import sleep
 from dida.wire import grammar
 from dida.wire.messages import Request
@@ -146,9 +148,18 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
         worker.end(failed=f"has {why}, which is for a plain process_record: write def, not async def")
         return
     stop = False
+
+    def call() -> Any:
+        tracing.activate(meta.traceparent)
+        try:
+            operator = instantiate(kind, Storage(worker, task["deadline"]), _RemoteLink(worker, task))
+            return operator.process_record(meta, task["input"], task["previous_output"])
+        finally:
+            if meta.traceparent:  # the process is killed once it has reported
+                tracing.flush()
+
     try:
-        operator = instantiate(kind, Storage(worker, task["deadline"]), _RemoteLink(worker, task))
-        output = operator.process_record(meta, task["input"], task["previous_output"])
+        output = copy_context().run(call)
     except Stop as end:
         output, stop = end.output, True
     except BaseException as problem:  # noqa: BLE001 - SystemExit, too, is an outcome
