@@ -34,10 +34,20 @@ from dida.client.outcomes import Outcome, RunFailed, Started, may_have_begun
 from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.results import NodeInfo, OperatorInfo, RunInfo, RunPage, WorkerInfo
 from dida.client.sessions import CausalContext, RequestIds
-from dida.errors import FORBIDDEN, TLS_REQUIRED, BadRequest, DidaError, Unavailable, Unreachable, UserError
+from dida.errors import (
+    FORBIDDEN,
+    TLS_REQUIRED,
+    BadRequest,
+    DidaError,
+    Unavailable,
+    UnknownOutcome,
+    Unreachable,
+    UserError,
+)
 from dida.functions.transactions import Backoff
 from dida.permissions import Permission
 from dida.placement import Shards
+from dida.protocols.tracing import current_traceparent
 from dida.records import Change, Page
 from dida.timestamps import Timestamp
 from dida.wire.deployments import ListDeployments
@@ -293,6 +303,7 @@ class Conversation:
             application=application,
             wait=wait,
             run_deadline=deadline,
+            traceparent=current_traceparent(),
             client=self._ids.session if self.seen.after and not self._shared else "",
             **{name: self.options[name] for name in DURABLE_OPTIONS if self.options.get(name)},
         )
@@ -325,6 +336,8 @@ class Conversation:
                     pauses = self._backoff(ends)
                     continue
                 if not (lost or problem.code == errors.UNAVAILABLE) or self._now() >= ends or hopeless():
+                    if request.retry:
+                        problem.object = {**problem.object, "id": request.id}
                     raise
                 yield next(pauses)
                 continue
@@ -468,6 +481,8 @@ class Conversation:
                 return (yield from self._ask_scheduler(request, ends))
             except DidaError as problem:
                 if not (may_have_begun(problem) or problem.code == errors.UNAVAILABLE) or self._now() >= ends:
+                    if id := getattr(request, "id", None):
+                        problem.object = {**problem.object, "id": id}
                     raise
             yield next(pauses)
 
@@ -600,6 +615,10 @@ class Conversation:
                 done = operation.on_reply(step.member, reply)
                 if done is not None:
                     return done.value
+        except UnknownOutcome as problem:
+            if self._shared and (id := operation.hand_over()):
+                problem.object = {**problem.object, "id": id}
+            raise
         finally:
             operation.close()
 

@@ -147,6 +147,10 @@ class ClientOperation(ABC, Generic[_T]):
             return self._on_error(member, problem)
         return None
 
+    def hand_over(self) -> str | None:
+        """Return the id of an update whose outcome is unknown, and keep it valid for somebody else's retry."""
+        return None
+
     def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
         """Note that the connection broke or the attempt timed out; or that nothing was `sent`, without a connection.
 
@@ -264,6 +268,9 @@ class SecureOperation(ClientOperation[None]):
 class _Update(ClientOperation[_T]):
     """An operation with an update id."""
 
+    given_id: str | None = None
+    """The caller's own id, in place of one from the session."""
+
     def __init__(
         self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, ids: RequestIds | RunUpdate
     ) -> None:
@@ -277,7 +284,14 @@ class _Update(ClientOperation[_T]):
         self._number = self.ids.take()
         self._arrived = False
 
+    def hand_over(self) -> str | None:
+        if self.given_id is None and self._session == self.ids.session:
+            self.ids.renew()  # the session's next update would let the storage forget this one
+        return self.given_id or f"{self._session}:{self._number}"
+
     def _id(self) -> dict[str, Any]:
+        if self.given_id is not None:
+            return {"id": self.given_id, "retry": True}
         lowest = self.ids.lowest if self._session == self.ids.session else 0
         journal = self.ids.journal if isinstance(self.ids, RunUpdate) else None
         return {"id": f"{self._session}:{self._number}", "retry": self._arrived, "lowest": lowest, "journal": journal}
@@ -285,7 +299,7 @@ class _Update(ClientOperation[_T]):
     def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[_T] | None:
         if problem.code == errors.STORAGE_FULL and self._uncertain:
             raise DidaError(errors.UNKNOWN_OUTCOME, f"{member.id} replied {problem}")  # it may have been executed
-        if problem.code != errors.SESSION_EXPIRED or self._uncertain or self._renewed:
+        if problem.code != errors.SESSION_EXPIRED or self._uncertain or self._renewed or self.given_id:
             raise problem
         # No replica can have executed it: it becomes a new update of a new session.
         self._renewed = True
@@ -379,10 +393,7 @@ class CommitOperation(_Update[Committed]):
         super().__init__(replicas, seen, route_of(commit), ends, ids)
         self.commit = commit
         self.changes = bool(commit.writes)
-        self._renewed = commit.id is not None  # the caller's own id cannot be replaced
-
-    def _id(self) -> dict[str, Any]:
-        return super()._id() if self.commit.id is None else {"retry": True}
+        self.given_id = commit.id
 
     def _patience(self, left: float) -> float:
         return max(3.0, left / 2)
@@ -535,9 +546,13 @@ def operation_of(
         return CommitOperation(replicas, seen, ends, Commit(*words[:2], id=request.id), ids)
     if kind is Read:
         return ReadOperation(replicas, seen, words[0], ends, words[1])
+    update: _Update[Any]
     if kind is Write:
-        return WriteOperation(replicas, seen, words[0], ends, *words[1:], ids=ids)
-    return SwapOperation(replicas, seen, words[0], ends, kind, words[1:], ids=ids)
+        update = WriteOperation(replicas, seen, words[0], ends, *words[1:], ids=ids)
+    else:
+        update = SwapOperation(replicas, seen, words[0], ends, kind, words[1:], ids=ids)
+    update.given_id = getattr(request, "id", None)
+    return update
 
 
 def epoch_of(problem: DidaError) -> Epoch:

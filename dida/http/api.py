@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -21,13 +22,14 @@ from dida.client.calls import with_options
 from dida.client.conversation import DURABLE_OPTIONS, Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
-from dida.http import deployments, durable
+from dida.http import conditions, deployments, durable
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
-from dida.http.exchange import Exchange, Response, Route, problem_response
-from dida.http.idempotency import KEY_HEADER, commit_once, key_of
+from dida.http.exchange import Exchange, Response, Route, prefix_of, problem_response
+from dida.http.idempotency import KEY_HEADER, commit_once, issued_id, key_of
 from dida.http.relay import NodeLine, pass_line
+from dida.protocols import tls
 from dida.records import Record
-from dida.versions import Version
+from dida.versions import MAX_NUMBER, Version
 from dida.wire.messages import Commit, Create, Delete, ListRecords, Name, Read, Replace, Versions, Write
 from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ClientId, Delay, ListRuns, Operators, Phase, Priority
 from dida.wire.settings import build
@@ -36,7 +38,10 @@ MAX_WAIT = 50.0
 """The longest time that a request waits for the end of a run, in seconds."""
 CONFLICT = 409
 MOVED_ON = 412
-ETAG = r'^"[1-9][0-9]{0,14}\.[0-9]{1,9}"$'
+NO_VERSION = Version(MAX_NUMBER, 0)
+"""A version that no record has."""
+MAX_ATTEMPTS = 100
+"""How often a conditional update is tried while its record keeps changing."""
 
 Text = Annotated[str, Meta(max_length=2**20)]
 
@@ -119,7 +124,7 @@ def start_run(request: Exchange) -> Call[Response]:
         raise BadRequest("expected either operators or application")
     operators = body.operators if isinstance(body.operators, tuple) else request.applications(application)
     key = key_of(request)
-    wait = _wait_of(request.headers)
+    wait, prefix = _wait_of(request.headers), prefix_of(request.headers)
     trace = request.headers.get("traceparent", "")
     if re.fullmatch(TRACE_PARENT, trace) is None:
         trace = ""  # as the standard wants it: who is served does not depend on it
@@ -129,7 +134,7 @@ def start_run(request: Exchange) -> Call[Response]:
     run = yield from request.talk.start(
         msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     )
-    headers = {"Location": f"/v1/runs/{run.id}"}
+    headers = {"Location": f"{prefix}/v1/runs/{run.id}"}
     if run.repeated:
         headers["Idempotent-Replayed"] = "true"
     warning = {"warning": run.warning} if run.warning else {}
@@ -190,69 +195,47 @@ def _etag(version: Version) -> dict[str, str]:
     return {"ETag": f'"{version}"'}
 
 
-def _matching(headers: Mapping[str, str]) -> Version | None:
-    """Return the version in `If-Match`, which is as an ETag has it."""
-    given = headers.get("if-match")
-    if given is None:
-        return None
-    try:
-        return Version.parse(given.strip().removeprefix('"').removesuffix('"'))
-    except ValueError as problem:
-        raise BadRequest(f"invalid If-Match: {problem}") from None
-
-
-def _only_if_absent(headers: Mapping[str, str]) -> bool:
-    """Return whether the request has `If-None-Match: *`, the only form that updates support."""
-    given = headers.get("if-none-match")
-    if given is not None and (given.strip() != "*" or "if-match" in headers):
-        raise BadRequest("invalid If-None-Match: only * is supported, and not together with If-Match")
-    return given is not None
-
-
 def read_record(request: Exchange) -> Call[Response]:
     (key,) = request.words
     record = yield from request.talk.call(Read(key, request.query.version))
     return Response(200, {"key": key, "value": record.value, "version": record.version}, _etag(record.version))
 
 
-def write_record(request: Exchange) -> Call[Response]:
-    (key,) = request.words
-    value, match = request.body.value, _matching(request.headers)
-    absent = _only_if_absent(request.headers)
-    if match is not None:
-        version = yield from request.talk.call(Replace(key, match, value))
-    elif absent:
-        version = yield from request.talk.call(Create(key, value))
-    else:
-        version = yield from request.talk.call(Write(key, value))
-    if version is None:
-        return (yield from _refused(request, key))
-    return Response(200, {"key": key, "version": version}, _etag(version))
+def change_record(request: Exchange) -> Call[Response]:
+    """Write a record, or delete it if there is no body.
 
-
-def delete_record(request: Exchange) -> Call[Response]:
-    (key,) = request.words
-    match = _matching(request.headers)
-    if _only_if_absent(request.headers):  # either the condition fails, or there is nothing to delete
-        return _exists(MOVED_ON, key, (yield from request.talk.call(Read(key))))
-    version = yield from request.talk.call(Delete(key, match))
-    if version is None and match is None:
-        raise DidaError(errors.NO_SUCH_RECORD, key)
-    if version is None:
-        return (yield from _refused(request, key))
-    return Response(200, {"key": key, "version": version}, _etag(version))
-
-
-def _refused(request: Exchange, key: str) -> Call[Response]:
-    """Return what is there instead of what was to be replaced."""
-    status = MOVED_ON if "if-match" in request.headers else CONFLICT
-    try:
-        record = yield from request.talk.call(Read(key))
-    except DidaError as problem:
-        if problem.code != errors.NO_SUCH_RECORD:
-            raise
-        return problem_response(status, "no", f"there is no record {key}")
-    return _exists(status, key, record)
+    Conditions become a compare-and-swap. It goes before any read: a retry must get its first reply, and a refusal makes
+    the read that follows current, whichever replica serves it.
+    """
+    (key,), body, id = request.words, request.body, issued_id(request)
+    wanted, unwanted = (conditions.tags(request.headers, name) for name in conditions.HEADERS)
+    expected: Version | None = NO_VERSION
+    if wanted and not unwanted and wanted[0].startswith('"'):
+        with suppress(ValueError):
+            expected = Version.parse(wanted[0].strip('"'))
+    elif not wanted and (body or not unwanted):
+        expected = None
+    for _ in range(MAX_ATTEMPTS):
+        if body is None:
+            version = yield from request.talk.call(Delete(key, expected, id=id))
+        elif expected is not None:
+            version = yield from request.talk.call(Replace(key, expected, body.value, id=id))
+        else:
+            version = yield from request.talk.call((Create if unwanted else Write)(key, body.value, id=id))
+        if version is not None:
+            return Response(200, {"key": key, "version": version}, _etag(version))
+        try:
+            record = yield from request.talk.call(Read(key))
+        except DidaError as problem:
+            if problem.code != errors.NO_SUCH_RECORD or not (wanted or body):
+                raise
+            if wanted:
+                return problem_response(MOVED_ON, "no", f"there is no record {key}")
+            record = None
+        if record is not None and conditions.failed(request.headers, f'"{record.version}"'):
+            return _exists(CONFLICT if body and not wanted and unwanted == ["*"] else MOVED_ON, key, record)
+        expected, id = None if record is None else record.version, None
+    raise DidaError(errors.UNAVAILABLE, f"{key} changes too often for a conditional update: try again")
 
 
 def _exists(status: int, key: str, record: Record) -> Response:
@@ -261,8 +244,8 @@ def _exists(status: int, key: str, record: Record) -> Response:
 
 
 def commit_transaction(request: Exchange) -> Call[Response]:
-    commit, key = Commit(request.body.checks, request.body.writes), key_of(request)
-    if key is None or not commit.writes:
+    commit, key = Commit(request.body.checks, request.body.writes, id=issued_id(request)), key_of(request)
+    if key is None or commit.id or not commit.writes:
         result, repeated = (yield from request.talk.call(commit)), False
     else:
         result, repeated = yield from commit_once(request.talk, commit, key)
@@ -300,13 +283,19 @@ def list_nodes(request: Exchange) -> Call[Response]:
 
 def list_targets(request: Exchange) -> Call[Response]:
     found = yield from request.talk.status()
+    scheme = {"__scheme__": "https"} if tls.mine() else {}
     targets = [
-        {"targets": [node["metrics"]], "labels": {"node": node["id"], "role": node["role"]}}
+        {"targets": [node["metrics"]], "labels": {"node": node["id"], "role": node["role"], **scheme}}
         for node in found
         if "metrics" in node
     ]
     if "host" in request.headers:  # where Prometheus has found this list
-        targets.append({"targets": [request.headers["host"]], "labels": {"node": "", "role": "http"}})
+        labels = {"node": "", "role": "http", **scheme}
+        if prefix := prefix_of(request.headers):
+            labels["__metrics_path__"] = f"{prefix}/metrics"
+        if (outside := request.headers.get("x-forwarded-proto", "")) in ("http", "https"):
+            labels["__scheme__"] = outside
+        targets.append({"targets": [request.headers["host"]], "labels": labels})
     return Response(200, targets)
 
 
@@ -347,7 +336,6 @@ ROUTES = (
         follow_all,
         statuses={200: "the events"},
         form=EVENT_STREAM,
-        endless=True,
     ),
     Route("GET", "/v1/runs", "List runs, newest first.", list_runs, query=RunsQuery, statuses={200: "a page of runs"}),
     Route(
@@ -384,28 +372,29 @@ ROUTES = (
         "A record.",
         read_record,
         RecordQuery,
-        statuses={200: "its value"},
+        statuses={200: "its value", 304: "not modified", MOVED_ON: "version mismatch"},
+        headers=conditions.HEADERS,
     ),
     Route(
         "PUT",
         "/v1/records/*",
         "Write a record. `If-Match` replaces only that version; `If-None-Match: *` only creates.",
-        write_record,
+        change_record,
         body=NewValue,
         statuses={
             200: "the new version",
             CONFLICT: "there is a record (code `no`), or the outcome is not known",
             MOVED_ON: "version mismatch",
         },
-        headers={"If-Match": ETAG, "If-None-Match": r"^\*$"},
+        headers=conditions.HEADERS | KEY_HEADER,
     ),
     Route(
         "DELETE",
         "/v1/records/*",
         "Delete a record; with `If-Match` only that version.",
-        delete_record,
+        change_record,
         statuses={200: "the version of the deletion", MOVED_ON: "version mismatch"},
-        headers={"If-Match": ETAG, "If-None-Match": r"^\*$"},
+        headers=conditions.HEADERS | KEY_HEADER,
     ),
     Route(
         "GET",
@@ -454,6 +443,9 @@ ROUTES = (
 
 def match(method: str, path: str, segments: tuple[str, ...]) -> tuple[Route, tuple[str, ...]] | Response:
     """Return the route of a request, and what stands for its stars; or the refusal."""
+    if segments[:2] == ("v1", "records") and len(segments) > 3 and all(segments):  # a proxy has decoded %2F
+        end = len(segments) - (segments[-1] == "versions")
+        segments = (*segments[:2], "/".join(segments[2:end]), *segments[end:])
     allowed = []
     for route in ROUTES:
         wanted = tuple(route.path[1:].split("/"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
@@ -77,8 +78,6 @@ class Route:
     """Headers of the request that it understands, and the patterns of their values."""
     form: str = JSON
     """Of the response."""
-    endless: bool = False
-    """True if the response does not end. It is not in the OpenAPI document, whose readers wait for the end."""
     open: bool = False
     """True if everybody may ask."""
     admin: bool = False
@@ -120,10 +119,20 @@ def problem_response(
     return Response(status, document, {"Content-Type": PROBLEM, **again, **(headers or {})})
 
 
-def response_to(problem: DidaError) -> Response:
-    """Return the response that says an error."""
+def response_to(problem: DidaError, key: str | None = None) -> Response:
+    """Return the response that says an error, and the key to retry with."""
     status, _ = STATUS.get(problem.code, (500, 1))
+    if key is not None:
+        return problem_response(status, problem.code, f"{plain(problem)}: retry with Idempotency-Key: {key}", id=key)
     return problem_response(status, problem.code, plain(problem))
+
+
+def prefix_of(headers: Mapping[str, str]) -> str:
+    """Return the sub-path that a reverse proxy has removed, from `X-Forwarded-Prefix`."""
+    prefix = headers.get("x-forwarded-prefix", "").rstrip("/")
+    if not re.fullmatch(r"(/[\w.~%@+-]+)*", prefix, re.ASCII):
+        raise BadRequest("invalid X-Forwarded-Prefix: expected a path, such as /dida")
+    return prefix
 
 
 def encode_after(after: Timestamp) -> str:

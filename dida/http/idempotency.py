@@ -3,10 +3,14 @@
 The key becomes the commit's update id, so the storage answers a retry with the first reply. It would also do so for a
 different body. To detect that, a probe goes first: a commit that is always refused, because it checks the version of an
 absent record named after the body. The remembered refusal names the first body, and no record is written.
+
+A request without a key has an id from the gateway's session. If its outcome is unknown, the client is told that id,
+which any gateway then accepts as a key and passes on unchanged.
 """
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
 from secrets import token_hex
 
@@ -14,7 +18,7 @@ from msgspec.structs import replace
 
 from dida.chains.journal import commit_text
 from dida.client.conversation import Call, Conversation
-from dida.errors import BadRequest
+from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME, BadRequest, DidaError
 from dida.http.exchange import Exchange
 from dida.records import Committed
 from dida.versions import Version
@@ -25,11 +29,33 @@ MAX_KEY = 200
 KEY_HEADER = {"Idempotency-Key": r"^[!-~]{1,200}$"}
 
 
+_ISSUED = re.compile(r"gateway-[0-9a-f]{16}(-[0-9]{1,15})?:[0-9]{1,15}")
+
+
+def new_session() -> str:
+    """Return a name for a gateway's session."""
+    return f"gateway-{token_hex(8)}"
+
+
+def issued_id(request: Exchange) -> str | None:
+    """Return the request's key if it is an id that a gateway has named."""
+    key = request.headers.get("idempotency-key", "")
+    return key if _ISSUED.fullmatch(key) else None
+
+
+def retry_key(problem: DidaError, given: str | None) -> str | None:
+    """Return the key that makes it safe to repeat a request that may have been applied. `given` is the client's."""
+    id: str = problem.object.get("id", "")
+    if not id or problem.code not in (UNKNOWN_OUTCOME, TIMED_OUT, UNAVAILABLE):
+        return None
+    return id if _ISSUED.fullmatch(id) else given
+
+
 def key_of(request: Exchange) -> str | None:
     """Return the client's idempotency key; each token has its own."""
     key = request.headers.get("idempotency-key")
-    if key is None:
-        return None
+    if key is None or issued_id(request):
+        return key
     prefix = f"{request.caller.name}/" if request.caller.name else ""
     if not 0 < len(key) <= MAX_KEY - len(prefix):
         raise BadRequest(f"an Idempotency-Key has 1 to {MAX_KEY - len(prefix)} characters")

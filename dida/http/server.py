@@ -30,9 +30,11 @@ from dida.client.conversation import Conversation
 from dida.errors import BadRequest, DidaError
 from dida.http import exchange
 from dida.http.api import match
+from dida.http.conditions import conditional
 from dida.http.events import RunEvents
 from dida.http.exchange import JSON, Applications, Exchange, Response, problem_response
 from dida.http.guard import Guard, lacking
+from dida.http.idempotency import retry_key
 from dida.http.live import Live
 from dida.http.openapi import document
 from dida.http.pages import page
@@ -56,6 +58,8 @@ SILENCE = 10.0
 """Seconds after which a stream without events says that it lives."""
 COMPLETE = 10.0
 """Seconds from the first byte of a request to its last."""
+PROXIED = frozenset(("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-real-ip"))
+"""Headers which show that a loopback peer is a proxy, whose client may be anywhere."""
 IDLE = 60.0
 """Seconds for which a connection may have no request."""
 
@@ -287,9 +291,12 @@ class _Api(Resource):
             try:
                 after = request.getHeader("dida-after")
                 talk = talk.after(exchange.decode_after(after) if after else {})
-                response = await self._found(request, talk)
+                headers = _headers(request)
+                response = await self._found(request, talk, headers)
+                if request.method in (b"GET", b"HEAD"):
+                    response = conditional(headers, response)
             except DidaError as problem:
-                response = exchange.response_to(problem)
+                response = exchange.response_to(problem, retry_key(problem, _headers(request).get("idempotency-key")))
             except CancelledError:
                 raise
             except UnicodeDecodeError:
@@ -321,7 +328,8 @@ class _Api(Resource):
             if Permission.VIEWER not in self._guard.caller(request).granted:
                 cast(Any, request.transport).abortConnection()
 
-        begin(request, response, response.headers)
+        begin(request, response, response.headers | {"X-Accel-Buffering": "no"})
+        request.write(b"")  # sends the headers
         if self._guard.gate is not None:
             looks = LoopingCall(look)
             looks.clock = self._reactor
@@ -354,7 +362,7 @@ class _Api(Resource):
         finally:
             self._streams -= 1
 
-    async def _found(self, request: BoundedRequest, talk: Conversation) -> Response:
+    async def _found(self, request: BoundedRequest, talk: Conversation, headers: Mapping[str, str]) -> Response:
         method, raw = request.method.decode("latin-1"), request.path.decode("latin-1")
         if raw == "/healthz" and method in ("GET", "HEAD"):
             return Response(200, {**self._status(), "requests": self._requests})
@@ -368,7 +376,7 @@ class _Api(Resource):
                 return refusal
             return Response(200, self._metrics.text(), {"Content-Type": TEXT})
         if raw == "/v1/openapi.json" and method in ("GET", "HEAD"):
-            return Response(200, document())
+            return Response(200, document() | {"servers": [{"url": exchange.prefix_of(headers) or "/"}]})
         segments = tuple(_text(part, "path") for part in raw.removeprefix("/").split("/"))
         found = match(method, raw, segments)
         if isinstance(found, Response):
@@ -377,10 +385,6 @@ class _Api(Resource):
         request.route = route.path
         if refusal := lacking(route.permission, caller.granted):
             return refusal
-        headers = {
-            name.decode("latin-1").lower(): b", ".join(values).decode("latin-1")
-            for name, values in request.requestHeaders.getAllRawHeaders()
-        }
         query = _query(request)
         talk.token = caller.token
         content = cast(Any, request.content).read()
@@ -399,9 +403,16 @@ class _Api(Resource):
             exchange.parsed(route.body, body, "body"),
             self._applications,
             caller,
-            is_private(request.transport),
+            is_private(request.transport) and (self._guard.gate is not None or PROXIED.isdisjoint(headers)),
         )
         return await self._drive(route.answer(asked))
+
+
+def _headers(request: Request) -> dict[str, str]:
+    return {
+        name.decode("latin-1").lower(): b", ".join(values).decode("latin-1")
+        for name, values in request.requestHeaders.getAllRawHeaders()
+    }
 
 
 def _text(part: str, what: str) -> str:

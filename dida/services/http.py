@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import uuid
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from dida.client.system_client import Connections
 from dida.console.application import Application
 from dida.errors import NO_SUCH_OPERATOR, DidaError
 from dida.http.guard import Guard
+from dida.http.idempotency import new_session
 from dida.http.server import Gateway
 from dida.protocols.clock import steady
 from dida.protocols.gate import gate_of
@@ -71,7 +71,7 @@ class _Port(Service):
         self._reactor = reactor
         self._socket = bind(options.command, options.address, options["listen"])
         self._connections = Connections(reactor)
-        talk = Conversation(options.system, uuid.uuid4().hex[:16], steady(reactor).seconds)
+        talk = Conversation(options.system, new_session(), steady(reactor).seconds)
         guard = Guard([options.address.host, *options["host"]], gate_of(reactor))
         files = _Applications(options["files"])
         self._site = Gateway(reactor, talk, self._connections.drive, files, self._status, guard)

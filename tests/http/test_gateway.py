@@ -216,7 +216,7 @@ BODIES = st.fixed_dictionaries(
 
 @settings(max_examples=5000 if os.environ.get("DIDA_LONG") else 300)
 @given(
-    path=st.sampled_from(sorted(DOCUMENT["paths"])),
+    path=st.sampled_from(sorted(DOCUMENT["paths"].keys() - {"/v1/events"})),  # that response never ends
     method=st.sampled_from(["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD"]),
     part=TEXT,
     query=st.dictionaries(
@@ -243,8 +243,42 @@ def test_delete_honours_if_none_match(port):
     assert ask(port, "DELETE", path, None, {"If-None-Match": "*"})[0] == 404
     etag = ask(port, "PUT", path, {"value": "1"})[2]["ETag"]
     assert ask(port, "DELETE", path, None, {"If-None-Match": "*"})[0] == 412
-    assert ask(port, "DELETE", path, None, {"If-None-Match": etag})[0] == 400
+    assert ask(port, "DELETE", path, None, {"If-None-Match": etag})[0] == 412
     assert ask(port, "GET", path)[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("match", "none_match", "present", "absent"),
+    [
+        ("*", None, (200, 200, 200), (404, 412, 412)),
+        ('"9.9", "a,b",TAG', None, (200, 200, 200), (404, 412, 412)),
+        ('"9.9", "other"', None, (412, 412, 412), (404, 412, 412)),
+        ("W/TAG", None, (412, 412, 412), (404, 412, 412)),
+        (None, "*", (304, 409, 412), (404, 200, 404)),
+        (None, '"9.9", W/TAG', (304, 412, 412), (404, 200, 404)),
+        (None, '"9.9"', (200, 200, 200), (404, 200, 404)),
+        ("TAG", "TAG", (304, 412, 412), (404, 412, 412)),
+        ("*", '"9.9"', (200, 200, 200), (404, 412, 412)),
+        ('"9.9"', "TAG", (412, 412, 412), (404, 412, 412)),
+        ("*, TAG", None, (400, 400, 400), (404, 400, 400)),
+    ],
+)
+def test_conditions_of_get_put_and_delete(port, match, none_match, present, absent):
+    for method, *expected in zip(("GET", "PUT", "DELETE"), present, absent, strict=True):
+        path = f"/v1/records/{os.urandom(8).hex()}"
+        etag = ask(port, "PUT", path, {"value": "1"})[2]["ETag"]
+        given = {"If-Match": match, "If-None-Match": none_match}
+        headers = {name: text.replace("TAG", etag) for name, text in given.items() if text}
+        body = {"value": "2"} if method == "PUT" else None
+        assert [ask(port, method, each, body, headers)[0] for each in (path, path + "-absent")] == expected, method
+        assert (ask(port, "GET", path)[2].get("ETag") == etag) == (method == "GET" or expected[0] != 200)
+
+
+def test_if_match_any_succeeds_under_contention(port):
+    put = ("PUT", "/v1/records/contended", {"value": "1"})
+    ask(port, *put)
+    with ThreadPoolExecutor(8) as pool:
+        assert set(pool.map(lambda _: ask(port, *put, {"If-Match": "*"})[0], range(40))) == {200}
 
 
 def test_a_body_with_a_byte_order_mark(port):

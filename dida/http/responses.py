@@ -1,0 +1,283 @@
+"""The types of the gateway's responses, from which the OpenAPI schemas are derived. Nothing instantiates them.
+
+They extend the Python clients' results and follow their rule: a member that may be None may also be missing.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from dida.client.results import (
+    DeploymentInfo,
+    NodeInfo,
+    OperatorInfo,
+    Phase,
+    QueueInfo,
+    RunInfo,
+    RunStatus,
+    ScheduleInfo,
+    StepInfo,
+    WorkerInfo,
+)
+from dida.records import Access
+
+
+class Problem:
+    """An error (RFC 9457). `id` is the Idempotency-Key with which a request of unknown outcome is retried."""
+
+    type: str
+    status: int
+    code: str
+    detail: str
+    id: str | None
+    version: str | None
+    value: str | None
+    stale: dict[str, str | None] | None
+    sent: bool | None
+
+
+class _Warned:
+    warning: str | None
+
+
+class _Paged:
+    cursor: str | None
+
+
+class AwaitedSignal:
+    name: str
+    type: str
+
+
+class _RunLabels:
+    id: str | None
+    application: str | None
+    traceparent: str | None
+    code: str | None
+    durable: bool | None
+    queue_key: str | None
+    priority: int | None
+    schedule: str | None
+    flow: bool | None
+    parent: str | None
+    signals: list[AwaitedSignal] | None
+    failed_compensations: list[str] | None
+
+
+class Step(StepInfo):
+    records: list[Access]  # type: ignore[assignment]
+
+
+class Progress:
+    done: float
+    total: float | None
+
+
+class Run(RunStatus, _RunLabels, _Warned):
+    """A run as it is now. `position`, `operator` and `worker` identify a failed step."""
+
+    steps: list[Step]  # type: ignore[assignment]
+    progress: Progress | None  # type: ignore[assignment]
+    ms: float
+    rounds: int
+    start: float | None
+    remaining: list[str] | None
+    values: list[list[str]] | None  # type: ignore[assignment]
+    lost: dict[str, int] | None
+    position: int | None
+    operator: str | None
+    worker: str | None
+    printed: str | None
+    traceback: str | None
+
+
+class AcceptedRun(_Warned):
+    run: str
+    state: Literal["going on"] | None
+    phase: Phase | None
+    waiting_for: str | None
+
+
+class RunSummary(RunInfo, _RunLabels):
+    """A run in a listing; `input`, `operators` and `reason` may be truncated."""
+
+
+class RunList(_Paged):
+    runs: list[RunSummary]
+
+
+class Cancellation:
+    run: str
+    cancelled: bool
+
+
+class SentSignal:
+    run: str
+    signal: str
+
+
+class Child:
+    number: int
+    kind: Literal["call", "signal", "sleep", "compensation"]
+    name: str
+    phase: Phase
+    run: str | None
+    flow: bool | None
+    type: str | None
+    input: str | None
+    output: str | None
+    reason: str | None
+    start: float | None
+    began: float | None
+    until: float | None
+    end: float | None
+
+
+class ChildList(_Paged):
+    run: str
+    total: int
+    counts: dict[str, int]
+    owed: int
+    children: list[Child]
+
+
+class QueueList:
+    queues: list[QueueInfo]
+
+
+class Changed(_Warned):
+    name: str
+
+
+class Purged:
+    """`more` is true if runs remain: purge again."""
+
+    name: str
+    purged: int
+    more: bool | None
+
+
+class ScheduleList:
+    schedules: list[ScheduleInfo]
+
+
+class CurrentCode(_Warned):
+    """The current deployment. `version` is null if the workers use their own folders."""
+
+    version: str | None
+    current: bool | None
+    deployed: float | None
+    files: int | None
+    bytes: int | None
+
+
+class DeploymentList:
+    current: str | None
+    deployments: list[DeploymentInfo]
+
+
+class Written:
+    key: str
+    version: str
+
+
+class Record(Written):
+    value: str
+
+
+class RecordList(_Paged):
+    records: list[Record]
+
+
+class RecordVersion:
+    version: str
+    value: str | None
+
+
+class VersionList:
+    key: str
+    versions: list[RecordVersion]
+
+
+class Committed:
+    versions: dict[str, str | None]
+
+
+class Node(NodeInfo):
+    """A node. Its role adds further diagnostic members."""
+
+    ready: bool | None
+    pid: int | None
+    metrics: str | None
+    alive: list[str] | None
+    dead: list[str] | None
+    auth: str | None
+    certificate_ends: str | None
+
+
+class NodeList:
+    nodes: list[Node]
+
+
+class WorkerList:
+    workers: list[WorkerInfo]
+
+
+class Operator(OperatorInfo):
+    flow: bool | None
+
+
+class OperatorList:
+    operators: list[Operator]
+
+
+class RelayedLine:
+    line: str
+
+
+class TargetGroup:
+    targets: list[str]
+    labels: dict[str, str]
+
+
+class Readiness:
+    ready: bool
+
+
+RESPONSES: dict[str, Any] = {
+    "POST /v1/runs": {200: Run, 201: AcceptedRun, 202: AcceptedRun},
+    "GET /v1/runs": RunList,
+    "GET /v1/runs/*": Run,
+    "POST /v1/runs/*/cancel": Cancellation,
+    "POST /v1/runs/*/retry": AcceptedRun,
+    "POST /v1/runs/*/signals/*": SentSignal,
+    "GET /v1/runs/*/children": ChildList,
+    "GET /v1/queues": QueueList,
+    "PUT /v1/queues/*": QueueInfo,
+    "DELETE /v1/queues/*": Changed,
+    "POST /v1/queues/*/pause": QueueInfo,
+    "POST /v1/queues/*/resume": QueueInfo,
+    "POST /v1/queues/*/purge": Purged,
+    "GET /v1/schedules": ScheduleList,
+    "PUT /v1/schedules/*": Changed,
+    "DELETE /v1/schedules/*": Changed,
+    "POST /v1/schedules/*/pause": Changed,
+    "POST /v1/schedules/*/resume": Changed,
+    "GET /v1/deployments": DeploymentList,
+    "POST /v1/deployments": CurrentCode,
+    "POST /v1/deployments/rollback": CurrentCode,
+    "POST /v1/deployments/clear": CurrentCode,
+    "GET /v1/records": RecordList,
+    "GET /v1/records/*": Record,
+    "PUT /v1/records/*": Written,
+    "DELETE /v1/records/*": Written,
+    "GET /v1/records/*/versions": VersionList,
+    "POST /v1/transactions": Committed,
+    "GET /v1/nodes": NodeList,
+    "POST /v1/lines": RelayedLine,
+    "GET /v1/workers": WorkerList,
+    "GET /v1/operators": OperatorList,
+    "GET /sd": list[TargetGroup],
+    "GET /readyz": Readiness,
+}
+"""The successful response of every JSON route; by status where they differ."""

@@ -1,0 +1,90 @@
+"""A gateway under a sub-path of nginx, with examples/nginx.conf."""
+
+import shutil
+from contextlib import ExitStack
+from urllib.parse import quote
+
+import httpx
+import pytest
+
+from tests.support.programs import needs, private_network, running
+from tests.support.whole import Whole
+from tools.harness.nodes import ROOT, until
+
+pytestmark = [pytest.mark.system, needs("nginx")]
+ORIGIN = "http://127.0.0.1:8000"
+CONFIG = f"""
+daemon off; master_process off; pid nginx.pid; events {{}}
+http {{
+    access_log off;
+    server {{
+        listen 127.0.0.1:8000;
+        include "{ROOT}/examples/nginx.conf";
+        location /plain/ {{ proxy_pass http://127.0.0.1:8080/; }}
+    }}
+}}
+"""
+
+
+@pytest.fixture(scope="module")
+def http(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("nginx")
+    (folder / "nginx.conf").write_text(CONFIG)
+    with private_network(), ExitStack() as stack:
+        whole = Whole(folder)
+        stack.callback(whole.end)
+        stack.callback(whole.start_gateway(8080)[0].end)
+        stack.enter_context(running("nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr"))
+        until("nginx listens", (folder / "nginx.pid").exists)
+        yield stack.enter_context(httpx.Client(base_url=ORIGIN, trust_env=False, timeout=8))
+
+
+@pytest.mark.parametrize("key", ["a/b", "a//b/", "a/../b", "a/versions", "100% é?#", "a%2Fb"])
+def test_keys_arrive_unchanged(http, key):
+    path = f"/dida/v1/records/{quote(key, safe='')}"
+    written = http.put(path, json={"value": "1"}, headers={"Origin": ORIGIN})
+    assert written.json()["key"] == http.get(f"{path}/versions").json()["key"] == key
+    found = http.get("/dida/v1/records", params={"prefix": key}, headers={"Dida-After": written.headers["Dida-After"]})
+    assert found.json()["records"][0]["key"] == key
+
+
+def test_slashes_survive_a_proxy_that_decodes_them(http):
+    assert http.put("/plain/v1/records/x%2Fy", json={"value": "1"}).json()["key"] == "x/y"
+    assert http.get("/plain/v1/records/x%2Fy/versions").json()["key"] == "x/y"
+
+
+def test_links_have_the_prefix(http):
+    assert http.get("/dida").headers["Location"] == f"{ORIGIN}/dida/"
+    assert http.get("/dida/v1/openapi.json").json()["servers"] == [{"url": "/dida"}]
+    assert http.get("/dida/sd").json()[-1]["labels"]["__metrics_path__"] == "/dida/metrics"
+
+
+def test_the_guards_still_apply(http):
+    assert http.delete("/dida/v1/records/a", headers={"Origin": "http://other.example"}).status_code == 403
+    assert http.post("/dida/v1/deployments/clear").status_code == 403  # the proxy's loopback address proves nothing
+
+
+def test_streams_are_not_buffered(http):
+    run = http.post("/dida/v1/runs", json={"input": "0", "operators": ["Sleeps"], "delay": "1h"}).headers["Location"]
+    with http.stream("GET", f"{run}/events") as events:
+        assert http.post(f"{run}/cancel").json()["cancelled"]
+        assert next(events.iter_lines()) == "event: end"
+    with http.stream("GET", "/dida/v1/events") as events:
+        assert next(events.iter_lines()).startswith("event: ")
+
+
+@needs("chromium")
+def test_the_dashboard_stays_under_the_prefix(http):
+    playwright = pytest.importorskip("playwright.sync_api")
+    http.put("/dida/v1/records/stock%2Fpears", json={"value": "seventeen"})
+    with playwright.sync_playwright() as driver:
+        page = driver.chromium.launch(executable_path=shutil.which("chromium")).new_page()
+        page.set_default_timeout(15_000)
+        urls = []
+        page.on("request", lambda request: urls.append(request.url))
+        page.goto(f"{ORIGIN}/dida/")
+        page.get_by_role("link", name="Records", exact=True).click()
+        page.get_by_role("link", name="stock/pears").click()
+        page.reload()
+        page.get_by_text("seventeen").first.wait_for()
+    assert [url for url in urls if not url.startswith(f"{ORIGIN}/dida/")] == []
