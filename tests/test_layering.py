@@ -40,6 +40,8 @@ DATES = {
     "dida.flows.api",
     "dida.testing.client",
     "dida.ledger.calendar",
+    "dida.console.flow_tree",
+    "dida.wire.settings",
     "dida.cli.protect",
     "dida.security.authority",
     "dida.security.credentials",

@@ -11,7 +11,6 @@ from dida.cli.state import CONFIG
 from dida.errors import BadRequest, UserError
 from dida.functions.encoding import encode
 from dida.ledger import calendar
-from dida.protocols.clock import time_of_day
 from dida.wire.durable import ChangeQueue, ChangeSchedule
 from dida.wire.settings import build
 
@@ -55,7 +54,7 @@ def _check_schedule(name: str, input: Any, deadline: Any = None, **settings: Any
     if bool(spec.cron) == bool(spec.every) or not spec.operators:
         raise BadRequest("set operators, and either cron or every")
     calendar.zone(spec.timezone)
-    calendar.following(spec, time_of_day())
+    calendar.following(spec, 0.0)
 
 
 def _tables(kind: str, tables: dict[str, Any], names: tuple[str, ...], **defaults: Any) -> dict[str, dict[str, Any]]:

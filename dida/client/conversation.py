@@ -404,7 +404,8 @@ class Conversation:
             with suppress(DidaError):  # the wait goes on, and reports an outage itself
                 reply = yield from self.ask_leader(Tree(status["run"], limit=1, phase="parked"))
                 for child in reply.object["children"]:
-                    return f"waiting for run {child['run']}, which is parked: {child.get('reason')}"
+                    why = child.get("reason", "").partition(". ")[0]  # the rest may be cut off
+                    return f"waiting for a flow that is parked ({why}): see dida show {child['run']}"
         return ""
 
     def progress(self, run: str, wait: float) -> Call[Mapping[str, Any]]:

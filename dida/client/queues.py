@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, cast, overload
 
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.results import QueueInfo, ScheduleInfo
@@ -13,20 +14,17 @@ from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSched
 from dida.wire.messages import Ok, Request
 from dida.wire.settings import Duration, build
 
-if TYPE_CHECKING:
-    from dida.client import awaited, sync
-
 P = ParamSpec("P")
 T_co = TypeVar("T_co", covariant=True)
 
 
 class _Method(Protocol[P, T_co]):
-    """For type checkers: a method that blocks or is awaited, depending on its client."""
+    """For type checkers: a method that blocks or is awaited, as its client takes `with` or `async with`."""
 
     @overload
-    def __get__(self, client: sync.Client, owner: object, /) -> Callable[P, T_co]: ...
+    def __get__(self, client: AbstractContextManager[Any], owner: object, /) -> Callable[P, T_co]: ...
     @overload
-    def __get__(self, client: awaited.Client, owner: object, /) -> Callable[P, Awaitable[T_co]]: ...
+    def __get__(self, client: AbstractAsyncContextManager[Any], owner: object, /) -> Callable[P, Awaitable[T_co]]: ...
 
 
 def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
