@@ -3,7 +3,7 @@
 The table of runs is `dida.chains.runs`, the choice of workers `dida.chains.scheduling`, the links to them
 `dida.scheduler.workers`. A storage client watches which storage nodes are alive.
 
-The module is a little long because it has all verbs of a scheduler; what takes more than a few lines is elsewhere.
+The verbs of clients are in `dida.scheduler.verbs`.
 """
 
 from __future__ import annotations
@@ -12,14 +12,12 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
-from dida import errors
 from dida.addresses import Address, NodeAddress, StorageAddress, node_id
 from dida.chains.messages import (
     SCHEDULER,
@@ -40,14 +38,13 @@ from dida.chains.reported import on_outcome, on_report
 from dida.chains.run_record import DOUBT, FOREVER, RunRecord
 from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
-from dida.errors import DidaError, NoSuchRun, Unavailable, UserError
+from dida.errors import DidaError, Unavailable, UserError
 from dida.ledger.effects import Surroundings
 from dida.metrics import Metric, counter, gauge
 from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
-from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
+from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
-from dida.protocols.tls import is_private
 from dida.records import is_child
 from dida.scheduler.admission import Admission
 from dida.scheduler.deploying import Deploying
@@ -59,14 +56,13 @@ from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
 from dida.scheduler.turns import TurnSender
+from dida.scheduler.verbs import ClientVerbs
 from dida.scheduler.verification import SUPERSEDED, Verification
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.wire import grammar
-from dida.wire.deployments import LOOPBACK_ONLY
-from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.messages import NODE, Debug, Epoch, Ok, Reply, Request, Status, System, vocabulary
-from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run
+from dida.wire.runs import GOING_ON
 from dida.wire.whole import whole
 
 if TYPE_CHECKING:
@@ -82,10 +78,9 @@ AT_ONCE = 500
 """The most runs that are started again in one tick."""
 
 _log = Logger()
-_AboutRun = Result | Cancel | Retry | Signal | Tree
 
 
-class SchedulerNode(NodeCommands):
+class SchedulerNode(ClientVerbs):
     """The scheduler. `start_deadline`: time-out for a declared worker to come, in seconds."""
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *SCHEDULER)
@@ -196,154 +191,6 @@ class SchedulerNode(NodeCommands):
         self._progressed.update(run for run in self.runs.open if not run.flexible)  # for the time that they have left
         self._save_progress()
         return Deferred.fromCoroutine(self._keeping.stop()) if self._keeping is not None else None
-
-    # --- verbs for clients ----------------------------------------------------------------------
-
-    def cmd_run(self, request: Run) -> Answer:
-        return self._router.route(request, self._run)
-
-    def _run(self, request: Run) -> Any:
-        if self.election.unsure:
-            return Deferred.fromCoroutine(self.election.probe()).addCallback(lambda _: self._admit(request))
-        return self._admit(request)
-
-    def _admit(self, request: Run) -> Any:
-        ends = self._now() + request.wait
-        answer = self._admission.admit(request)
-        if isinstance(answer, Deferred):
-            answer.addCallback(self._when_saved)
-        else:
-            answer = self._when_saved(answer)
-        if not request.wait:
-            return answer
-
-        return answer.addCallback(self._outcome, ends) if isinstance(answer, Deferred) else self._outcome(answer, ends)
-
-    def _when_saved(self, started: Any, run: str = "") -> Answer:
-        """Return the reply that a run was started (or another one about `run`), once that is on disk."""
-        if self.runs.catalog.current and not run:
-            started = self._deploying.with_warning(started)
-        saved = self._keeping.saved(run or started.words[0]) if self._keeping is not None else None
-        return started if saved is None else saved.addCallback(lambda saved: started)
-
-    def _outcome(self, started: Any, ends: float) -> Any:
-        """Return the outcome of the run that was started; `started` if it goes on then, or is not kept any more."""
-        if (run := self.runs.shown(started.words[0])) is None or "warning" in started.object:
-            return started
-        try:
-            reply = self.results.of(run, max(0.0, ends - self._now()))
-        except DidaError:
-            return _goes_on(Failure(), started)
-        return reply.addErrback(_goes_on, started) if isinstance(reply, Deferred) else reply
-
-    def cmd_result(self, request: Result) -> Answer:
-        return self._about(request, lambda run, request, seconds: self.results.of(run, seconds, request.detail))
-
-    def _about(self, request: _AboutRun, answer: Callable[[RunRecord, Any, float], Answer]) -> Answer:
-        """Answer a request about a run; `answer` is called with the run, the request and the seconds that are left."""
-        ends = self._now() + request.deadline
-
-        def found(run: RunRecord) -> Any:
-            if run.more:
-                self.election.ledger()
-            return answer(run, request, max(0.0, ends - self._now()))
-
-        def here(request: _AboutRun) -> Any:
-            run = self.runs.shown(request.run)
-            return found(run) if run else Deferred.fromCoroutine(self._find(request.run, ends)).addCallback(found)
-
-        own = self.runs.shown(request.run) if self.election.standby and not isinstance(request, Retry) else None
-        if own and (own.state != GOING_ON or own.life == self.runs.life):
-            return cast(Answer, found(own))
-        return self._router.route(request, here)
-
-    async def _find(self, name: str, ends: float) -> RunRecord:
-        """Return a run that workers may still report, or that may be in a ledger which is not loaded yet."""
-        try:
-            if self.election.active:
-                self.election.ledger()
-            found = self._admission.find(name, max(0.0, ends - self._now()))
-            return found if isinstance(found, RunRecord) else await found
-        except NoSuchRun:
-            if await self.election.has_ledger():
-                self.election.ledger()
-            if run := self.runs.shown(name):
-                return run
-            raise
-
-    def cmd_retry(self, request: Retry) -> Answer:
-        return self._about(request, lambda run, request, seconds: self.durable.retry(run, request))
-
-    def cmd_signal(self, request: Signal) -> Answer:
-        return self._about(request, lambda run, request, seconds: self.durable.signal(run, request))
-
-    def cmd_tree(self, request: Tree) -> Answer:
-        def tree(run: RunRecord, request: Tree, seconds: float) -> Answer:
-            empty = ok(run=run.id, total=0, counts={}, owed=0, children=[])
-            return self.election.ledger().answer(request) if run.more else empty
-
-        return self._about(request, tree)
-
-    def cmd_queue(self, request: Request) -> Answer:
-        return self._router.route(request, self.durable.answer)
-
-    cmd_schedule = cmd_queue
-
-    def cmd_queues(self, request: Request) -> Answer:
-        return self._router.route(request, lambda request: Deferred.fromCoroutine(self.durable.read(request)))
-
-    cmd_schedules = cmd_permit = cmd_queues
-
-    def cmd_deployments(self, request: Request) -> Answer:
-        return self._router.route(request, lambda request: Deferred.fromCoroutine(self._deploying.answer(request)))
-
-    cmd_download = cmd_deployments
-
-    def peer_request(self, request: Request, connection: LineServer) -> Answer:
-        """Answer `upload` and `deploy`. A standby checks its own caller, since the leader only sees the standby."""
-        if not is_private(connection.transport):
-            raise errors.Forbidden(LOOPBACK_ONLY)
-        return self.cmd_deployments(request)
-
-    def cmd_cancel(self, request: Cancel) -> Answer:
-        return self._about(request, self._cancelled)
-
-    def _cancelled(self, run: RunRecord, request: Cancel, seconds: float) -> Answer:
-        if run.more:
-            return self.durable.answer(request)
-        step = run.current
-        if run.state != GOING_ON:
-            return self._when_saved(Ok(("ended",)), run.id)
-        at = f", at {step.operator} at position {step.position}" if step is not None else ""
-        position = step.position if step is not None else None
-        self._tell(self.runs.on_failed(run.id, f"cancelled{at}", self._now(), position))
-        self.workers.tell(CancelStep(run.id))
-        return self._when_saved(Ok(), run.id)
-
-    def cmd_runs(self, request: ListRuns) -> Answer:
-        return self._router.route(request, self._list)
-
-    def _list(self, request: ListRuns) -> Answer:
-        if self.election.active:
-            self.election.ledger()
-        if not request.from_:
-            return self._listed(request, None)
-        run = self._admission.find(request.from_, request.deadline)
-        if isinstance(run, RunRecord):
-            return self._listed(request, run)
-        return run.addCallback(lambda run: self._listed(request, run))
-
-    def _listed(self, request: ListRuns, first: RunRecord | None) -> Reply:
-        return Ok((), self.runs.listing(request, first))
-
-    def cmd_changes(self, request: Changes) -> Answer:
-        return self._router.route(request, self._watching.watch)
-
-    def cmd_workers(self, request: ListWorkers) -> Answer:
-        loads = self.runs.policy.loads
-        unknown = self.election.active and self.election.state.ledger is None
-        more = {"deployments": True} if unknown or self.runs.catalog.current else {}  # the client should ask for them
-        return ok(workers=[worker.shown(loads[worker.id]) for worker in self.workers], **more)
 
     # --- verbs for who starts nodes -------------------------------------------------------------
 
@@ -627,9 +474,3 @@ class SchedulerNode(NodeCommands):
                 _log.failure("looking at run {run} ended in a bug", run=run.id)
                 why = "a bug at the scheduler; its log has the details"
             self._tell(self.runs.on_failed(run.id, f"cannot continue: {why}", self._now()))
-
-
-def _goes_on(failure: Failure, started: Reply) -> Any:
-    """Return the reply to the start of a run whose outcome is not known here."""
-    failure.trap(DidaError)
-    return started if failure.check(errors.TimedOut, NoSuchRun, Unavailable) else failure
