@@ -1,0 +1,43 @@
+"""A ledger on clocks that the test moves, stored in a dict."""
+
+from dida.chains.records import Step
+from dida.ledger.effects import Launch, Surroundings
+from dida.ledger.ledger import Ledger
+from dida.ledger.table import Table
+from dida.wire.runs import Run
+
+
+def store(records, writes):
+    """Apply a batch."""
+    records.update(writes)
+    for key in [key for key, text in writes.items() if text is None]:
+        del records[key]
+
+
+class StoredLedger:
+    def __init__(self, wall=1_000_000.0, room=1000, **limits):
+        self.now, self.wall, self.room = 0.0, wall, room
+        self.around = Surroundings(lambda: self.now, lambda: self.wall, lambda: self.room, **limits)
+        self.records, self.term, self.effects = {}, 0, []
+        self.fail_over()
+
+    def fail_over(self):
+        """Lose all that is not committed."""
+        self.term += 1
+        self.ledger = Ledger(Table(self.records), self.around, self.term, {}, set())
+        self.jobs, self.answer = self.ledger.jobs, self.ledger.answer
+
+    def submit(self, input="in", operators=("a",), **options):
+        return self.answer(Run(input, operators, durable=True, **options)).words[0]
+
+    def finish(self, run, output="out"):
+        self.jobs.on_step(self.jobs.all[run], Step("a", "w1", output, 1.0), False, True)
+
+    def advance(self, seconds=0.0):
+        """Move both clocks, and commit one batch. Return the runs of which it starts a step."""
+        self.now += seconds
+        self.wall += seconds
+        self.idle = self.ledger.tick()
+        writes, self.effects = self.ledger.table.flush()
+        store(self.records, writes)
+        return [each.job.id for each in self.effects if isinstance(each, Launch) and not each.inherited]
