@@ -57,6 +57,7 @@ from dida.timestamps import merged
 from dida.wire.messages import Error, Journal, Ok
 from tools.deliberate import Bug
 from tools.disk_bugs import DISK_BUGS
+from tools.ledger_bugs import LEDGER_BUGS
 from tools.transaction_bugs import TRANSACTION_BUGS
 
 MOST = 2000
@@ -1056,6 +1057,7 @@ BUGS = (
     ),
     *DISK_BUGS,
     *TRANSACTION_BUGS,
+    *LEDGER_BUGS,
 )
 
 
@@ -1069,7 +1071,7 @@ def seeds_needed(bug: Bug, most: int = MOST) -> tuple[int, str] | None:
     A seed that fails without the bug, too, has not found it, and is named on standard error. Raises BrokenPatch.
     """
     for seed in range(most):
-        plan = plan_of(seed, {"tellers": "0", **bug.plan})
+        plan = plan_of(seed, {"tellers": "0", "durable": "0", **bug.plan})
         with bug.in_force():
             wrong = Simulation(seed, plan=plan).run()
         if wrong:

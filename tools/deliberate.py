@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Any
@@ -11,6 +11,12 @@ from unittest import mock
 from attrs import frozen
 
 Patch = tuple[Any, str, Any]
+
+
+def around(owner: Any, name: str, wrapper: Callable[..., Any]) -> tuple[Patch]:
+    """Return the patch that calls `wrapper` with the original function and its arguments."""
+    original = getattr(owner, name)
+    return ((owner, name, lambda *arguments, **options: wrapper(original, *arguments, **options)),)
 
 
 @frozen

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,7 +14,7 @@ from dida.replication.gossip import ReplicaState
 from dida.replication.participant import Locks
 from dida.replication.requests import Requests
 from dida.replication.transactions import validate
-from tools.deliberate import Bug, Patch
+from tools.deliberate import Bug, around
 
 BANK = {
     "tellers": "8",
@@ -42,12 +41,6 @@ RESTARTS = BANK | {"disks": "yes", "crash": "0.5", "sync": "0.005", "tellers": "
 KILLS = BANK | {"disks": "yes", "sync": "0.001", "faults": "10"}
 KILLS |= {"armed": ",".join(f"prepare.receive=kill@{hit}" for hit in range(50, 2000, 53))}
 """Members die with a prepared record whose outcome is about to arrive."""
-
-
-def _around(owner: Any, name: str, wrapper: Callable[..., Any]) -> tuple[Patch]:
-    """Return the patch that calls `wrapper` with the original function and its arguments."""
-    original = getattr(owner, name)
-    return ((owner, name, lambda *arguments: wrapper(original, *arguments)),)
 
 
 def _old_member(apply: Any, state: ReplicaState, record: Any) -> None:
@@ -126,24 +119,24 @@ def _home_by_ring(context: ReplicaContext, key: str) -> Any:
 TRANSACTION_BUGS = tuple(
     Bug(f"commit: {name}", patches, plan)
     for name, patches, plan in (
-        ("an old member applies one key", _around(ReplicaState, "_apply_rows", _old_member), BANK),
+        ("an old member applies one key", around(ReplicaState, "_apply_rows", _old_member), BANK),
         ("keys keep their own coordinators", ((ReplicaContext, "home", _home_by_ring),), BANK),
-        ("only written keys are checked", _around(coordinator, "stale_keys", _written_keys_are_checked), BANK),
-        ("checked keys are not locked", _around(Requests, "write_obstacle", _checked_keys_are_free), BANK),
+        ("only written keys are checked", around(coordinator, "stale_keys", _written_keys_are_checked), BANK),
+        ("checked keys are not locked", around(Requests, "write_obstacle", _checked_keys_are_free), BANK),
         (
             "a write to a checked key overtakes it",
-            _around(ReplicaState, "_apply_rows", _checks_are_forgotten),
+            around(ReplicaState, "_apply_rows", _checks_are_forgotten),
             OVERTAKING,
         ),
-        ("members test one key", _around(participant, "_can_prepare", _first_key_is_tested), BANK),
-        ("only one key ends a prepared record", _around(ReplicaState, "_end_outdated", _first_key_ends_it), BANK),
-        ("writes resume on one key", _around(Locks, "_free", _first_key_is_freed), BANK),
-        ("reads are validated locally", _around(Requests, "_at_home", _validated_locally), BANK),
-        ("refused without locking all keys", _around(Coordinator, "_answer_next", _all_keys_count_as_locked), BANK),
-        ("watches see one key", _around(Recent, "note", _first_key_is_reported), BANK),
-        ("one key settles", _around(ReplicaState, "_apply_rows", _first_entry_settles), BANK),
-        ("a returning member gets one key", _around(ReplicaState, "_apply_rows", _first_key_has_changed), RESTARTS),
+        ("members test one key", around(participant, "_can_prepare", _first_key_is_tested), BANK),
+        ("only one key ends a prepared record", around(ReplicaState, "_end_outdated", _first_key_ends_it), BANK),
+        ("writes resume on one key", around(Locks, "_free", _first_key_is_freed), BANK),
+        ("reads are validated locally", around(Requests, "_at_home", _validated_locally), BANK),
+        ("refused without locking all keys", around(Coordinator, "_answer_next", _all_keys_count_as_locked), BANK),
+        ("watches see one key", around(Recent, "note", _first_key_is_reported), BANK),
+        ("one key settles", around(ReplicaState, "_apply_rows", _first_entry_settles), BANK),
+        ("a returning member gets one key", around(ReplicaState, "_apply_rows", _first_key_has_changed), RESTARTS),
         ("one key counts as unconfirmed", ((ReplicaState, "unsure", _first_keys_are_unsure),), KILLS),
-        ("a retry runs again", _around(operations, "_commit", _retried_without_id), BANK | {"stray": "0.1"}),
+        ("a retry runs again", around(operations, "_commit", _retried_without_id), BANK | {"stray": "0.1"}),
     )
 )

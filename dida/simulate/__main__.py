@@ -36,6 +36,7 @@ SHOWN = 5
 
 ABOUT = {
     "deletes": "some records are created, replaced and deleted, again and again: yes or no",
+    "durable": "number of durable runs, with a leader and a standby, in place of --runs",
     "tellers": "number of clients that run multi-key transactions",
     "replicas": "number of storage nodes",
     "membership": "membership mode: available or majority",

@@ -20,7 +20,8 @@ from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
 from dida.simulate.operators import CHANCE, PROGRAMS, RETRIES, Raised
-from dida.simulate.runs import Done, Process, SimulatedRuns
+from dida.simulate.process import Process
+from dida.simulate.runs import Done, SimulatedRuns
 from dida.timestamps import merged
 from dida.versions import Version
 from dida.wire.grammar import epoch_in
@@ -60,7 +61,7 @@ class Execution:
         avoid: int = 0,
         secures: str = "",
     ) -> None:
-        self.runs._storage(
+        self.runs.storage(
             shard,
             request,
             lambda reply: self._do(lambda: then(reply)),
@@ -90,7 +91,8 @@ class Execution:
                 target = runs.workers[to.worker]
                 runs.ask(self.worker, target, lambda: runs.receive(target, request), self.resume)
             case effects.Ask(message):
-                runs.ask(self.worker, runs.scheduler, lambda: runs.answer(message), self.resume)
+                scheduler = runs.scheduler_of(self.worker, self.request)
+                runs.ask(self.worker, scheduler, lambda: scheduler.answer(message), self.resume)
             case effects.Report():
                 runs.report(self.worker, effect, [*self.log, *self.mine])
                 self.resume()
@@ -161,6 +163,8 @@ class Execution:
             return
         if made.entry is not None and not made.entry.lost:
             self._later(0.0005, lambda: self._from_journal(made))
+        elif seconds := self.runs.thinking_time():
+            self._later(seconds, lambda: self._really(made, verb, key, rest))
         else:
             self._really(made, verb, key, rest)
 

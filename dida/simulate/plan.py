@@ -112,6 +112,13 @@ class Plan:
     """Some records are created, replaced and deleted, again and again."""
     tellers: int
     """Clients that run transactions; the first of these switches the group to one coordinator."""
+    durable: int
+    """Durable runs, in place of the plain ones, with a leader and a standby that die, pause and are cut off."""
+
+    @property
+    def allows_runs(self) -> bool:
+        """False where two sides may go on, or where there may be no room for the records of runs."""
+        return not (self.forks or self.max_memory or self.full < NEVER)
 
     @property
     def majority(self) -> bool:
@@ -185,6 +192,7 @@ class Plan:
             full=NEVER,
             deletes=False,
             tellers=0,
+            durable=0,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:
             plan = evolve(plan, replicas=20)
@@ -203,6 +211,14 @@ class Plan:
         if plan.disks and not plan.runs and rng.random() < 0.2:
             plan = evolve(plan, full=1.5)
         return evolve(plan, tellers=rng.choice([0, 0, 3, 6]))
+
+    def with_ledger(self) -> Plan:
+        """Return the plan with durable runs. Takeovers need a longer first phase, so all else is made smaller."""
+        means = {
+            name: min(NEVER, 2 * getattr(self, name))
+            for name in ("crash", "pause", "clog", "cut", "stop", "turn", "power")
+        }
+        return evolve(self, durable=16, faults=12.0, replicas=3, clients=1, keys=1, tellers=0, stray=self.stray / 5, **means)
 
     def config(self) -> Config:
         return Config(
@@ -270,6 +286,7 @@ RANGES: dict[str, tuple[float, float]] = {
     "max_memory": (0, 1e12),
     "runs": (0, 1000),
     "tellers": (0, 100),
+    "durable": (0, 1000),
     "shards": (1, 2),
     "faults": (0, 3600),
     "mean_delay": (1e-6, 1),

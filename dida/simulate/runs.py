@@ -13,22 +13,17 @@ The module is long because processes, messages and outcomes act on each other in
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 from typing import Any
 
-from attrs import Factory, define
+from attrs import define
 from msgspec.structs import replace
 
 from dida import errors
-from dida.chains.journal import borne_out
-from dida.chains.messages import Adopt, Ended, Execute, Failed, adoption, aged
-from dida.chains.reported import on_outcome, on_report
+from dida.chains.messages import Adopt, Execute, adoption, aged
 from dida.chains.run_record import RunRecord
-from dida.chains.runs import Runs
-from dida.chains.scheduling import LeastActive
 from dida.chains.worker.deltas import Deltas
 from dida.chains.worker.effects import Report
 from dida.chains.worker.reports import Outcomes
@@ -39,10 +34,12 @@ from dida.simulate.network import Cluster
 from dida.simulate.node import Node
 from dida.simulate.operators import CHANCE, INITIAL, PROGRAMS
 from dida.simulate.plan import NEVER, Plan
+from dida.simulate.process import Process
+from dida.simulate.scheduler import Scheduler
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
-from dida.wire.runs import DONE, GOING_ON
+from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Reply, Request, UpdateIf, Write
+from dida.wire.runs import DONE
 
 WORKERS = 3
 TRY = 1.0
@@ -51,9 +48,6 @@ PATIENCE = 6.0
 """Time after which a storage call fails, in seconds."""
 LOSS = 0.5
 """Time after which the sender of a message that was lost gives up waiting, in seconds."""
-RUN_DEADLINE = 60.0
-
-# --- processes ----------------------------------------------------------------------------------
 AGAIN = 0.1
 """Pause before a message is sent again, in seconds."""
 
@@ -76,35 +70,6 @@ class Done:
 
 def result_of(done: Done) -> str:
     return f"{done.version} {done.value}"
-
-
-@define(eq=False)
-class Process:
-    """A worker or a scheduler: what it does happens while it is alive, and later if it is paused."""
-
-    name: str
-    life: int = 0
-    alive: bool = True
-    paused: bool = False
-    backlog: deque[tuple[int, Callable[[], None]]] = Factory(deque)
-
-    @property
-    def incarnation(self) -> str:
-        return f"{self.name}.{self.life}"
-
-    def do(self, life: int, work: Callable[[], None]) -> None:
-        """Do something as the process of that life."""
-        if not self.alive or life != self.life:
-            return
-        if self.paused:
-            self.backlog.append((life, work))
-        else:
-            work()
-
-    def resume(self) -> None:
-        self.paused = False
-        while self.backlog and not self.paused:
-            self.do(*self.backlog.popleft())
 
 
 @define(eq=False)
@@ -147,9 +112,11 @@ class SimulatedRuns:
         self.calm = False
         self.workers = {f"w{n}": Process(f"w{n}") for n in range(1, WORKERS + 1)}
         self.states = {name: self._new_state(worker) for name, worker in self.workers.items()}
-        self.scheduler = Process("sc")
-        self.table = self._new_table()
-        self.lost_at: dict[str, float] = {}
+        self.schedulers = {each.url: each for each in self._new_schedulers()}
+        self.scheduler = next(iter(self.schedulers.values()))
+        """The one that gets the plain runs."""
+        self.cut: set[tuple[str, str]] = set()
+        """Directed pairs of names between which nothing passes now."""
         self.told: dict[str, Told] = {}
         self.secured: dict[str, set[tuple[str, str]]] = {}
         """The updates of a run that were there when its writes were on two nodes: both may be lost after that."""
@@ -178,12 +145,11 @@ class SimulatedRuns:
         self._unwritten = len(initial)
         for key, value in initial.items():
             shard = self.shard_of(key)
-            self._storage(shard, lambda k=key, v=value: Write(k, v, concern="all"), written)  # type: ignore[misc]
+            self.storage(shard, lambda k=key, v=value: Write(k, v, concern="all"), written)  # type: ignore[misc]
 
     @property
     def _count(self) -> int:
-        """The number of runs: none where two sides may go on, or where there may be no room for their records."""
-        return 0 if self.plan.forks or self.plan.max_memory or self.plan.full < NEVER else self.plan.runs
+        return self.plan.runs if self.plan.allows_runs else 0
 
     @property
     def prepared(self) -> bool:
@@ -202,7 +168,7 @@ class SimulatedRuns:
     def settle(self) -> None:
         """Everything is well from now on."""
         self.calm = True
-        for process in (*self.workers.values(), self.scheduler):
+        for process in (*self.workers.values(), *self.schedulers.values()):
             if not process.alive:
                 self._restart(process)
             if process.paused:
@@ -210,7 +176,18 @@ class SimulatedRuns:
 
     @property
     def answered(self) -> bool:
-        return len(self.told) == len(self.started) and not self.table.going_on
+        return len(self.told) == len(self.started) and not self.scheduler.table.going_on
+
+    def end(self) -> None:
+        """Stop whatever would keep the storage from coming to rest."""
+
+    def unfinished(self) -> list[str]:
+        """Return the runs that have not ended."""
+        return [run.id for run in self.scheduler.table.newest_first() if run.id not in self.told]
+
+    def thinking_time(self) -> float:
+        """Return the seconds that an operator spends before a storage call."""
+        return 0.0
 
     def _start(self, number: int) -> None:
         """A client starts a run; it asks again until the scheduler answers."""
@@ -220,15 +197,17 @@ class SimulatedRuns:
         id = f"c{number}"
 
         def ask() -> None:
-            if not self._places():
+            if not self.scheduler.places():
                 self.cluster.at(AGAIN, try_it)
                 return
-            if self.table.ids.known(id, "in", names, "") is None:
+            if self.scheduler.table.ids.known(id, "in", names, "") is None:
                 again = self.scheduler.life > 0
-                run = self.table.on_run("in", names, {}, self._places(), self.cluster.now, client_id=id, again=again)
+                run = self.scheduler.table.on_run(
+                    "in", names, {}, self.scheduler.places(), self.cluster.now, client_id=id, again=again
+                )
                 self.started[run.id] = names
                 self.cluster.say(f"{run.id} STARTS {' '.join(names)}")
-                self._dispatch(run)
+                self.scheduler.dispatch(run)
 
         def try_it() -> None:
             if not self.scheduler.alive:
@@ -243,27 +222,24 @@ class SimulatedRuns:
         key = self.rng.choice(["a", "b", "c", "d", "missing"])
         value = f"other.{self.rng.random():.6f}"
         if not self.calm:
-            self._storage(self.shard_of(key), lambda: Write(key, value), lambda reply: None)
-
-    def _new_table(self) -> Runs:
-        table = Runs(LeastActive(), self.scheduler.incarnation, deadline=RUN_DEADLINE)
-        for id in self.workers:
-            table.policy.on_worker(id)
-        return table
+            self.storage(self.shard_of(key), lambda: Write(key, value), lambda reply: None)
 
     def _new_state(self, worker: Process) -> WorkerState:
         return WorkerState(worker.name, worker.incarnation, lambda: self.cluster.now, Outcomes(), deltas=Deltas(long=1))
 
-    def _places(self) -> dict[str, tuple[str, int]]:
-        return {id: (id, 1) for id, worker in self.workers.items() if worker.alive}
+    def _new_schedulers(self) -> Sequence[Scheduler]:
+        return [Scheduler("sc", self)]
 
     # --- processes die --------------------------------------------------------------------------
+
+    def _victim(self) -> Process:
+        return self.scheduler if self.rng.random() < 0.2 else self.rng.choice(list(self.workers.values()))
 
     def _strike(self) -> None:
         """Kill or pause a worker, or the scheduler."""
         if self.calm:
             return
-        process = self.scheduler if self.rng.random() < 0.2 else self.rng.choice(list(self.workers.values()))
+        process = self._victim()
         if process.alive and not process.paused:
             if self.rng.random() < 0.5:
                 self.cluster.say(f"{process.name} PAUSES")
@@ -278,13 +254,13 @@ class SimulatedRuns:
             self.cluster.say(f"{process.name} GOES ON")
             process.resume()
 
-    def _kill(self, process: Process) -> None:
+    def _kill(self, process: Process, dead_for: Sequence[float] = (0.05, 0.5, 2.0)) -> None:
         self.cluster.say(f"{process.name} DIES")
         process.alive = process.paused = False
         process.backlog.clear()
-        if process is not self.scheduler:
-            self.lost_at[process.name] = self.cluster.now
-        self.cluster.at(self.rng.choice([0.05, 0.5, 2.0]), lambda: self._restart(process))
+        for scheduler in self.schedulers.values() if process.name in self.workers else ():
+            scheduler.lost_at[process.name] = self.cluster.now
+        self.cluster.at(self.rng.choice(dead_for), lambda: self._restart(process))
 
     def _restart(self, process: Process) -> None:
         if process.alive:
@@ -292,66 +268,22 @@ class SimulatedRuns:
         process.life += 1
         process.alive = True
         self.cluster.say(f"{process.name} STARTS as {process.incarnation}")
-        if process is self.scheduler:
-            self.table = self._new_table()
-            self.table.began = self.cluster.now
-            self.lost_at = {}
-            for worker in self.workers.values():
-                worker.do(worker.life, partial(self._adopt, worker))
+        if isinstance(process, Scheduler):
+            process.start()
         else:
             self.states[process.name] = self._new_state(process)
 
-    def _adopt(self, worker: Process) -> None:
+    def adopt(self, worker: Process, url: str) -> None:
         """A worker reports its steps to a scheduler that has connected."""
-        for report in self.states[worker.name].on_scheduler("sc:1"):
+        for report in self.states[worker.name].on_scheduler(url):
             self.report(worker, report)
 
     # --- the scheduler --------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        def tick() -> None:
-            now, table = self.cluster.now, self.table
-            there = {id for id, worker in self.workers.items() if worker.alive}
-            for run in table.tick(now):
-                self._take(run, [])
-            for run in table.lost(self.lost_at, there, now):
-                failed = table.on_lost(run, self._places(), now)
-                if failed is not None:
-                    self._take(failed, [])
-            table.doubtful(self.lost_at, now)
-            for run in table.unsent:
-                self._dispatch(run)
-
-        self.scheduler.do(self.scheduler.life, tick)
+        for scheduler in self.schedulers.values():
+            scheduler.do(scheduler.life, scheduler.tick)
         self.cluster.at(0.25, self._tick)
-
-    def _dispatch(self, run: RunRecord) -> None:
-        """Send the current step of a run to its worker."""
-        step, table = run.current, self.table
-        if step is None or run.state != GOING_ON:
-            return
-        request = table.request(run, "sc:1", (), 0, self.cluster.now)
-        run.unsent = ""
-
-        def refused(sure: bool) -> None:
-            if run.state != GOING_ON or run.epoch != request.epoch or run.current is not step:
-                return
-            run.unsent = "it did not take it"
-            if self._places():
-                table.on_reassign(
-                    run.id, step.position, (step.worker,), self._places(), self.cluster.now, run.round, sure=sure
-                )
-            elif not sure:
-                table.anew(run)
-
-        def answered(reply: Reply | DidaError) -> None:
-            if isinstance(reply, Ok):
-                run.progress = max(run.progress, self.cluster.now)
-            else:
-                refused(isinstance(reply, Error | Unreachable))
-
-        worker = self.workers[step.worker]
-        self.ask(self.scheduler, worker, lambda: self.receive(worker, request), answered)
 
     def ask(
         self, source: Process, target: Process, arrive: Callable[[], Reply], then: Callable[[Reply | DidaError], None]
@@ -378,7 +310,7 @@ class SimulatedRuns:
             then(_reply(arrive))
         elif not target.alive:
             back(0.002, Unreachable())
-        elif fate < 0.03:  # the request gets lost
+        elif fate < 0.03 or (source.name, target.name) in self.cut:  # the request gets lost
             back(LOSS, DidaError(errors.TIMED_OUT))
         else:
             at(0.001 + self.rng.random() * 0.003, lambda: target.do(there, took))
@@ -388,27 +320,27 @@ class SimulatedRuns:
         """Report to the scheduler until it acknowledges; a scheduler that does not know the run adopts it first."""
         life, since = worker.life, self.cluster.now
 
-        def arrive() -> Reply:
+        def arrive(scheduler: Scheduler) -> Reply:
             ago = self.cluster.now - since
-            if report.request.meta.run not in self.table and not isinstance(report.message, Adopt):
-                self.answer(adoption(report.message, report.request, ago))
-            return self.answer(aged(report.message, ago), log)
+            if scheduler.lacks(report.request.meta.run) and not isinstance(report.message, Adopt):
+                scheduler.answer(adoption(report.message, report.request, ago))
+            return scheduler.answer(aged(report.message, ago), log)
 
         def answered(reply: Reply | DidaError) -> None:
             if isinstance(reply, DidaError):
                 self.cluster.at(AGAIN, lambda: worker.do(life, send))
 
-        send = partial(self.ask, worker, self.scheduler, arrive, answered)
+        def send() -> None:
+            scheduler = self.scheduler_of(worker, report.request)
+            self.ask(worker, scheduler, partial(arrive, scheduler), answered)
+
         send()
 
-    def answer(self, message: Request, log: Sequence[Done] = ()) -> Reply:
-        """Answer a worker as a scheduler does. `log`: the calls of the execution whose outcome the message is."""
-        if isinstance(message, Ended | Failed):
-            self._outcome(message, list(log))
-            return Ok()
-        return on_report(self.table, message, self._places(), self.cluster.now)
+    def scheduler_of(self, worker: Process, request: Execute) -> Scheduler:
+        """Return the scheduler to which a worker reports on that step."""
+        return self.schedulers[self.states[worker.name].leader.scheduler_of(request)]
 
-    def _take(self, run: RunRecord | None, log: list[Done]) -> None:
+    def take(self, run: RunRecord | None, log: list[Done]) -> None:
         """Note the outcome that the scheduler has taken."""
         if run is None:
             return
@@ -419,12 +351,12 @@ class SimulatedRuns:
                 self.wrong.append(f"{run.id} has two outputs: {before.output!r} and {run.output!r}")
         elif run.id not in self.told:
             self.told[run.id] = Told(
-                run.state, run.output if run.state == DONE else run.reason, log, self._updates_of(run.id)
+                run.state, run.output if run.state == DONE else run.reason, log, self.updates_of(run.id)
             )
             if run.updated:
-                self._forget(run.id)
+                self.forget(run.id)
 
-    def _updates_of(self, run: str) -> list[tuple[str, str]]:
+    def updates_of(self, run: str) -> list[tuple[str, str]]:
         """Return the updates of a run that members of the newest views have, as key and version."""
         found = set()
         for cluster in self.clusters:
@@ -436,7 +368,7 @@ class SimulatedRuns:
                         found.add((each.key, str(each.version)))
         return sorted(found)
 
-    def _forget(self, run: str) -> None:
+    def forget(self, run: str) -> None:
         """Let the storage forget the updates of a run that has ended, as a scheduler does; it may get lost."""
         for cluster in self.clusters:
             for url in cluster.nodes:
@@ -472,36 +404,6 @@ class SimulatedRuns:
 
         ask(len(found), lambda: request, fenced)
 
-    def _outcome(self, request: Ended | Failed, log: list[Done]) -> None:
-        """Take an outcome as a scheduler does."""
-
-        def take(epoch: Epoch) -> RunRecord | None:
-            return on_outcome(self.table, request, epoch, self.cluster.now)
-
-        run = self.table[request.run]
-        if run.sealed or run.state != GOING_ON or request.epoch < run.epoch:
-            self._take(take(request.epoch), log)
-            return
-        epoch, table, life = self.table.seal(run), self.table, self.scheduler.life
-
-        def known(found: Error | list[Fenced]) -> None:
-            if run.sealed or run.state != GOING_ON or request.epoch < run.epoch:
-                return
-            if isinstance(found, Error):
-                if found.code == errors.SUPERSEDED:
-                    table.on_superseded(run.id, grammar.epoch_in(found.object), self.cluster.now)
-                return
-            good = borne_out(request.mark, found)
-            table.on_sealed(run, epoch, self.cluster.now, good)
-            if good:
-                self._take(take(epoch), log)
-
-        def ask(shard: int, request: Callable[[], Request], then: Callable[[Reply], None]) -> None:
-            heard = lambda reply: self.scheduler.do(life, lambda: then(reply))  # noqa: E731
-            self._storage(shard, request, heard, codes=(errors.SUPERSEDED, errors.SESSION_EXPIRED))
-
-        self.fence(Fence(run.id, epoch=epoch), known, ask)
-
     # --- workers --------------------------------------------------------------------------------
 
     def receive(self, worker: Process, request: Execute) -> Reply:
@@ -516,7 +418,7 @@ class SimulatedRuns:
 
     # --- the storage ----------------------------------------------------------------------------
 
-    def _storage(
+    def storage(
         self,
         shard: int,
         request: Callable[[], Request],
@@ -548,7 +450,7 @@ class SimulatedRuns:
             if self._asks.pop(token, None) is not None:
                 self.cluster.at(
                     AGAIN,
-                    lambda: self._storage(
+                    lambda: self.storage(
                         shard, request, then, codes, uncertain or unsure, began, alive, avoid, secures
                     ),
                 )
@@ -563,16 +465,19 @@ class SimulatedRuns:
         if secures:
             self._securing[token] = secures
         cluster = self.clusters[shard]
-        url = self.rng.choice([url for url, node in cluster.nodes.items() if node.number != avoid])
+        url = self._choose([node for node in cluster.nodes.values() if node.number != avoid]).url
         self.cluster.at(0.001, lambda: cluster.ask(url, message, token))
         self.cluster.at(TRY + 0.3, lambda: again(True))
+
+    def _choose(self, nodes: list[Node]) -> Node:
+        return self.rng.choice(nodes)
 
     def on_reply(self, token: Any, reply: Reply, node: Node) -> None:
         """Take the reply of a storage node."""
         take = self._asks.get(token)
         if token in self._securing:
             run = self._securing.pop(token)
-            self.secured.setdefault(run, set()).update(self._updates_of(run))
+            self.secured.setdefault(run, set()).update(self.updates_of(run))
         if take is not None:
             delay = 0.001 + self.rng.random() * 0.002
             if not self.calm and self.rng.random() < self.plan.stray:
@@ -593,7 +498,7 @@ class SimulatedRuns:
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue
             made = sorted((d.key, str(d.version)) for d in told.log if d.verb in "wc" and d.value is None)
-            later = self._stored(run, made)
+            later = self.stored(run, made)
             there = sorted({*told.there, *(self.secured.get(run, set()) & set(made))})
             if made != there or later:
                 wrong.append(
@@ -620,7 +525,7 @@ class SimulatedRuns:
                 return f"call {done.number} wrote {entry.value} to {done.key}, and asked for {done.asked}"
         return ""
 
-    def _stored(self, run: str, made: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    def stored(self, run: str, made: list[tuple[str, str]]) -> list[tuple[str, str]]:
         """Return the versions of a run in the store that its execution has not made."""
         entries = [(key, e) for key in INITIAL for e in self.store_of(key).versions(key)]
         mine = [(key, e) for key, e in entries if e.id is not None and e.id.startswith(f"{run}:")]

@@ -18,6 +18,7 @@ from typing import Any
 from dida.replication.replica import Replica
 from dida.simulate.bank import Bank
 from dida.simulate.clients import Clients
+from dida.simulate.durable import DurableRuns
 from dida.simulate.events import Storm
 from dida.simulate.execution import Execution
 from dida.simulate.faults import Faults
@@ -38,7 +39,11 @@ END_WITHIN = 90.0
 
 def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     """Return the plan of the seed, with the given parts overridden."""
-    return Plan.draw(Random(f"{seed} plan")).but(given or {})
+    rng, given = Random(f"{seed} plan"), given or {}
+    plan = Plan.draw(rng)
+    free = plan.allows_runs and plan.session_ttl > 100 and not plan.runs and "runs" not in given
+    durable = plan.but(given).durable if "durable" in given else free and rng.random() < 0.75
+    return (plan.with_ledger() if durable else plan).but(given)
 
 
 class Simulation:
@@ -57,7 +62,7 @@ class Simulation:
         self.bank = Bank(self.cluster, self.plan, Random(f"{seed} bank"))
         self.faults = [Faults(self.cluster, self.plan, Random(f"{seed} faults"))]
         self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
-        self.runs = SimulatedRuns(
+        self.runs = (DurableRuns if self.plan.durable and self.plan.allows_runs else SimulatedRuns)(
             self.clusters, self.plan, Random(f"{seed} runs"), self.wrong, lambda *step: Execution(*step).resume()
         )
         for cluster in self.clusters:
@@ -158,9 +163,8 @@ class Simulation:
         cluster.run(cluster.now + ANSWER_WITHIN, lambda: clients.answered)
         self.wrong += [f"not answered at last: {event}" for event in clients.unanswered]
         if not cluster.run(cluster.now + END_WITHIN, lambda: self.runs.answered):
-            self.wrong += [
-                f"has not ended: {run.id}" for run in self.runs.table.newest_first() if run.id not in self.runs.told
-            ]
+            self.wrong += [f"has not ended: {run}" for run in self.runs.unfinished()]
+        self.runs.end()
         clients.stop()
         cluster.run(cluster.now + QUIET_WITHIN, self._quiet)
         self.wrong += Verdict(cluster, self.plan, clients).judge()

@@ -5,9 +5,9 @@ from itertools import pairwise
 from random import Random
 
 import pytest
+from dida.wire.durable import ChangeQueue
 
 from dida.errors import BadRequest, Unavailable
-from dida.wire.durable import ChangeQueue
 from dida.wire.runs import Cancel
 from tests.support.ledgers import StoredLedger
 
@@ -75,7 +75,7 @@ def test_the_rate_is_reached(rate):
     started = it.advance()
     while it.now < 2:
         started += it.advance(max(0.005, it.idle))
-    assert len(started) == pytest.approx(2 * rate, rel=0.01, abs=1)
+    assert len(started) == pytest.approx(it.now * rate / 1.02, abs=1.5)  # starts are spaced with a margin of 2%
 
 
 def test_the_default_queue_admits_what_the_workers_have_room_for():

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.models.explorer import explore
+
 MEMBERS = (0, 1, 2)
 HOMES = {"x": 0, "y": 1}
 """The coordinator of each key before the switch."""
@@ -187,18 +189,11 @@ class Model:
 
     def explore(self):
         """Return the first broken promise in any reachable state, or None."""
-        seen, todo = {State()}, [State()]
-        while todo:
-            state = todo.pop()
-            following = set(self.steps(state))
-            if not following and (state.rounds or any(member.locks for member in state.members)):
-                return "deadlock"
-            if problem := violation(state):
-                return problem
-            new = following.union(self.crashes(state)) - seen
-            seen |= new
-            todo += new
-        return None
+        return explore(State(), self.steps, self.crashes, violation, deadlock)
+
+
+def deadlock(state):
+    return "deadlock" if state.rounds or any(member.locks for member in state.members) else None
 
 
 def commits(log):

@@ -1,0 +1,162 @@
+"""Checks each batch that the ledger commits, and in the end compares the rows with what the steps really did.
+
+It reads the schedulers' storage traffic, never their memory. A batch counts as committed once a reply shows its leader
+row, and no scheduler can build on it before that.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import msgspec
+
+from dida.chains.messages import Execute
+from dida.ledger.leadership import LEADER, Leader
+from dida.ledger.rows import DONE, ENDED, FAILED, QUEUED, RUNNING, Job, Schedule
+from dida.ledger.table import Table, Writes
+from dida.replication.keys import stored_key
+from dida.simulate.operators import INITIAL
+from dida.simulate.runs import Done, SimulatedRuns, Told
+from dida.wire.durable import ChangeQueue, ChangeSchedule
+from dida.wire.messages import LedgerCommit, LedgerRead, Ok, Reply, Request
+
+FRESH = "fresh"
+"""The id of a retry that may repeat updates."""
+CONCURRENCY, RATE = 2, 4.0
+QUEUES = NARROW, SLOW = (
+    ChangeQueue("set", "narrow", concurrency=CONCURRENCY, per_key=1),
+    ChangeQueue("set", "slow", rate=RATE),
+)
+SCHEDULE = ChangeSchedule("set", "ticks", operators=("looks",), every=1.0, overlap="allow", catch_up="all")
+
+
+class Audit:
+    """The ledger as it is committed. Its methods raise AssertionError."""
+
+    def __init__(self, world: SimulatedRuns) -> None:
+        self.world = world
+        self.jobs: dict[str, Job] = {}
+        self.open: list[str] = []
+        self.leader = Leader("", "", 0, ())
+        self.failovers = 0
+        self.logs: dict[tuple[int, str], list[Done]] = {}
+        """By term and child: the calls of the execution whose success the leader took."""
+        self.failed: dict[str, int] = {}
+        """The children whose failure is recorded, with the number of updates that they had made."""
+        self._records: Writes = {}
+        self._proposed: dict[str | None, tuple[Writes, float]] = {}
+        self._last_slow_start = float("-inf")
+        self._first_tick = 0.0
+
+    def on_request(self, request: Request) -> None:
+        if isinstance(request, LedgerCommit):
+            self._proposed.setdefault(request.writes[LEADER], (request.writes, self.world.cluster.now))
+
+    def on_reply(self, request: Request, reply: Reply) -> None:
+        if isinstance(reply, Ok) and isinstance(request, LedgerCommit | LedgerRead):
+            row = request.writes[LEADER] if isinstance(request, LedgerCommit) else reply.words[0]
+            if row and row in self._proposed and (batch := self._proposed[row])[0]:
+                self._proposed[row] = {}, 0.0  # its leader may not know, and propose it again
+                self._on_commit(msgspec.json.decode(row, type=Leader), *batch)
+
+    def on_acknowledged(self, run: str) -> None:
+        assert run in self.jobs, f"{run} is acknowledged, and not committed"
+
+    def on_dispatch(self, request: Execute) -> None:
+        assert request.meta.run in self.world.started, f"{request.meta.run} is dispatched without a committed intent"
+
+    def _on_commit(self, leader: Leader, writes: Writes, proposed: float) -> None:
+        assert leader.term >= self.leader.term, f"{leader.url} has committed after it was deposed"
+        self.failovers += self.leader.url not in ("", leader.url)
+        self.leader = leader
+        rows = {key: text for key, text in writes.items() if key != LEADER}
+        if not rows:
+            return
+        self.world.cluster.say(f"{leader.url} COMMITS {rows}")
+        self._records |= rows
+        table = Table({key: text for key, text in self._records.items() if text is not None})
+        before, self.jobs = self.jobs, table[Job]
+        assert before.keys() <= self.jobs.keys(), "a run has disappeared"
+        self.open = [job.id for job in self.jobs.values() if job.phase not in ENDED]
+        for job in self.jobs.values():
+            old = before.get(job.id) or Job(job.id, job.input, job.operators)
+            self._check_steps(old, job)
+            if job.began not in (0, old.began):
+                self._check_start(job, proposed)
+        for schedule in table[Schedule].values():
+            self._check_ticks(schedule)
+
+    def _check_steps(self, old: Job, job: Job) -> None:
+        finished, retried = len(old.steps), job.retry_id != old.retry_id
+        assert job.steps[:finished] == old.steps, f"a finished step of {job.id} has changed"
+        assert old.phase not in ENDED or job.phase == old.phase or retried, f"{job.id} had ended, and is {job.phase}"
+        if retried and job.retry_id != FRESH and old.phase in ENDED and old.updates:
+            assert job.child == old.child, f"the retry of {old.child} would repeat its updates"
+        if len(job.steps) > finished:
+            self._on_success(old.child, job.steps[finished].output)
+        elif old.phase == RUNNING and (job.phase in ENDED or retried):
+            self._on_failure(old.child, job, retried)
+        if job.phase == RUNNING:
+            self.world.started[job.child] = (job.operators[len(job.steps)],)
+            if job.child in self.failed:
+                assert not (late := self._late(job.child, self.world.updates_of(job.child))), late
+                del self.failed[job.child]
+
+    def _on_success(self, child: str, output: str) -> None:
+        """Leave it to the checker of plain runs that the child's updates are those of the recorded execution."""
+        world = self.world
+        world.told[child] = Told(DONE, output, self.logs[self.leader.term, child], world.updates_of(child))
+
+    def _on_failure(self, child: str, job: Job, retried: bool) -> None:
+        # a fresh retry in the same batch has erased the count
+        self.failed[child] = len(self.world.updates_of(child)) if retried and job.child != child else job.updates
+        if job.failure is not None:
+            assert "expired" not in job.failure.reason, f"the journal of {child} was forgotten while it was open"
+            if job.deadline is None:
+                self.world.told[child] = Told(FAILED, job.failure.reason, [], [])
+
+    def _late(self, child: str, updates: list[tuple[str, str]]) -> str:
+        late = len(updates) > self.failed[child]
+        return f"{child} is recorded as failed after {self.failed[child]} updates, and made {updates}" if late else ""
+
+    def _check_start(self, job: Job, now: float) -> None:
+        assert job.began >= job.not_before, f"{job.id} has started before its time"
+        if job.queue == SLOW.name:
+            assert now - self._last_slow_start > 0.999 / RATE, f"{job.id} has started faster than the rate allows"
+            self._last_slow_start = now
+        others = [each for each in self.jobs.values() if each.queue == job.queue and each is not job]
+        if job.queue == NARROW.name:
+            assert sum(each.phase == RUNNING for each in others) < CONCURRENCY, f"{job.id} exceeds the concurrency"
+            others = [each for each in others if each.queue_key == job.queue_key]
+            assert all(each.phase in (QUEUED, *ENDED) for each in others), f"{job.id} exceeds the limit of its key"
+        for other in others:
+            if other.phase == QUEUED and not (other.not_before or other.retry_id):
+                assert (-job.priority, job.number) < (-other.priority, other.number), f"{job.id} overtook {other.id}"
+
+    def _check_ticks(self, schedule: Schedule) -> None:
+        times = sorted(job.not_before for job in self.jobs.values() if job.schedule)
+        times += [schedule.next] if schedule.next else []
+        self._first_tick = self._first_tick or times[0]
+        ticks = [round(time - self._first_tick, 2) for time in times]
+        assert ticks == list(range(len(ticks))), f"the schedule does not have one run per tick: {ticks}"
+
+    def judge(self) -> list[str]:
+        """Return what is wrong with the records that all members ended with."""
+        world = self.world
+        store = next(node.replica for node in world.cluster.nodes.values() if node.replica).state.store
+        wrong = [late for child in self.failed if (late := self._late(child, world.stored(child, [])))]
+        for key, text in self._records.items():
+            entry = store.current(stored_key(key, ledger=True))
+            if (entry and entry.value) != text:
+                wrong.append(f"the row {key} is not stored as it was committed")
+        return [*wrong, *self._counters()]
+
+    def _counters(self) -> Iterator[str]:
+        """A transfer takes one from x, and then adds one to y."""
+        world = self.world
+        made = Counter(self.failed.get(child, 2) for child, names in world.started.items() if names == ("transfer",))
+        for key, change in (("x", -made[1] - made[2]), ("y", made[2])):
+            entry, expected = world.store_of(key).current(key), str(int(INITIAL[key]) + change)
+            if not self.open and (entry and entry.value) != expected:
+                yield f"the counter {key} is {entry and entry.value}, and the ledger accounts for {expected}"

@@ -1,0 +1,191 @@
+"""The durable workload: queued, delayed, scheduled, cancelled and retried runs, with a leader and a standby."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+
+from dida.chains.messages import Ended, Execute, Failed, ReportTo
+from dida.chains.worker.effects import Report
+from dida.errors import BadRequest, Unavailable
+from dida.simulate.audit import FRESH, QUEUES, SCHEDULE, Audit
+from dida.simulate.leader import STORAGE, Candidate
+from dida.simulate.node import Node
+from dida.simulate.operators import PROGRAMS
+from dida.simulate.process import Process
+from dida.simulate.runs import LOSS, Done, SimulatedRuns
+from dida.wire.durable import ChangeSchedule, Retry
+from dida.wire.messages import Ok, Reply, Request
+from dida.wire.runs import Cancel, Run
+
+AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
+"""Seconds for which a leader is dead, paused or cut off: shorter and longer than a takeover takes."""
+
+
+class DurableRuns(SimulatedRuns):
+    """In place of the plain runs of a simulation."""
+
+    unanswered = 0
+    _thinking_until = 0.0
+
+    @cached_property
+    def audit(self) -> Audit:
+        return Audit(self)
+
+    @cached_property
+    def _outcomes(self) -> dict[str, dict[str, tuple[Report, Sequence[Done]]]]:
+        """What each life of a worker keeps for the next leader, by child."""
+        return {}
+
+    def _new_schedulers(self) -> Sequence[Candidate]:
+        self.candidates = [Candidate(name, self) for name in ("sc1", "sc2")]
+        return self.candidates
+
+    @property
+    def _count(self) -> int:
+        return self.plan.durable
+
+    def begin(self) -> None:
+        for candidate in self.candidates:
+            candidate.start()
+        for queue in QUEUES:
+            self._submit(queue)
+        self._submit(SCHEDULE, lambda reply: self._end_schedule())
+        self.cluster.at(self.rng.uniform(1, 4), self._depose)
+        super().begin()
+
+    def settle(self) -> None:
+        self.cut.clear()
+        super().settle()
+
+    @property
+    def answered(self) -> bool:
+        return not self.unfinished()
+
+    def end(self) -> None:
+        """Let the operators that are still thinking make their calls, and stop the heartbeats."""
+        self.cluster.run(self._thinking_until + LOSS)
+        for candidate in self.candidates:
+            candidate.alive = False
+
+    def unfinished(self) -> list[str]:
+        return self.audit.open + ["a client's request"] * self.unanswered
+
+    def thinking_time(self) -> float:
+        """Some steps take long enough to outlast their leader."""
+        seconds = 0.0 if self.calm else self.rng.choices((0.0, 0.3, 5.0), (24, 8, 1))[0] * self.rng.uniform(0.5, 1.2)
+        self._thinking_until = max(self._thinking_until, self.cluster.now + seconds)
+        return seconds
+
+    def judge(self) -> list[str]:
+        return self.audit.judge() + super().judge()
+
+    # --- clients --------------------------------------------------------------------------------
+
+    def _submit(self, request: Request, then: Callable[[Ok], None] = lambda reply: None, delay: float = 0.0) -> None:
+        """Repeat a request, to both schedulers, until one acknowledges it."""
+        waiting = True
+        self.unanswered += 1
+
+        def answered(reply: Ok) -> None:
+            nonlocal waiting
+            if waiting:
+                waiting = False
+                self.unanswered -= 1
+                self.cluster.say(f"{request} is answered {reply.words}")
+                then(reply)
+
+        def arrive(candidate: Candidate) -> None:
+            try:
+                candidate.submit(request, answered)
+            except Unavailable:
+                pass
+            except BadRequest:
+                if not isinstance(request, Run):  # which waits for its queue to be created
+                    answered(Ok())
+
+        def send() -> None:
+            if waiting:
+                for candidate in self.candidates:
+                    candidate.do(candidate.life, partial(arrive, candidate))
+                self.cluster.at(LOSS, send)
+
+        self.cluster.at(delay, send)
+
+    def _end_schedule(self) -> None:
+        self._submit(ChangeSchedule("pause", SCHEDULE.name), delay=0.0 if self.calm else 0.8 * self.plan.faults)
+
+    def _start(self, number: int) -> None:
+        rng = self.rng
+        request = Run(
+            "in",
+            tuple(rng.choices([*PROGRAMS, *["transfer"] * 3], k=rng.randint(1, 3))),
+            id=f"c{number}",
+            durable=True,
+            queue=rng.choice(["", *(queue.name for queue in QUEUES)]),
+            queue_key=rng.choice("aabc"),
+            priority=rng.choice((0, 0, 0, 1)),
+            delay=rng.choice((0.0, 0.0, 0.0, 2.0)),
+            run_deadline=rng.choice((None, None, None, 0.5, 5.0)),
+        )
+        self._submit(request, self._acknowledged)
+
+    def _acknowledged(self, reply: Ok) -> None:
+        run, rng = reply.words[0], self.rng
+        self.audit.on_acknowledged(run)
+        if rng.random() < 0.3:
+            self._submit(Cancel(run), delay=rng.expovariate(2))
+        if rng.random() < 0.5:
+            fresh = rng.random() < 0.3
+            self._submit(Retry(run, fresh=fresh, id=FRESH if fresh else "resume"), delay=rng.uniform(0.3, 2))
+
+    # --- faults ---------------------------------------------------------------------------------
+
+    def _choose(self, nodes: list[Node]) -> Node:
+        """Avoid nodes that are down, as clients do: a standby that keeps timing out never takes over."""
+        return super()._choose([node for node in nodes if node.replica and not node.paused] or nodes)
+
+    def _victim(self) -> Process:
+        leaders = [each for each in self.candidates if each.state.certain]
+        return self.rng.choice(leaders if leaders and self.rng.random() < 0.15 else list(self.workers.values()))
+
+    def _depose(self) -> None:
+        """Kill or pause the leader, or cut it off from the storage together with some workers."""
+        if self.calm:
+            return
+        standby, leader = sorted(self.candidates, key=lambda each: each.alive and each.state.certain)
+        fault, seconds = self.rng.choice(("dies", "pauses", "is cut off")), self.rng.choice(AWAY_FOR)
+        self.cluster.say(f"{leader.name} {fault} for {seconds} s")
+        if fault == "dies":
+            self._kill(leader, [seconds])
+        elif fault == "pauses":
+            leader.paused = leader.alive
+            self.cluster.at(seconds, partial(self._resume, leader))
+        else:
+            self.cut.add((leader.name, STORAGE))
+            for worker in self.workers:
+                other = self.rng.choice((leader, standby))
+                other.lost_at[worker] = self.cluster.now
+                self.cut |= {(other.name, worker), (worker, other.name)}
+            self.cluster.at(seconds, self.cut.clear)
+        self.cluster.at(seconds + self.rng.uniform(0.5, 3), self._depose)
+
+    # --- workers --------------------------------------------------------------------------------
+
+    def receive(self, worker: Process, request: Execute) -> Reply:
+        self.cluster.say(f"{worker.name} gets {request.meta.run} in epoch {request.epoch}")
+        self.audit.on_dispatch(request)
+        return super().receive(worker, request)
+
+    def report(self, worker: Process, report: Report, log: Sequence[Done] = ()) -> None:
+        if isinstance(report.message, Ended | Failed):
+            self._outcomes.setdefault(worker.incarnation, {})[report.message.run] = report, log
+        super().report(worker, report, log)
+
+    def follow(self, worker: Process, leader: ReportTo) -> Reply:
+        """Answer a leader's introduction as a worker does."""
+        self.states[worker.name].leader.on_report(leader)
+        self.adopt(worker, leader.url)
+        for report, log in self._outcomes.get(worker.incarnation, {}).values():
+            super().report(worker, report, log)
+        return Ok()

@@ -1,0 +1,137 @@
+"""Deliberate bugs in the ledger: a part of the list in tools/bugs.py."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from dida.ledger.children import Children
+from dida.ledger.effects import Launch, Release
+from dida.ledger.jobs import Jobs
+from dida.ledger.leadership import Leadership
+from dida.ledger.ledger import Ledger
+from dida.ledger.queues import Backlog
+from dida.ledger.rows import Schedule
+from dida.ledger.schedules import Schedules
+from dida.replication.executed import ReplyCache
+from dida.simulate import scheduler
+from dida.simulate.leader import Candidate
+from dida.wire.messages import Fenced, LedgerCommit
+from tools.deliberate import Bug, around
+from tools.transaction_bugs import BANK
+
+FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
+"""Schedulers and workers fail, and the storage hardly ever."""
+LOSSES = FAILOVERS | {"crash": "0.3", "gossip_delay": "0.3"}
+
+
+def _unchecked(ask: Any, state: Leadership, request: Any) -> Any:
+    return ask(state, replace(request, checks={}) if isinstance(request, LedgerCommit) else request)
+
+
+def _before_the_commit(kind: type, wake: Any, candidate: Candidate) -> None:
+    if candidate.children and (ledger := candidate.state.ledger):
+        for effect in [each for each in ledger.table.effects if isinstance(each, kind)]:
+            ledger.table.effects.remove(effect)
+            candidate._perform(effect)
+    wake(candidate)
+
+
+def _first_epoch(launch: Any, children: Children, effect: Launch, workers: Any) -> Any:
+    return launch(children, replace(effect, inherited=False), workers)
+
+
+def _unfenced(candidate: Candidate, children: Children, run: Any) -> None:
+    """The journal is read correctly, but nothing is promised."""
+    world = candidate.world
+    updates = [
+        each
+        for cluster in world.clusters
+        for node in cluster.nodes.values()
+        if node.replica
+        for each in node.replica.state.executed.updates_of(run.id, 0)
+    ]
+    children.on_fenced(run, run.epoch, [Fenced(updates=tuple({each.number: each for each in updates}.values()))])
+
+
+def _ids_are_forgotten(forget: Any, cache: ReplyCache, name: str, ended: bool = True) -> None:
+    forget(cache, name, ended)
+    del cache._expired[name]
+
+
+def _nothing_inherited(load: Any, jobs: Jobs) -> None:
+    load(jobs)
+    jobs.table.effects.clear()
+
+
+def _after_loading(change: Any, load: Any, jobs: Jobs) -> None:
+    load(jobs)
+    for backlog in jobs.backlogs.values():
+        change(backlog)
+
+
+def _timers_are_lost(load: Any, jobs: Jobs) -> None:
+    load(jobs)
+    jobs._timers.clear()
+
+
+def _cursor_begins_now(init: Any, schedules: Schedules, jobs: Jobs) -> None:
+    init(schedules, jobs)
+    for schedule in jobs.table[Schedule].values():
+        while schedule.next and schedule.next < jobs.around.wall():
+            schedule.next += 1
+
+
+def _newest_first(backlog: Backlog) -> None:
+    for job in reversed([job for job, ticket in backlog.queued.items() if ticket]):
+        backlog.offer(job)
+
+
+def _keys_are_lost(load: Any, jobs: Jobs) -> None:
+    load(jobs)
+    jobs.retention.runs.clear()
+
+
+def _new_journal(retry: Any, jobs: Jobs, job: Any, fresh: bool) -> None:
+    retry(jobs, job, True)
+
+
+def _from_the_start(retry: Any, jobs: Jobs, job: Any, fresh: bool) -> None:
+    retry(jobs, job, fresh)
+    job.steps = ()
+
+
+def _loaded(change: Any) -> Any:
+    return around(Jobs, "_load", partial(_after_loading, change))
+
+
+def _early(kind: type) -> Any:
+    return around(Candidate, "_wake", partial(_before_the_commit, kind))
+
+
+LEDGER_BUGS = tuple(
+    Bug(f"ledger: {name}", patches, plan)
+    for name, patches, plan in (
+        ("the leader row is not checked", around(Leadership, "_ask", _unchecked), FAILOVERS),
+        ("acknowledged before the commit", _early(partial), FAILOVERS),
+        ("dispatched before the commit", _early(Launch), FAILOVERS),
+        ("forgotten before the commit", _early(Release), FAILOVERS),
+        ("a successor uses the first epoch", around(Children, "launch", _first_epoch), FAILOVERS),
+        ("an adopted outcome is not verified", ((scheduler, "borne_out", lambda *rest: True),), FAILOVERS),
+        ("outcomes do not depend on writes", ((Ledger, "depend", lambda *rest: None),), LOSSES),
+        ("a failed step is not fenced", ((Candidate, "_fence", _unfenced),), FAILOVERS),
+        ("a forgotten id is accepted", around(ReplyCache, "forget", _ids_are_forgotten), FAILOVERS),
+        ("open steps are not inherited", around(Jobs, "_load", _nothing_inherited), FAILOVERS),
+        ("delays are not inherited", around(Jobs, "_load", _timers_are_lost), FAILOVERS),
+        ("run ids are not inherited", around(Jobs, "_load", _keys_are_lost), FAILOVERS),
+        ("slots are not inherited", _loaded(lambda backlog: backlog.running.clear()), FAILOVERS),
+        ("keys are not inherited", _loaded(lambda backlog: backlog._keys.clear()), FAILOVERS),
+        ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
+        ("a successor has a full bucket", _loaded(lambda backlog: setattr(backlog, "_last_start", 0.0)), FAILOVERS),
+        ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
+        ("a retry takes a new journal", around(Jobs, "retry", _new_journal), FAILOVERS),
+        ("a retry repeats finished steps", around(Jobs, "retry", _from_the_start), FAILOVERS),
+    )
+)
