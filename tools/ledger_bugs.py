@@ -7,28 +7,39 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dida.chains.runs import Runs
 from dida.ledger.children import Children
 from dida.ledger.effects import Launch, Release
+from dida.ledger.flows import Flows
+from dida.ledger.history import History
 from dida.ledger.jobs import Jobs
 from dida.ledger.leadership import Leadership
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import Backlog
-from dida.ledger.rows import Schedule
+from dida.ledger.rows import COMPENSATING, Schedule
 from dida.ledger.schedules import Schedules
 from dida.replication.executed import ReplyCache
-from dida.simulate import scheduler
 from dida.simulate.leader import Candidate
-from dida.wire.messages import Fenced, LedgerCommit
+from dida.wire.messages import Fenced
 from tools.deliberate import Bug, around
 from tools.transaction_bugs import BANK
 
 FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
 """Schedulers and workers fail, and the storage hardly ever."""
-LOSSES = FAILOVERS | {"crash": "0.3", "gossip_delay": "0.3"}
+CROWDED = FAILOVERS | {"durable": "60"}
+LAGGING = FAILOVERS | {"replicas": "5", "gossip_delay": "1"}
 
 
-def _unchecked(ask: Any, state: Leadership, request: Any) -> Any:
-    return ask(state, replace(request, checks={}) if isinstance(request, LedgerCommit) else request)
+def _unchecked(commit: Any, state: Leadership, writes: Any, **changes: Any) -> Any:
+    if state.ledger is not None:
+        _, state._version = yield from state._read()
+    yield from commit(state, writes, **changes)
+
+
+def _trusted(adopt: Any, runs: Runs, *arguments: Any) -> Any:
+    if run := adopt(runs, *arguments):
+        run.sealed = True
+    return run
 
 
 def _before_the_commit(kind: type, wake: Any, candidate: Candidate) -> None:
@@ -103,6 +114,38 @@ def _from_the_start(retry: Any, jobs: Jobs, job: Any, fresh: bool) -> None:
     job.steps = ()
 
 
+def _wake_ups_are_lost(load: Any, flows: Flows) -> None:
+    load(flows)
+    flows.runnable.clear()
+
+
+def _flow_timers_are_lost(launch: Any, flows: Flows, job: Any, inherited: bool = False) -> None:
+    launch(flows, job, inherited)
+    if inherited and job.flow:
+        flows._timers.difference_update(flows._timers_of(job))
+
+
+def _signal_without_id(signal: Any, flows: Flows, job: Any, name: str, value: str, id: str) -> None:
+    signal(flows, job, name, value, str(flows.around.now()))
+
+
+def _debts_are_lost(load: Any, flows: Flows) -> None:
+    load(flows)
+    flows.debts.clear()
+
+
+def _paid_twice(pay: Any, flows: Flows, owner: Any, origin: str) -> None:
+    debt = flows.debts[owner.id][origin][-1]
+    pay(flows, owner, origin)
+    flows.table.put(replace(debt, id=f"{debt.id}x"))
+
+
+def _children_are_not_awaited(compensate: Any, flows: Flows, job: Any) -> None:
+    if job.phase == COMPENSATING and job.id not in flows.debts:
+        flows._finish(job, job.outcome)
+    compensate(flows, job)
+
+
 def _loaded(change: Any) -> Any:
     return around(Jobs, "_load", partial(_after_loading, change))
 
@@ -114,13 +157,13 @@ def _early(kind: type) -> Any:
 LEDGER_BUGS = tuple(
     Bug(f"ledger: {name}", patches, plan)
     for name, patches, plan in (
-        ("the leader row is not checked", around(Leadership, "_ask", _unchecked), FAILOVERS),
+        ("the leader row is not checked", around(Leadership, "_commit", _unchecked), FAILOVERS),
         ("acknowledged before the commit", _early(partial), FAILOVERS),
         ("dispatched before the commit", _early(Launch), FAILOVERS),
         ("forgotten before the commit", _early(Release), FAILOVERS),
         ("a successor uses the first epoch", around(Children, "launch", _first_epoch), FAILOVERS),
-        ("an adopted outcome is not verified", ((scheduler, "borne_out", lambda *rest: True),), FAILOVERS),
-        ("outcomes do not depend on writes", ((Ledger, "depend", lambda *rest: None),), LOSSES),
+        ("an adopted outcome is not verified", around(Runs, "on_adopt", _trusted), CROWDED),
+        ("outcomes do not depend on writes", ((Ledger, "depend", lambda *rest: None),), LAGGING),
         ("a failed step is not fenced", ((Candidate, "_fence", _unfenced),), FAILOVERS),
         ("a forgotten id is accepted", around(ReplyCache, "forget", _ids_are_forgotten), FAILOVERS),
         ("open steps are not inherited", around(Jobs, "_load", _nothing_inherited), FAILOVERS),
@@ -133,5 +176,18 @@ LEDGER_BUGS = tuple(
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
         ("a retry takes a new journal", around(Jobs, "retry", _new_journal), FAILOVERS),
         ("a retry repeats finished steps", around(Jobs, "retry", _from_the_start), FAILOVERS),
+        (
+            "a deposed leader outbids the next",
+            ((Leadership, "certain", property(lambda it: bool(it.ledger))),),
+            FAILOVERS,
+        ),
+        ("wake-ups are not inherited", around(Flows, "_load", _wake_ups_are_lost), FAILOVERS),
+        ("timers of flows are not inherited", around(Flows, "launch", _flow_timers_are_lost), FAILOVERS),
+        ("signals have no ids", around(Flows, "signal", _signal_without_id), FAILOVERS),
+        ("a restart drops unread signals", ((History, "carried_over", lambda history: []),), FAILOVERS),
+        ("compensations are not inherited", around(Flows, "_load", _debts_are_lost), FAILOVERS),
+        ("a compensation stays owed", around(Flows, "_pay", _paid_twice), FAILOVERS),
+        ("the loser of a race is not undone", ((Flows, "_disown", lambda *rest: None),), FAILOVERS),
+        ("a flow ends before its children", around(Flows, "_compensate", _children_are_not_awaited), FAILOVERS),
     )
 )

@@ -13,11 +13,13 @@ import msgspec
 
 from dida.chains.messages import Execute
 from dida.ledger.leadership import LEADER, Leader
-from dida.ledger.rows import DONE, ENDED, FAILED, QUEUED, RUNNING, Job, Schedule
+from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Job, Schedule
 from dida.ledger.table import Table, Writes
 from dida.replication.keys import stored_key
-from dida.simulate.operators import INITIAL
-from dida.simulate.runs import Done, SimulatedRuns, Told
+from dida.simulate.flows import FLOWS, judge_flows, root_of
+from dida.simulate.operators import INITIAL, Done
+from dida.simulate.runs import SimulatedRuns, Told
+from dida.versions import Version
 from dida.wire.durable import ChangeQueue, ChangeSchedule
 from dida.wire.messages import LedgerCommit, LedgerRead, Ok, Reply, Request
 
@@ -75,23 +77,26 @@ class Audit:
             return
         self.world.cluster.say(f"{leader.url} COMMITS {rows}")
         self._records |= rows
-        table = Table({key: text for key, text in self._records.items() if text is not None})
-        before, self.jobs = self.jobs, table[Job]
-        assert before.keys() <= self.jobs.keys(), "a run has disappeared"
+        assert all(text for key, text in rows.items() if key.startswith("Job/")), "a run has disappeared"
+        table = Table({key: text for key, text in rows.items() if text is not None})
+        before, self.jobs = self.jobs, self.jobs | table[Job]
         self.open = [job.id for job in self.jobs.values() if job.phase not in ENDED]
-        for job in self.jobs.values():
+        for job in table[Job].values():
             old = before.get(job.id) or Job(job.id, job.input, job.operators)
-            self._check_steps(old, job)
+            assert job.phase != PARKED, f"{job.id} is parked: {job.failure}"
+            if job.operator not in FLOWS:
+                self._check_steps(old, job)
             if job.began not in (0, old.began):
                 self._check_start(job, proposed)
         for schedule in table[Schedule].values():
             self._check_ticks(schedule)
 
     def _check_steps(self, old: Job, job: Job) -> None:
-        finished, retried = len(old.steps), job.retry_id != old.retry_id
+        finished, retry = len(old.steps), root_of(job, self.jobs).retry_id
+        retried = bool(retry) and (job.began != old.began or job.phase == QUEUED or old.phase in ENDED)
         assert job.steps[:finished] == old.steps, f"a finished step of {job.id} has changed"
         assert old.phase not in ENDED or job.phase == old.phase or retried, f"{job.id} had ended, and is {job.phase}"
-        if retried and job.retry_id != FRESH and old.phase in ENDED and old.updates:
+        if retried and retry != FRESH and old.phase in ENDED and old.updates:
             assert job.child == old.child, f"the retry of {old.child} would repeat its updates"
         if len(job.steps) > finished:
             self._on_success(old.child, job.steps[finished].output)
@@ -122,16 +127,20 @@ class Audit:
 
     def _check_start(self, job: Job, now: float) -> None:
         assert job.began >= job.not_before, f"{job.id} has started before its time"
+        if job.undoing:
+            calls = [each.phase for each in self.jobs.values() if each.undo and each.input == job.input]
+            assert DONE in calls, f"the compensation {job.id} has started while its call is {calls}"
         if job.queue == SLOW.name:
             assert now - self._last_slow_start > 0.999 / RATE, f"{job.id} has started faster than the rate allows"
             self._last_slow_start = now
         others = [each for each in self.jobs.values() if each.queue == job.queue and each is not job]
         if job.queue == NARROW.name:
-            assert sum(each.phase == RUNNING for each in others) < CONCURRENCY, f"{job.id} exceeds the concurrency"
+            chains = sum(each.phase == RUNNING and not each.flow for each in others)  # a waiting flow frees its slot
+            assert chains < CONCURRENCY, f"{job.id} exceeds the concurrency"
             others = [each for each in others if each.queue_key == job.queue_key]
             assert all(each.phase in (QUEUED, *ENDED) for each in others), f"{job.id} exceeds the limit of its key"
         for other in others:
-            if other.phase == QUEUED and not (other.not_before or other.retry_id):
+            if other.phase == QUEUED and not (other.not_before or other.serial or root_of(other, self.jobs).retry_id):
                 assert (-job.priority, job.number) < (-other.priority, other.number), f"{job.id} overtook {other.id}"
 
     def _check_ticks(self, schedule: Schedule) -> None:
@@ -150,7 +159,20 @@ class Audit:
             entry = store.current(stored_key(key, ledger=True))
             if (entry and entry.value) != text:
                 wrong.append(f"the row {key} is not stored as it was committed")
-        return [*wrong, *self._counters()]
+        return wrong if self.open else [*wrong, *self._counters(), *self._writes(), *judge_flows(self.jobs)]
+
+    def _writes(self) -> Iterator[str]:
+        """In the ledger's group, the writes of a finished step are never lost, and the later steps see them."""
+        for job in self.jobs.values():
+            written: dict[str, Version] = {}
+            for access in (each for step in job.steps for each in step.records if self.world.cluster.holds(each.key)):
+                key, version, store = access.key, access.version, self.world.store_of(access.key)
+                if version < written.get(key, version):
+                    yield f"{job.id} has {access.how} {key} {version} after it wrote {written[key]}"
+                if access.how in ("written", "updated"):
+                    written[key] = version
+                    if store.find(key, version) is None and len(store.versions(key)) < store.max_versions:
+                        yield f"{key} {version} is lost, though a finished step of {job.id} wrote it"
 
     def _counters(self) -> Iterator[str]:
         """A transfer takes one from x, and then adds one to y."""
@@ -158,5 +180,5 @@ class Audit:
         made = Counter(self.failed.get(child, 2) for child, names in world.started.items() if names == ("transfer",))
         for key, change in (("x", -made[1] - made[2]), ("y", made[2])):
             entry, expected = world.store_of(key).current(key), str(int(INITIAL[key]) + change)
-            if not self.open and (entry and entry.value) != expected:
+            if (entry and entry.value) != expected:
                 yield f"the counter {key} is {entry and entry.value}, and the ledger accounts for {expected}"

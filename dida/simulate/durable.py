@@ -1,20 +1,22 @@
-"""The durable workload: queued, delayed, scheduled, cancelled and retried runs, with a leader and a standby."""
+"""The durable workload: chains and flows that are queued, scheduled, cancelled and retried, with two schedulers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import partial
 
-from dida.chains.messages import Ended, Execute, Failed, ReportTo
+from dida.chains.messages import Execute
 from dida.chains.worker.effects import Report
 from dida.errors import BadRequest, Unavailable
 from dida.simulate.audit import FRESH, QUEUES, SCHEDULE, Audit
+from dida.simulate.flows import FLOWS, SIGNALS
+from dida.simulate.followers import Followers
 from dida.simulate.leader import STORAGE, Candidate
 from dida.simulate.node import Node
-from dida.simulate.operators import PROGRAMS
+from dida.simulate.operators import PROGRAMS, Done
 from dida.simulate.process import Process
-from dida.simulate.runs import LOSS, Done, SimulatedRuns
-from dida.wire.durable import ChangeSchedule, Retry
+from dida.simulate.runs import LOSS, SimulatedRuns
+from dida.wire.durable import ChangeSchedule, Retry, Signal
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.runs import Cancel, Run
 
@@ -28,17 +30,9 @@ class DurableRuns(SimulatedRuns):
     unanswered = 0
     _thinking_until = 0.0
 
-    @cached_property
-    def audit(self) -> Audit:
-        return Audit(self)
-
-    @cached_property
-    def _outcomes(self) -> dict[str, dict[str, tuple[Report, Sequence[Done]]]]:
-        """What each life of a worker keeps for the next leader, by child."""
-        return {}
-
     def _new_schedulers(self) -> Sequence[Candidate]:
-        self.candidates = [Candidate(name, self) for name in ("sc1", "sc2")]
+        self.audit, self.followers = Audit(self), Followers(self)
+        self.candidates = [Candidate(name, self, self.audit, self.followers) for name in ("sc1", "sc2")]
         return self.candidates
 
     @property
@@ -89,7 +83,7 @@ class DurableRuns(SimulatedRuns):
 
         def answered(reply: Ok) -> None:
             nonlocal waiting
-            if waiting:
+            if waiting and (self.calm or self.rng.random() > 0.1):  # else the reply is lost
                 waiting = False
                 self.unanswered -= 1
                 self.cluster.say(f"{request} is answered {reply.words}")
@@ -117,27 +111,37 @@ class DurableRuns(SimulatedRuns):
 
     def _start(self, number: int) -> None:
         rng = self.rng
+        chain = tuple(rng.choices([*PROGRAMS, *["transfer"] * 3], k=rng.randint(1, 3)))
+        flow = rng.choice(["saga", *FLOWS]) if rng.random() < 0.3 else ""
         request = Run(
             "in",
-            tuple(rng.choices([*PROGRAMS, *["transfer"] * 3], k=rng.randint(1, 3))),
+            (flow,) if flow else chain,
             id=f"c{number}",
             durable=True,
             queue=rng.choice(["", *(queue.name for queue in QUEUES)]),
             queue_key=rng.choice("aabc"),
             priority=rng.choice((0, 0, 0, 1)),
             delay=rng.choice((0.0, 0.0, 0.0, 2.0)),
-            run_deadline=rng.choice((None, None, None, 0.5, 5.0)),
+            run_deadline=None if flow == "listener" else rng.choice((None, None, None, 0.5, 5.0)),
         )
         self._submit(request, self._acknowledged)
 
     def _acknowledged(self, reply: Ok) -> None:
         run, rng = reply.words[0], self.rng
         self.audit.on_acknowledged(run)
+        if self.audit.jobs[run].operator == "listener":
+            self._signal(run, SIGNALS)
+            return
         if rng.random() < 0.3:
             self._submit(Cancel(run), delay=rng.expovariate(2))
         if rng.random() < 0.5:
             fresh = rng.random() < 0.3
             self._submit(Retry(run, fresh=fresh, id=FRESH if fresh else "resume"), delay=rng.uniform(0.3, 2))
+
+    def _signal(self, run: str, values: str) -> None:
+        if values:
+            signal = Signal(run, "next", values[0], id=values[0])
+            self._submit(signal, lambda reply: self._signal(run, values[1:]), self.rng.choice((0.0, 0.3, 2.0)))
 
     # --- faults ---------------------------------------------------------------------------------
 
@@ -147,7 +151,7 @@ class DurableRuns(SimulatedRuns):
 
     def _victim(self) -> Process:
         leaders = [each for each in self.candidates if each.state.certain]
-        return self.rng.choice(leaders if leaders and self.rng.random() < 0.15 else list(self.workers.values()))
+        return self.rng.choice(leaders if leaders and self.rng.random() < 0.07 else list(self.workers.values()))
 
     def _depose(self) -> None:
         """Kill or pause the leader, or cut it off from the storage together with some workers."""
@@ -168,6 +172,9 @@ class DurableRuns(SimulatedRuns):
                 other.lost_at[worker] = self.cluster.now
                 self.cut |= {(other.name, worker), (worker, other.name)}
             self.cluster.at(seconds, self.cut.clear)
+        for job in map(self.audit.jobs.__getitem__, self.audit.open):  # the successor ends steps behind its back
+            if job.began and not (job.flow or job.parent) and self.rng.random() < 0.3:
+                self._submit(Cancel(job.id), delay=LOSS)
         self.cluster.at(seconds + self.rng.uniform(0.5, 3), self._depose)
 
     # --- workers --------------------------------------------------------------------------------
@@ -178,14 +185,5 @@ class DurableRuns(SimulatedRuns):
         return super().receive(worker, request)
 
     def report(self, worker: Process, report: Report, log: Sequence[Done] = ()) -> None:
-        if isinstance(report.message, Ended | Failed):
-            self._outcomes.setdefault(worker.incarnation, {})[report.message.run] = report, log
+        self.followers.keep(worker, report, log)
         super().report(worker, report, log)
-
-    def follow(self, worker: Process, leader: ReportTo) -> Reply:
-        """Answer a leader's introduction as a worker does."""
-        self.states[worker.name].leader.on_report(leader)
-        self.adopt(worker, leader.url)
-        for report, log in self._outcomes.get(worker.incarnation, {}).values():
-            super().report(worker, report, log)
-        return Ok()

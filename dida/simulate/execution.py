@@ -19,9 +19,9 @@ from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, St
 from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
-from dida.simulate.operators import CHANCE, PROGRAMS, RETRIES, Raised
+from dida.simulate.operators import CHANCE, PROGRAMS, RETRIES, Done, Raised
 from dida.simulate.process import Process
-from dida.simulate.runs import Done, SimulatedRuns
+from dida.simulate.runs import SimulatedRuns
 from dida.timestamps import merged
 from dida.versions import Version
 from dida.wire.grammar import epoch_in

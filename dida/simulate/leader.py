@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dida import errors
-from dida.chains.messages import Adopt, Permit, ReportTo
+from dida.chains.messages import Adopt, Permit, Reassign, ReportTo
 from dida.chains.run_record import RunRecord
 from dida.errors import DidaError, Unavailable
 from dida.ledger.children import Children
 from dida.ledger.effects import Interrupt, Launch, Release, Surroundings
 from dida.ledger.leadership import POLL, Leadership, RoleChanged, Sleep
 from dida.ledger.ledger import Ledger
-from dida.simulate.operators import PROGRAMS
+from dida.simulate.audit import Audit
+from dida.simulate.flows import FLOWS
+from dida.simulate.followers import Followers
+from dida.simulate.operators import PROGRAMS, Done
 from dida.simulate.process import Process
-from dida.simulate.runs import LOSS, Done
+from dida.simulate.runs import LOSS, SimulatedRuns
 from dida.simulate.scheduler import Scheduler
 from dida.wire import grammar
+from dida.wire.flows import Turn
 from dida.wire.messages import Error, Fence, Fenced, Ok, Reply, Request
 from dida.wire.runs import DONE, GOING_ON
-
-if TYPE_CHECKING:
-    from dida.simulate.durable import DurableRuns
 
 STORAGE = "storage"
 """The name of all storage nodes in a partition."""
@@ -35,14 +35,19 @@ REPORT_PATIENCE = 0.5
 class Candidate(Scheduler):
     """Leads or stands by. Its wall clock is wrong by up to a second, differently in each life."""
 
-    world: DurableRuns
+    world: SimulatedRuns
     final = (*Scheduler.final, errors.LOST_UPDATE, errors.NO_SUCH_RECORD)
+
+    def __init__(self, name: str, world: SimulatedRuns, audit: Audit, followers: Followers) -> None:
+        super().__init__(name, world)
+        self._audit = audit
+        self._followers = followers
 
     def start(self) -> None:
         self._reset()
         catalog, skew = self.table.catalog, 1000 + self.world.rng.uniform(-1, 1)
         for id in self.world.workers:
-            catalog.on_list(id, PROGRAMS)
+            catalog.on_list(id, [*PROGRAMS, *FLOWS], flows=FLOWS)
             catalog.threads[id] = THREADS
         around = Surroundings(self.now, lambda: self.now() + skew, lambda: THREADS * len(self.places()), catalog)
         self.state = Leadership(self.url, self.incarnation, around)
@@ -51,6 +56,10 @@ class Candidate(Scheduler):
         self._work = self.state.run()
         self._sleep: Sleep | None = None
         self._advance()
+
+    @property
+    def certain(self) -> bool:
+        return self.state.certain
 
     def _later(self, seconds: float, work: Callable[[], None]) -> None:
         self.world.cluster.at(seconds, partial(self.do, self.life, work))
@@ -74,7 +83,7 @@ class Candidate(Scheduler):
                 self._sleep = step
                 self._later(step.seconds, partial(self._end_sleep, step))
             case Request():
-                self.world.audit.on_request(step)
+                self._audit.on_request(step)
                 self.ask_storage(0, lambda: step, partial(self._stored, step))
             case RoleChanged():
                 self._on_role()
@@ -83,9 +92,10 @@ class Candidate(Scheduler):
                 for effect in step:
                     self._perform(effect)
                 self._advance()
+        self._send_turns()
 
     def _stored(self, request: Request, reply: Reply) -> None:
-        self.world.audit.on_reply(request, reply)
+        self._audit.on_reply(request, reply)
         self._advance(grammar.decode_reply(grammar.encode_reply(reply))[1])
 
     def _end_sleep(self, sleep: Sleep) -> None:
@@ -124,7 +134,7 @@ class Candidate(Scheduler):
         for worker in self.world.workers.values():
             if worker.incarnation not in self._introduced:
                 self._introduced.add(worker.incarnation)
-                arrive = partial(self.world.follow, worker, report)
+                arrive = partial(self._followers.follow, worker, report)
                 self.world.ask(self, worker, arrive, partial(answered, worker.incarnation))
 
     # --- leading --------------------------------------------------------------------------------
@@ -144,20 +154,38 @@ class Candidate(Scheduler):
         assert self.children is not None
         match effect:
             case Launch():
-                if not (run := self.children.launch(effect, self.places() if self.state.certain else {})).waits:
+                if not (run := self.children.launch(effect, self.places() if self.certain else {})).waits:
                     self.dispatch(run)
             case Release(child):
                 self.world.forget(child)
-            case Interrupt(child):
-                self.take(self.children.interrupt(child), [])
+            case Interrupt(child, gently):
+                self.take(self.children.interrupt(child, gently), [])
             case partial():
                 effect()
 
+    def _send_turns(self) -> None:
+        if ledger := self.state.ledger:
+            for name, turn in list(ledger.turns.due(self.places())):
+                worker = self.world.workers[name]
+                self.world.ask(
+                    self, worker, partial(self._followers.turn, worker, turn), partial(self._turned, ledger, turn)
+                )
+
+    def _turned(self, ledger: Ledger, turn: Turn, reply: Reply | DidaError) -> None:
+        if isinstance(reply, DidaError):
+            ledger.turns.on_lost(turn)
+        else:
+            ledger.turns.on_reply(turn, reply.object.get("turned"))
+        self._send_turns()
+        self._wake()
+
     def tick(self) -> None:
         self._wake()
+        if self.state.ledger is not None:
+            self.state.ledger.turns.tick(self.places())
         if self.children is not None and self._launched:
             self._introduce()
-            if self.state.certain and self.now() >= self.table.began + REPORT_PATIENCE:
+            if self.certain and self.now() >= self.table.began + REPORT_PATIENCE:
                 for run in self.children.resume(self.places()):
                     if run.state == GOING_ON:
                         self.dispatch(run)
@@ -169,7 +197,7 @@ class Candidate(Scheduler):
         if isinstance(message, Permit):
             return self._ledger().answer(message)
         stale = not isinstance(message, Adopt) and getattr(message, "run", "") not in self.table
-        return Ok() if stale else super().answer(message, log)
+        return Ok() if stale or (isinstance(message, Reassign) and not self.certain) else super().answer(message, log)
 
     def take(self, run: RunRecord | None, log: list[Done]) -> None:
         if run is None:
@@ -178,8 +206,9 @@ class Candidate(Scheduler):
         assert run.parent is not None
         self.world.cluster.say(f"{self.name}: {run.id} {run.state.upper()} in epoch {run.epoch} {run.reason}")
         if run.state == DONE:
-            self.world.audit.logs[run.parent.term, run.id] = log
+            self._audit.logs[run.parent.term, run.id] = log
             self.children.on_done(run)
+            self._send_turns()
             self._wake()
             return
         for worker in self.world.workers.values():
@@ -201,6 +230,10 @@ class Candidate(Scheduler):
                 run.epoch = grammar.epoch_in(found.object)
             self._later(POLL, partial(self._fence, children, run))
 
-        if children is self.children:
+        if children is not self.children:
+            return
+        if not self.certain:
+            fenced(Error(errors.UNAVAILABLE))
+        else:
             epoch = self.table.seal(run)
             self.world.fence(Fence(run.id, epoch=epoch), fenced, self.ask_storage)

@@ -11,7 +11,27 @@ import zlib
 from collections.abc import Callable, Generator
 from typing import Any
 
+from attrs import define
+
+from dida.versions import Version
+
 Program = Callable[[str, str], Generator[tuple[str, ...], Any, str]]
+
+
+@define
+class Done:
+    """A call of an execution, with its result."""
+
+    number: int
+    verb: str
+    key: str
+    version: Version | None
+    value: str | None
+    """What it has read or found; None of an update."""
+    free: bool = False
+    """True if it may have been executed at any time: a read of a version that the run had seen before."""
+    asked: str = ""
+    """The new value, of an update."""
 
 
 class Raised(Exception):

@@ -218,7 +218,18 @@ class Plan:
             name: min(NEVER, 2 * getattr(self, name))
             for name in ("crash", "pause", "clog", "cut", "stop", "turn", "power")
         }
-        return evolve(self, durable=16, faults=12.0, replicas=3, clients=1, keys=1, tellers=0, stray=self.stray / 5, **means)
+        return evolve(
+            self,
+            durable=16,
+            faults=12.0,
+            replicas=3,
+            clients=1,
+            keys=1,
+            tellers=0,
+            stray=self.stray / 5,
+            session_ttl=3600.0,
+            **means,
+        )
 
     def config(self) -> Config:
         return Config(

@@ -32,11 +32,10 @@ from dida.errors import DidaError, Unreachable
 from dida.replication.store import Store
 from dida.simulate.network import Cluster
 from dida.simulate.node import Node
-from dida.simulate.operators import CHANCE, INITIAL, PROGRAMS
+from dida.simulate.operators import CHANCE, INITIAL, PROGRAMS, Done
 from dida.simulate.plan import NEVER, Plan
 from dida.simulate.process import Process
 from dida.simulate.scheduler import Scheduler
-from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Reply, Request, UpdateIf, Write
 from dida.wire.runs import DONE
@@ -50,22 +49,6 @@ LOSS = 0.5
 """Time after which the sender of a message that was lost gives up waiting, in seconds."""
 AGAIN = 0.1
 """Pause before a message is sent again, in seconds."""
-
-
-@define
-class Done:
-    """A call of an execution, with its result."""
-
-    number: int
-    verb: str
-    key: str
-    version: Version | None
-    value: str | None
-    """What it has read or found; None of an update."""
-    free: bool = False
-    """True if it may have been executed at any time: a read of a version that the run had seen before."""
-    asked: str = ""
-    """The new value, of an update."""
 
 
 def result_of(done: Done) -> str:

@@ -4,25 +4,41 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from dida import errors
 from dida.chains.journal import borne_out
-from dida.chains.messages import Ended, Failed
+from dida.chains.messages import Ended, Execute, Failed
 from dida.chains.reported import on_outcome, on_report
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.errors import DidaError, Unreachable
+from dida.simulate.network import Cluster
+from dida.simulate.operators import Done
 from dida.simulate.process import Process
 from dida.wire import grammar
 from dida.wire.messages import Epoch, Error, Fence, Fenced, Ok, Reply, Request
 from dida.wire.runs import GOING_ON
 
-if TYPE_CHECKING:
-    from dida.simulate.runs import Done, SimulatedRuns
-
 RUN_DEADLINE = 60.0
+
+
+class World(Protocol):
+    """What a scheduler uses of `dida.simulate.runs`."""
+
+    cluster: Cluster
+    workers: dict[str, Process]
+    cut: set[tuple[str, str]]
+
+    def ask(self, source: Process, target: Process, arrive: Callable[[], Reply], then: Callable[..., None]) -> None: ...
+    def storage(
+        self, shard: int, request: Callable[[], Request], then: Callable[..., None], codes: tuple[str, ...]
+    ) -> None: ...
+    def fence(self, request: Fence, then: Callable[..., None], ask: Callable[..., None]) -> None: ...
+    def receive(self, worker: Process, request: Execute) -> Reply: ...
+    def adopt(self, worker: Process, url: str) -> None: ...
+    def take(self, run: RunRecord | None, log: list[Done]) -> None: ...
 
 
 class Scheduler(Process):
@@ -31,7 +47,7 @@ class Scheduler(Process):
     final: tuple[str, ...] = (errors.SUPERSEDED, errors.SESSION_EXPIRED)
     """The storage's errors after which a request is not sent again."""
 
-    def __init__(self, name: str, world: SimulatedRuns) -> None:
+    def __init__(self, name: str, world: World) -> None:
         super().__init__(name)
         self.url = f"{name}:1"
         self.world = world
@@ -42,6 +58,11 @@ class Scheduler(Process):
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
+
+    @property
+    def certain(self) -> bool:
+        """False while another scheduler may have taken over its runs."""
+        return True
 
     def now(self) -> float:
         return self.world.cluster.now
@@ -66,7 +87,7 @@ class Scheduler(Process):
         for run in table.lost(self.lost_at, places, now):
             self.take(table.on_lost(run, places, now), [])
         table.doubtful(self.lost_at, now)
-        for run in table.unsent:
+        for run in table.unsent if self.certain else ():
             self.dispatch(run)
 
     def lacks(self, run: str) -> bool:
@@ -134,6 +155,8 @@ class Scheduler(Process):
             if isinstance(found, Error):
                 if found.code == errors.SUPERSEDED:
                     table.on_superseded(run.id, grammar.epoch_in(found.object), self.now())
+                elif found.code != errors.SESSION_EXPIRED and run.id in table and table[run.id] is run:
+                    self._outcome(request, log)  # a scheduler keeps trying until the run's deadline
                 return
             good = borne_out(request.mark, found)
             table.on_sealed(run, epoch, self.now(), good)

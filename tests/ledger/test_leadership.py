@@ -3,12 +3,12 @@
 from itertools import count
 
 import pytest
-from dida.ledger import leadership, table
-from dida.ledger.effects import Surroundings
-from dida.ledger.leadership import LEADER, POLL, STAGED, TAKEOVER, Leadership, Sleep
 
 from dida import errors
 from dida.errors import DidaError
+from dida.ledger import leadership, table
+from dida.ledger.effects import Surroundings
+from dida.ledger.leadership import LEADER, POLL, STAGED, TAKEOVER, Leadership, Sleep
 from dida.versions import Version
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Request
 from dida.wire.runs import Run

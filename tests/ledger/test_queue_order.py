@@ -5,9 +5,9 @@ from itertools import pairwise
 from random import Random
 
 import pytest
-from dida.wire.durable import ChangeQueue
 
 from dida.errors import BadRequest, Unavailable
+from dida.wire.durable import ChangeQueue
 from dida.wire.runs import Cancel
 from tests.support.ledgers import StoredLedger
 

@@ -4,10 +4,10 @@ from datetime import datetime
 from random import Random
 
 import pytest
-from dida.ledger import calendar
-from dida.wire.durable import ChangeSchedule
 
 from dida.errors import BadRequest
+from dida.ledger import calendar
+from dida.wire.durable import ChangeSchedule
 from tests.support.ledgers import StoredLedger
 
 START = 1_800_000_000

@@ -3,12 +3,12 @@
 from random import Random
 
 import pytest
+
+from dida.errors import DidaError
 from dida.ledger import retention, table
 from dida.ledger.effects import Release
 from dida.ledger.rows import Failure, Key
 from dida.wire.durable import Retry
-
-from dida.errors import DidaError
 from tests.support.ledgers import StoredLedger, store
 
 

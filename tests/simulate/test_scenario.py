@@ -22,6 +22,8 @@ QUICK = (
     "PREPARE without the outcome before it",
     "nothing prepared is committed",
     "the fast path forgets the lease",
+    "ledger: dispatched before the commit",
+    "ledger: the loser of a race is not undone",
 )
 """Bugs that a few seeds find; `make bugs` takes all."""
 
@@ -48,6 +50,8 @@ def test_one_seed_one_trace() -> None:
 
     assert len({printed(3, "0"), printed(3, "1"), printed(3, "77")}) == 1
     assert printed(3, "0") != printed(4, "0")
+    durable = next(seed for seed in range(100) if plan_of(seed).durable)
+    assert printed(durable, "0") == printed(durable, "77")
 
 
 @pytest.mark.parametrize("name", QUICK)
@@ -80,6 +84,23 @@ def test_plain_requests_take_the_fast_path() -> None:
     none = Simulation(2, plan=plan_of(2, {"plain": "0"}))
     assert none.run() == []
     assert none.cluster.fast == 0
+
+
+def test_ordinary_seeds_run_the_ledger_through_failovers():
+    """A fair share of the seeds has durable runs, and they meet takeovers, failures and compensations."""
+    seeds = [seed for seed in range(100) if plan_of(seed).durable]
+    assert len(seeds) >= 15
+    failovers = failures = compensations = 0
+    for seed in seeds:
+        simulation = Simulation(seed)
+        assert simulation.run() == []
+        audit = simulation.runs.audit
+        failovers += audit.failovers
+        failures += len(audit.failed)
+        compensations += sum(job.undoing for job in audit.jobs.values())
+        if failovers and failures and compensations:
+            return
+    pytest.fail(f"{failovers} failovers, {failures} failures, {compensations} compensations")
 
 
 def test_options_of_the_command(capsys: pytest.CaptureFixture[str]) -> None:
