@@ -27,7 +27,7 @@ from tools.transaction_bugs import BANK
 FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
 """Schedulers and workers fail, and the storage hardly ever."""
 CROWDED = FAILOVERS | {"durable": "60"}
-LAGGING = FAILOVERS | {"replicas": "5", "gossip_delay": "1"}
+LAGGING = FAILOVERS | {"replicas": "5", "gossip_delay": "0.3"}
 
 
 def _unchecked(commit: Any, state: Leadership, writes: Any, **changes: Any) -> Any:
