@@ -17,7 +17,7 @@ SIGNALS = "abc"
 
 
 async def _book(flow: Flow, operator: str) -> str:
-    tag = flow.uuid().hex[:8]
+    tag = f"tag-{flow.uuid().hex[:8]}"
     await flow.options(undo="acts").call(operator, tag)
     return tag
 
