@@ -249,7 +249,7 @@ def status_lines(
         start_cut = cut(start, max(1, width - 2))
         lines.append("  " + palette(_tone(node), start_cut.rstrip()) + " " * _trailing(start_cut, beside) + beside)
         lines += [" " * (indent if room >= NARROW else 6) + line for line in said]
-    return lines + [palette(BAD, "  " + line) for line in _presumed_dead(nodes)]
+    return lines + [palette(BAD, "  " + line) for line in (_presumed_dead(nodes) + _scheduler_notes(nodes))]
 
 
 def _trailing(text: str, beside: str) -> int:
@@ -309,6 +309,12 @@ def _did(name: str, value: object) -> str:
     if value is True:
         return words
     return f"{_brief(value)} {words}" if isinstance(value, int) else f"{words} {_brief(value)}"
+
+
+def _scheduler_notes(nodes: Sequence[NodeState]) -> list[str]:
+    """Return the schedulers' current problems. The notes of storage nodes are a log of past events."""
+    schedulers = (node for node in nodes if node.role == "scheduler")
+    return [printable(f"{node.id}: {note}") for node in schedulers for note in node.members.get("notes", ())]
 
 
 def _presumed_dead(nodes: Sequence[NodeState]) -> list[str]:
