@@ -365,6 +365,7 @@ class Conversation:
         ends = self._now() + (FOREVER if timeout is None else timeout)
         pauses = self._backoff(ends)
         dropped, tries = False, 0
+        patience = self._now() + self.deadline if timeout == 0 else ends
         while run.outcome is None:
             left = max(0.0, ends - self._now())
             look = LOOK if len(self.nodes.schedulers) < 2 and run.request else STANDBY_LOOK
@@ -386,6 +387,9 @@ class Conversation:
                 elif self._now() >= ends:
                     if "state" not in problem.object:
                         if (tries := tries + 1) < len(self.nodes.schedulers):
+                            continue
+                        if problem.from_code and self._now() < patience:  # an election is under way
+                            yield Pause(AGAIN)
                             continue
                         raise Unavailable(f"no reply from the scheduler about run {run.id}: try again later") from None
                     text = f"run {run.id} has not ended after {timeout:g} s: ask for it again, or cancel it"
