@@ -27,6 +27,8 @@ T = TypeVar("T")
 
 PROBE = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
+PATIENCE = 3.0
+"""Seconds after the scheduler's start for which plain runs wait for that."""
 RESTART = 1.0
 """Seconds before the next try after the storage has refused the ledger."""
 NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
@@ -53,6 +55,8 @@ class Election:
         self.on_commit: list[Callable[[list[object]], None]] = []
         self.on_tick: list[Callable[[], object]] = []
         """Called when the ledger may have fired timers or started runs."""
+        self.was_deployed: Callable[[], bool] = lambda: False
+        self._began = around.now()
         self._me = me
         self._reactor = reactor
         self._eager = eager
@@ -107,8 +111,13 @@ class Election:
 
     @property
     def unsure(self) -> bool:
-        """True until the storage has said whether there is a ledger, and so whether there may be a deployment."""
-        return self._exists is None and self.state.leader is None and not self.storage.replicas.unknown
+        """True until the storage has said whether there is a ledger, and so whether there may be a deployment.
+
+        Unless something hints at one, that lasts only briefly: plain runs work without the storage.
+        """
+        if self._exists is not None or self.state.leader is not None or self.storage.replicas.unknown:
+            return False
+        return self.around.now() < self._began + PATIENCE or self.was_deployed()
 
     def check_code(self) -> None:
         """Raise NotLeading unless the catalog has the current deployment. Only another leader could change that."""

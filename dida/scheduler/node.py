@@ -131,6 +131,7 @@ class SchedulerNode(ClientVerbs):
         self._journals = Journals(self.storage_client)
         around = Surroundings(self._now, time_of_day, self._room, runs.catalog, max_backlog, 10 * runs.keep)
         self.election = Election(reactor, me, self.storage_client, around, failover)
+        self.election.was_deployed = lambda: any(run.code for run in runs.newest_first())
         self.durable = Durable(
             reactor,
             self.election,

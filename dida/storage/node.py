@@ -345,9 +345,9 @@ class StorageNode(NodeCommands):
         """Reply with the membership mode once the data is loaded, and with all schedulers if there is a ledger."""
         now, replica = self._reactor.seconds(), self.replica
         self._schedulers.note(request.where, now)
-        if replica.context.view is None:
-            return Ok()
         ledger = {"ledger": list(map(str, self._schedulers.living(now)))} if replica.state.store.ledger_rows else {}
+        if replica.context.view is None:
+            return Ok((), ledger)
         return Ok((), {"membership": "majority" if replica.config.majority else "available", **ledger})
 
     def cmd_system(self, request: System) -> LineAnswer:

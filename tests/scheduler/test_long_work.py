@@ -5,10 +5,12 @@ from pathlib import Path
 import pytest
 import pytest_twisted
 
+from dida.addresses import StorageAddress
 from dida.chains.runs import MAX_ATTEMPTS, Runs
 from dida.chains.scheduling import LeastActive
+from dida.scheduler import election
 from dida.scheduler.keeping import open_folder
-from tests.support.fakes import the_reactor, until
+from tests.support.fakes import refused, the_reactor, until
 
 reactor = the_reactor()
 OPERATOR = """
@@ -122,3 +124,11 @@ async def test_an_orderly_restart_resumes_at_the_unfinished_step(system, tmp_pat
     await system.nodes.pop().stop()
     assert result.words == ("done", "+++")
     assert len(charges()) == 2
+
+
+@pytest_twisted.ensureDeferred
+async def test_plain_runs_work_while_the_storage_has_never_replied(system, monkeypatch):
+    monkeypatch.setattr(election, "PATIENCE", 0.1)
+    define(system, "Job", "pass")
+    system.start(1, storage=[StorageAddress(1, "s1", refused())])
+    assert (await system.run("0 Job")).words[0] == "done"

@@ -207,8 +207,6 @@ async def test_a_worker_without_the_engine(stage: Stage) -> None:
         "threads": 4,
         "deployable": True,
         "operators": {"Other": "other.py"},
-        "threads": 4,
-        "deployable": True,
         "unable": dict.fromkeys(("Op", "Below"), "it needs the engine dask: start a worker with --engine dask=ADDRESS"),
     }
 
