@@ -28,6 +28,7 @@ TIME_OF_DAY = {
     "dida.scheduler.node",
     "dida.scheduler.admission",
     "dida.services.storage",
+    "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.worker.server.driver",
 }
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins
@@ -194,8 +195,8 @@ def test_the_plugins_folder_is_no_package_of_ours(folder: str) -> None:
 
 NODES = {
     "storage": {"pcs", "protocols", "replication", "services", "storage", "wire"},
-    "worker": {"chains", "client", "functions", "pcs", "protocols", "services", "wire", "worker"},
-    "scheduler": {"chains", "client", "functions", "pcs", "protocols", "scheduler", "services", "wire"},
+    "worker": {"chains", "client", "flows", "functions", "pcs", "protocols", "services", "wire", "worker"},
+    "scheduler": {"chains", "client", "functions", "ledger", "pcs", "protocols", "scheduler", "services", "wire"},
     "pcs": {"chains", "pcs", "protocols", "services", "wire"},
 }
 """Node to the packages of `dida` that it loads. (The module of the options of all nodes is in `pcs`.)"""
