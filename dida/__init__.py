@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from dida.flows.errors import Cancelled, StepFailed
     from dida.functions.context import AsyncContext, Context
     from dida.functions.definition import Stop, operator
+    from dida.functions.needs import Needs
     from dida.functions.resources import resource
     from dida.functions.state import AsyncState, State
     from dida.functions.storage import AsyncStorage, Storage
@@ -46,6 +47,7 @@ __all__ = [
     "Error",
     "Flow",
     "InvalidValue",
+    "Needs",
     "NonRetryable",
     "Outcome",
     "Page",
@@ -76,6 +78,7 @@ _EXPORTS = {
     "errors": ("DidaError", "Error", "InvalidValue", "NonRetryable"),
     "functions.context": ("AsyncContext", "Context"),
     "functions.definition": ("Stop", "operator"),
+    "functions.needs": ("Needs",),
     "flows.api": ("Flow",),
     "flows.definition": ("flow",),
     "flows.errors": ("Cancelled", "StepFailed"),

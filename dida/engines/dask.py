@@ -5,12 +5,27 @@ With `tls://` the certificates are those of Dask's own configuration (`distribut
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from dida.engines.engine import CONNECT, MAX_LOOKED, EngineAway, EngineRefused, Execute, Look, OnOver, in_one_line
+from dida.engines.engine import (
+    CONNECT,
+    MAX_LOOKED,
+    EngineAway,
+    EngineRefused,
+    Execute,
+    Look,
+    OnOver,
+    Survey,
+    in_one_line,
+)
+from dida.functions.needs import Amounts, canonical, fits
+
+VERSIONS_TIMEOUT = 2.0
+"""Seconds for all Dask workers to report their versions."""
 
 
 class Dask:
@@ -24,6 +39,10 @@ class Dask:
         """The thread of all clients that there will be."""
         self._client: Any = None
         self._futures: dict[str, Any] = {}
+        self._workers: dict[str, Any] = {}
+        self._pinned: dict[str, list[str]] = {}
+        """The addresses of the workers that are large enough, for tasks whose needs cannot be reserved."""
+        self._mismatch = ""
 
     def connect(self, look: str) -> None:
         """Connect to the scheduler, and look at its workers: those that are busy or silent don't count."""
@@ -38,20 +57,65 @@ class Dask:
             self._client = Client(
                 self._address, timeout=CONNECT, set_as_default=False, name="dida", loop=self._loop.loop
             )
-            workers = list(self._client.scheduler_info(n_workers=-1)["workers"])[:MAX_LOOKED]
+            self.survey()
+            workers = list(self._workers)[:MAX_LOOKED]
             found = {w: self._client.submit(self._look, look, workers=[w], pure=False, retries=0) for w in workers}
             with suppress(TimeoutError):
                 deque(as_completed(list(found.values()), loop=self._client.loop, timeout=CONNECT), maxlen=0)
             problems = {worker: _problem(worker, future) for worker, future in found.items() if future.done()}
         except (OSError, ValueError, RuntimeError) as problem:
             raise EngineAway(in_one_line(problem)) from None
+        if self._mismatch and _incompatible(found, self._workers):
+            raise EngineRefused(f"{self._mismatch}: install the same")
         if problems and all(problems.values()):
             raise EngineRefused(next(iter(problems.values())))
 
-    def submit(self, key: str, task: str, on_over: OnOver) -> None:
-        """Submit the task; Dask does not retry it, and treats no two tasks as equal."""
+    def survey(self) -> Survey:
+        """Return the workers' capacities. A task that is pinned to workers that have all left is given back."""
         try:
-            future = self._client.submit(self._execute, task, key=key, pure=False, retries=0)
+            workers = self._ask("identity", CONNECT)["workers"]  # `scheduler_info` would hide a dead scheduler
+            if not workers or workers.keys() != self._workers.keys():
+                self._mismatch = self._compare_versions()
+            self._workers = workers
+            for key in [key for key, pinned in self._pinned.items() if workers.keys().isdisjoint(pinned)]:
+                self.abandon(key, begun=False)
+        except Exception as problem:  # noqa: BLE001 - as in `submit`
+            raise EngineAway(f"no reply from {self._address} ({in_one_line(problem)})") from None
+        return Survey(list(map(_capacity, workers.values())), self._mismatch)
+
+    def _ask(self, operation: str, timeout: float, **arguments: Any) -> Any:
+        if self._client.status != "running":
+            raise ConnectionError("the connection is lost")
+        return self._client.sync(getattr(self._client.scheduler, operation), callback_timeout=timeout, **arguments)
+
+    def _compare_versions(self) -> str:
+        from distributed.versions import get_versions
+
+        mine, found = _versions(get_versions()), {"scheduler": self._ask("versions", CONNECT)}
+        with suppress(TimeoutError):
+            replies = self._ask("broadcast", VERSIONS_TIMEOUT, msg={"op": "versions"}, on_error="ignore")
+            found |= {f"worker {address}": reply for address, reply in replies.items()}
+        others = (f"{who} has {_versions(reply)}" for who, reply in found.items() if _versions(reply) != mine)
+        return next((f"the Dask {other}, this worker has {mine}" for other in others), "")
+
+    def _restrictions(self, key: str, needs: Amounts) -> dict[str, Any]:
+        """Dask reserves only the resources that workers declare. For other cores and memory, choose large workers."""
+        able = {address: each["resources"] for address, each in self._workers.items() if fits(needs, _capacity(each))}
+        declared = (
+            {name: needs[canonical(name)] for name in each if canonical(name) in needs} for each in able.values()
+        )
+        reserved: Amounts = max(declared, key=len, default={})
+        if len(reserved) < len(needs):
+            self._pinned[key] = [address for address, each in able.items() if fits(reserved, each)]
+        return {"resources": reserved or None, "workers": self._pinned.get(key)}
+
+    def submit(self, key: str, task: str, on_over: OnOver, needs: Amounts) -> None:
+        """Submit the task; Dask does not retry it, and treats no two tasks as equal."""
+        restrictions = self._restrictions(key, needs) if needs else {}
+        if restrictions.get("workers") == []:
+            raise EngineAway("the workers that fit have just left")
+        try:
+            future = self._client.submit(self._execute, task, key=key, pure=False, retries=0, **restrictions)
             self._futures[key] = future
             future.add_done_callback(partial(_over, key, on_over))
         except Exception as problem:  # noqa: BLE001 - of a client that has closed itself; its classes differ by version
@@ -60,6 +124,7 @@ class Dask:
     def abandon(self, key: str, begun: bool) -> None:
         """Cancel the task's future, which releases it at once."""
         future = self._futures.pop(key, None)
+        self._pinned.pop(key, None)
         if future is not None and self._client.status == "running":
             future.cancel()
 
@@ -67,8 +132,27 @@ class Dask:
         """Close the client."""
         client, self._client = self._client, None
         self._futures.clear()
+        self._pinned, self._workers = {}, {}
         if client is not None:
             client.close(timeout=1)
+
+
+def _capacity(worker: dict[str, Any]) -> Amounts:
+    declared = {canonical(name): amount for name, amount in worker["resources"].items()}
+    return {"cores": worker["nthreads"], "memory": worker["memory_limit"] or math.inf} | declared
+
+
+def _versions(reply: dict[str, Any]) -> str:
+    packages = reply["packages"]
+    return f"Python {'.'.join(packages['python'].split('.')[:2])} and distributed {packages['distributed']}"
+
+
+def _incompatible(probes: dict[str, Any], workers: dict[str, Any]) -> bool:
+    """Return True if no probe has run, and not for lack of a thread. Many differing versions do work together."""
+    return all(probe.status != "finished" for probe in probes.values()) and any(
+        probe.done() or not workers[address]["metrics"].get("task_counts", {}).get("executing")
+        for address, probe in probes.items()
+    )
 
 
 def _problem(worker: str, future: Any) -> str:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
+
+from dida.functions.needs import Amounts
 
 CONNECT = 5.0
 """Time-out for a connection to an engine, in seconds."""
@@ -27,6 +29,13 @@ class EngineRefused(Exception):
     """The engine's processes can't execute the tasks."""
 
 
+class Survey(NamedTuple):
+    """The capacity of each of a cluster's workers, and how its versions differ from the client's, if they do."""
+
+    capacities: Sequence[Amounts] = ()
+    mismatch: str = ""
+
+
 class Engine(Protocol):
     """One engine. Its methods may block, and are called in one thread."""
 
@@ -36,7 +45,10 @@ class Engine(Protocol):
         Raises EngineAway, and EngineRefused if none of those that reply can.
         """
 
-    def submit(self, key: str, task: str, on_over: OnOver) -> None:
+    def survey(self) -> Survey:
+        """Ask the cluster for its workers. Raises EngineAway."""
+
+    def submit(self, key: str, task: str, on_over: OnOver, needs: Amounts) -> None:
         """Let one process of the engine execute the task, once. Raises EngineAway."""
 
     def abandon(self, key: str, begun: bool) -> None:

@@ -1,6 +1,6 @@
 """Ray as an engine: `ray=ray://HOST:10001`, the address of its client server.
 
-A process has one connection to Ray. `ray://` is not encrypted, so a worker with TLS does not use it.
+A process has one connection to Ray. It is encrypted if Ray's own `RAY_USE_TLS` is set.
 """
 
 from __future__ import annotations
@@ -11,7 +11,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from dida.engines.engine import CONNECT, EngineAway, EngineRefused, Execute, Look, OnOver, in_one_line
+from dida.engines.engine import CONNECT, EngineAway, EngineRefused, Execute, Look, OnOver, Survey, in_one_line
+from dida.functions.needs import Amounts, canonical
+
+_OPTIONS = {"cores": "num_cpus", "gpus": "num_gpus", "memory": "memory"}
 
 
 class Ray:
@@ -44,10 +47,27 @@ class Ray:
         if problem:
             raise EngineRefused(f"a process of Ray {problem}")
 
-    def submit(self, key: str, task: str, on_over: OnOver) -> None:
-        """Submit the task; Ray does not retry it."""
+    def survey(self) -> Survey:
+        """Return the resources of the living nodes."""
+        import ray
+
         try:
-            result = self._remote.options(name=key).remote(task)
+            nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
+        except Exception as problem:  # noqa: BLE001 - as in `submit`
+            raise EngineAway(f"no reply from {self._address} ({type(problem).__name__})") from None
+        return Survey([{canonical(name): amount for name, amount in node.items()} for node in nodes])
+
+    def submit(self, key: str, task: str, on_over: OnOver, needs: Amounts) -> None:
+        """Submit the task; Ray does not retry it."""
+        options = {_OPTIONS[name]: amount for name, amount in needs.items() if name in _OPTIONS}
+        named = {name: amount for name, amount in needs.items() if name not in _OPTIONS}
+        try:
+            remote = self._remote.options(name=key, resources=named, **options)
+        except ValueError as problem:
+            on_over(key, in_one_line(problem))
+            return
+        try:
+            result = remote.remote(task)
             self._results[key] = result
             result.future().add_done_callback(partial(_over, key, on_over))
         except Exception as problem:  # noqa: BLE001 - of a client that has lost its cluster; its classes are many

@@ -12,6 +12,7 @@ from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.context import AsyncContext, Context
 from dida.functions.encoding import Codec, codec, encode, to_json
 from dida.functions.link import StepLink
+from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Signature
 from dida.functions.state import awaitable, finish
 from dida.functions.storage import Storage
@@ -41,6 +42,10 @@ class Options(TypedDict, total=False):
     isolation: Literal["thread", "process"]
     pass_env: Sequence[str]
     engine: Literal["dask", "ray"]
+    cores: float
+    memory: float | str
+    gpus: float
+    resources: Mapping[str, float]
     loop: Literal["asyncio", "twisted"]
 
 
@@ -58,7 +63,8 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
     :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
     :param isolation: ``"process"`` runs each attempt in its own process, which gets the secrets in ``pass_env``.
-    :param engine: ``"dask"`` or ``"ray"`` runs it on that cluster.
+    :param engine: ``"dask"`` or ``"ray"`` runs it on that cluster, on a worker that has the ``cores``, ``memory``,
+        ``gpus`` and ``resources`` asked for (see `Needs`).
     :param loop: ``"twisted"`` runs an ``async def`` on the reactor instead of asyncio.
     :raises TypeError: for an unknown option, or for anything but a function.
     """
@@ -87,6 +93,10 @@ class Definition:
             raise TypeError(f"retry_on of {self.name} must be an exception class or a tuple of them, not {given!r}")
         if not all(isinstance(self.options.get(name, 0), int | float) for name in ("backoff", "max_backoff")):
             raise TypeError(f"backoff and max_backoff of {self.name} must be numbers of seconds")
+        if asked := {name: self.options.pop(name) for name in (*STANDARD, "resources") if name in self.options}:
+            if not self.options.get("engine"):
+                raise TypeError(f'{self.name} asks for {min(asked)}, which needs engine="dask" or engine="ray"')
+            self.options["needs"] = Needs(**asked)
 
     @cached_property
     def signature(self) -> Signature:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
 from importlib import import_module
 from importlib.util import find_spec
@@ -36,8 +37,12 @@ def check(engines: Mapping[str, str], secured: bool) -> None:
         if find_spec(KINDS[name][0]) is None:
             advice = f"pip install '.[{name}]' in DIDA's source directory"
             raise UserError(f"--engine {name}={address}: its package is missing: {advice}")
-        if secured and not address.startswith("tls://"):
-            text = "with TLS its address must begin with tls://, or storage tickets would be sent in plain text"
+        if name == "ray":  # the same test as in Ray's client
+            encrypted, rule = os.environ.get("RAY_USE_TLS", "").lower() in ("1", "true"), "RAY_USE_TLS=1 must be set"
+        else:
+            encrypted, rule = address.startswith("tls://"), "its address must begin with tls://"
+        if secured and not encrypted:
+            text = f"with TLS {rule}, or storage tickets would be sent in plain text"
             raise UserError(f"--engine {name}={address}: {text}")
 
 

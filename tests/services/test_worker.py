@@ -112,3 +112,12 @@ def test_engines_that_can_not_be(monkeypatch: pytest.MonkeyPatch) -> None:
     engines.check({"dask": "tls://localhost:8786"}, secured=True)
     with pytest.raises(UserError, match="with TLS its address must begin with tls://"):
         engines.check(dask, secured=True)
+
+
+def test_ray_needs_its_own_tls(monkeypatch):
+    monkeypatch.setattr(engines, "find_spec", lambda package: package)
+    monkeypatch.setenv("RAY_USE_TLS", "yes")  # which Ray takes for no
+    with pytest.raises(UserError, match="RAY_USE_TLS=1 must be set"):
+        engines.check({"ray": "ray://localhost:10001"}, secured=True)
+    monkeypatch.setenv("RAY_USE_TLS", "True")
+    engines.check({"ray": "ray://localhost:10001"}, secured=True)

@@ -10,7 +10,7 @@ from threading import Thread
 
 import pytest
 
-from dida.engines.engine import EngineAway, OnOver
+from dida.engines.engine import EngineAway, OnOver, Survey
 from dida.worker.runtime.remote import look
 from tools.harness.engines import DaskCluster, RayCluster
 
@@ -34,7 +34,12 @@ class LocalEngine:
             raise EngineAway(self.away)
         assert look(look_at) == ""
 
-    def submit(self, key: str, task: str, on_over: OnOver) -> None:
+    def survey(self):
+        if self.away:
+            raise EngineAway(self.away)
+        return Survey([{"cores": 1}])
+
+    def submit(self, key: str, task: str, on_over: OnOver, needs) -> None:
         if self.away:
             raise EngineAway(self.away)
         self.on_over = on_over
@@ -68,11 +73,11 @@ CONNECTED = 120.0
 lets the client wait for half a minute."""
 
 
-def cluster_of(name: str, folder: Path) -> Cluster:
+def cluster_of(name: str, folder: Path, **options) -> Cluster:
     """Start a cluster; skip the test where its package is missing."""
     pytest.importorskip("distributed" if name == "dask" else name, reason=f"no {name} here: make engine ENGINE={name}")
     if name == "dask":
-        return DaskCluster(folder)
+        return DaskCluster(folder, **options)
     if [each for _, each in socket.if_nameindex()] != ["lo"]:
         pytest.skip("Ray listens at all addresses: make ray gives it a network with loopback alone")
-    return RayCluster(folder)
+    return RayCluster(folder, **options)

@@ -305,3 +305,9 @@ async def test_a_step_waits_while_the_engine_is_busy_with_others(stage, engine, 
     began = stage.workers["w1"].state.now()
     assert "did not start it in time" in (await stage.outcome(waiting)).reason
     assert stage.workers["w1"].state.now() - began >= 1.0
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_timeout_of_a_function_names_no_class(stage):
+    stage.put("import asyncio, dida\n@dida.operator(timeout=0.1)\nasync def Op(text): await asyncio.sleep(9)\n")
+    assert (await stage.reason()).endswith("the limit is its own timeout")

@@ -46,6 +46,10 @@ class DaskCluster:
     def _worker(self) -> subprocess.Popen[bytes]:
         return self._start("worker", self.address, "--no-nanny", "--nthreads", str(self._threads))
 
+    def add_worker(self, *options: str) -> None:
+        """Start one more worker, with these options of `dask worker`."""
+        self.workers.append(self._start("worker", self.address, "--no-nanny", *options))
+
     def replace_worker(self, number: int) -> None:
         """SIGKILL, and another one in its place."""
         _kill(self.workers[number])
@@ -73,7 +77,11 @@ class RayCluster:
 
     name = "ray"
 
-    def __init__(self, folder: Path, threads: int = 4) -> None:
+    def __init__(
+        self, folder: Path, threads: int = 4, options: str = "", more: Mapping[str, str] | None = None
+    ) -> None:
+        """`options` are for `ray start`; `more` are environment variables of the node and its clients."""
+        self._options = options
         self._folder = folder
         self._threads = threads
         self._port, client = free_port(), free_port()
@@ -81,7 +89,11 @@ class RayCluster:
         self.address = f"ray://127.0.0.1:{client}"
         token = folder / "ray-token"
         token.write_text(secrets.token_hex(32))
-        self.variables: Mapping[str, str] = {"RAY_AUTH_TOKEN_PATH": str(token), "RAY_USAGE_STATS_ENABLED": "0"}
+        self.variables: Mapping[str, str] = {
+            "RAY_AUTH_TOKEN_PATH": str(token),
+            "RAY_USAGE_STATS_ENABLED": "0",
+            **(more or {}),
+        }
         self._node = self._start()
 
     def _start(self) -> subprocess.Popen[bytes]:
@@ -90,7 +102,7 @@ class RayCluster:
         options += f" --num-cpus={self._threads} --include-dashboard=false --object-store-memory=100000000"
         with output.open("wb") as file:
             node = subprocess.Popen(
-                [sys.executable, "-m", "ray.scripts.scripts", "start", *options.split()],
+                [sys.executable, "-m", "ray.scripts.scripts", "start", *options.split(), *self._options.split()],
                 cwd=self._folder,
                 env=environment(self.variables),
                 stdout=file,

@@ -25,8 +25,9 @@ from dida.addresses import NodeAddress
 from dida.chains.messages import Execute, StepCall
 from dida.chains.worker.budget import Budget
 from dida.client.verbs import CALLS
-from dida.engines.engine import Engine, EngineAway, EngineRefused
+from dida.engines.engine import Engine, EngineAway, EngineRefused, Survey
 from dida.errors import BAD_REQUEST, UNAVAILABLE
+from dida.functions.needs import Amounts, fits, shortfall
 from dida.protocols import tls
 from dida.protocols.lines import LineServer, ok
 from dida.wire.messages import Error, Reply
@@ -40,6 +41,8 @@ AGAIN = 1.0
 """Pause before another attempt to reach an engine, in seconds."""
 REFUSED_FOR = 10.0
 """The same when its processes can't execute steps: somebody must mend that."""
+SURVEY_INTERVAL = 2.0
+"""Seconds between two checks that a connected cluster is alive, and which workers it has."""
 PATIENCE = 60.0
 """Time after which a call of an engine's client counts as failed, in seconds."""
 
@@ -55,9 +58,12 @@ class _Step:
     printed: Printed
     limit: float
     budget: Budget
+    needs: Amounts
     outcome: Deferred[Any] = field(factory=Deferred)
     timer: IDelayedCall | None = None
     begun: bool = False
+    held: bool = False
+    """True while it is not submitted, for example because no known worker of the cluster fits its needs."""
     calls: int = 0
 
     def end(self, outcome: Any) -> None:
@@ -106,6 +112,7 @@ class EngineSteps:
     async def execute(
         self,
         engine: str,
+        needs: Amounts,
         request: Execute,
         task: Mapping[str, Any],
         files: Mapping[str, bytes],
@@ -122,7 +129,7 @@ class EngineSteps:
         link = self._links[engine]
         ticket, at = token_urlsafe(32), request.assignment
         key = f"{at.operator}-{request.meta.run}-{at.position}-{at.attempt}-{token_hex(4)}"
-        step = _Step(link, storage, printed, limit, budget)
+        step = _Step(link, storage, printed, limit, budget, needs)
         budget.set_queued(True, self._reactor.seconds())
         step.timer = self._reactor.callLater(limit, self._late, step)
         self._steps[ticket] = step
@@ -212,6 +219,7 @@ class EngineLink:
         self._threads = Threads(reactor, 1)
         self._tasks: dict[str, tuple[Task, _Step]] = {}
         self._look = ""
+        self._capacities: Sequence[Amounts] = ()
         self._calls: set[Deferred[Any]] = set()
         """Calls of its client that have not returned."""
         self._pause: IDelayedCall | None = None
@@ -242,12 +250,19 @@ class EngineLink:
         self._stopped = True
         for call in list(self._calls):
             call.cancel()
-        if self._pause is not None and self._pause.active():
-            self._pause.cancel()
+        self._cancel_pause()
         self._threads.stop()
         Thread(target=self._engine.close, daemon=True).start()
 
-    def _do(self, call: Callable[[], None]) -> Deferred[Any]:
+    def _cancel_pause(self) -> None:
+        if self._pause is not None and self._pause.active():
+            self._pause.cancel()
+
+    def _after(self, seconds: float, call: Callable[[], None]) -> None:
+        self._cancel_pause()
+        self._pause = self._reactor.callLater(seconds, call)
+
+    def _do(self, call: Callable[[], object]) -> Deferred[Any]:
         """Call the engine's client, in the thread for that."""
         result = self._threads.run(call, PATIENCE, PATIENCE)
         self._calls.add(result)
@@ -261,9 +276,43 @@ class EngineLink:
 
     def _send(self, key: str) -> None:
         if key in self._tasks and not (self._tasks[key][1].begun or self._stopped):
-            task, _ = self._tasks[key]
+            task, step = self._tasks[key]
+            step.held = not self._fits(step)
+            if step.held:
+                return
             over = partial(self._reactor.callFromThread, self._over)
-            self._do(lambda: self._engine.submit(key, msgspec.json.encode(task).decode(), over)).addErrback(self._away)
+            self._do(lambda: self._engine.submit(key, msgspec.json.encode(task).decode(), over, step.needs)).addErrback(
+                self._away
+            )
+
+    def _fits(self, step: _Step) -> bool:
+        return not step.needs or any(fits(step.needs, each) for each in self._capacities)
+
+    def _survey(self) -> None:
+        self._do(self._engine.survey).addCallbacks(self._surveyed, self._silent)
+
+    def _surveyed(self, survey: Survey) -> None:
+        if self._connecting:
+            return
+        self._after(SURVEY_INTERVAL, self._survey)
+        self._capacities = survey.capacities
+        caveat = survey.mismatch or ("" if survey.capacities else "the cluster has no workers")
+        self._note(f"connected, but {caveat}" if caveat else "connected", False)
+        for key, (_, step) in list(self._tasks.items()):
+            if self._capacities and not (step.begun or self._fits(step)):
+                lack = shortfall(step.needs, self._capacities)
+                step.end({"failed": f"was not executed: no {self.name} worker has {lack}: add one, or ask for less"})
+            elif step.held:
+                self._send(key)
+
+    def _silent(self, failure: Failure) -> None:
+        if self._connecting or self._stopped:
+            return
+        self._note(failure.getErrorMessage(), False)
+        if any(step.begun for _, step in self._tasks.values()):  # Ray ends the tasks of a client that disconnects
+            self._after(SURVEY_INTERVAL, self._survey)
+        else:
+            self._reconnect()
 
     def _away(self, failure: Failure) -> None:
         if failure.check(EngineAway):
@@ -287,22 +336,27 @@ class EngineLink:
         """Connect, and again after a while if that fails; then send all tasks that have not begun."""
         if not (self._connecting or self._stopped):
             self._connecting = True
+            self._cancel_pause()
             self._connect()
 
     def _connect(self) -> None:
-        self._do(lambda: self._engine.connect(self._look)).addCallbacks(self._connected, self._failed)
+        def connect() -> Survey:
+            self._engine.connect(self._look)
+            return self._engine.survey()
 
-    def _connected(self, done: None) -> None:
+        self._do(connect).addCallbacks(self._connected, self._failed)
+
+    def _connected(self, survey: Survey) -> None:
         self._connecting = False
-        self._note("connected", False)
-        for key in list(self._tasks):
-            self._send(key)
+        for _, step in self._tasks.values():
+            step.held = True
+        self._surveyed(survey)
 
     def _failed(self, failure: Failure) -> None:
         if failure.check(CancelledError):
             return
         self._note(" ".join(failure.getErrorMessage().split()), failure.check(EngineRefused) is not None)
-        self._pause = self._reactor.callLater(REFUSED_FOR if self._refused else AGAIN, self._connect)
+        self._after(REFUSED_FOR if self._refused else AGAIN, self._connect)
 
     def _note(self, state: str, refused: bool) -> None:
         if state != self.state:

@@ -33,6 +33,7 @@ from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.functions.definition import FunctionOperator, Stop, instantiate, is_final
 from dida.functions.link import StepLink
+from dida.functions.needs import Needs
 from dida.interfaces import ENGINES
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
 from dida.wire import grammar
@@ -101,6 +102,7 @@ class ExecutionPolicy:
     """The engine that executes it, in place of the worker."""
     pass_env: tuple[str, ...] = ()
     """The secret environment variables that its separate process gets."""
+    needs: Needs | None = None
 
     @property
     def declared(self) -> bool:
@@ -319,9 +321,7 @@ class Operators:
                 printed.leave(printing)
 
         if policy.engine:
-            work = Deferred.fromCoroutine(
-                self._on_engine(policy.engine, request, storage, limit, budget, printed, folder)
-            )
+            work = Deferred.fromCoroutine(self._on_engine(policy, request, storage, limit, budget, printed, folder))
         elif policy.isolation == "process":
             bounds = evolve(self._bounds, pass_env=policy.pass_env)
             work = Deferred.fromCoroutine(self._in_process(request, storage, limit, budget, printed, bounds, folder))
@@ -350,7 +350,7 @@ class Operators:
             raise _has_raised(described, is_final(kind, problem), hint)
         if isinstance(output, TimedOut):
             limit = limit if budget.exempt else min(limit, budget.granted)
-            late = StepFailed(self._lateness(output, policy.own_thread(asynchronous), policy, limit, left))
+            late = StepFailed(self._lateness(kind, output, policy.own_thread(asynchronous), policy, limit, left))
             late.final, late.error = is_final(kind, TimeoutError()), ("TimeoutError", str(late))
             raise late
         if storage.unanswered:
@@ -476,7 +476,7 @@ class Operators:
 
     async def _on_engine(
         self,
-        engine: str,
+        policy: ExecutionPolicy,
         request: Execute,
         storage: RunStorage,
         limit: float,
@@ -485,20 +485,26 @@ class Operators:
         folder: OperatorFolder,
     ) -> Any:
         """Let an engine execute the operator."""
-        if self.engines is None or engine not in self.engines.names:
-            raise EngineLacking(engine)
+        if self.engines is None or policy.engine not in self.engines.names:
+            raise EngineLacking(policy.engine)
         name = request.assignment.operator
         task = task_of(request, folder.module_of(name), storage.deadline)
         files = await self.loading.run(lambda: folder.sources(name), self.timeout, budget.granted)
         if isinstance(files, TimedOut):
             raise StepFailed("was not executed: reading its files takes too long")
-        outcome = await self.engines.execute(engine, request, task, files, storage, printed, limit, budget)
+        needs = policy.needs.amounts if policy.needs else {}
+        outcome = await self.engines.execute(
+            policy.engine, needs, request, task, files, storage, printed, limit, budget
+        )
         return outcome if isinstance(outcome, TimedOut) else _output_in(outcome)
 
-    def _lateness(self, late: TimedOut, thread: bool, policy: ExecutionPolicy, limit: float, left: float) -> str:
+    def _lateness(
+        self, kind: type[Any], late: TimedOut, thread: bool, policy: ExecutionPolicy, limit: float, left: float
+    ) -> str:
         if not late.begun:
             return f"found no free thread within {left:.1f} s ({self.threads.size} threads; raise --threads)"
-        own = "the limit is its class's timeout" if policy.own else "the limit is --operator-timeout"
+        whose = "its own" if issubclass(kind, FunctionOperator) else "its class's"
+        own = f"the limit is {whose} timeout" if policy.own else "the limit is --operator-timeout"
         why = own if limit == policy.timeout else "the run's deadline"
         rest = "" if not thread else "; its thread can't be stopped and keeps running"
         return f"did not return within {limit:.1f} s, {why}{rest}"
@@ -573,7 +579,13 @@ def policy_of(kind: type[Any], timeout: float) -> ExecutionPolicy:
     loop = loop if isinstance(loop, str) else ""
     engine = engine if isinstance(engine, str) else ""
     limit = float(own) if own is not None else timeout
-    return ExecutionPolicy(limit, own is not None, retries, float(backoff), loop, isolation, engine, tuple(pass_env))
+    needs = getattr(kind, "needs", None)
+    needs = needs if isinstance(needs, Needs) else None  # anything else is the class's own business
+    if needs and not engine:
+        raise StepFailed('has needs but no engine: give it engine = "dask" or "ray"')
+    return ExecutionPolicy(
+        limit, own is not None, retries, float(backoff), loop, isolation, engine, tuple(pass_env), needs
+    )
 
 
 def _no_engine(engine: object) -> str:
