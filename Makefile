@@ -22,7 +22,7 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-SCENARIOS := smoke torture partition hosts chains orders failover bank upgrade disks blackouts stops rolling clocks endurance soak runs
+SCENARIOS := smoke torture partition hosts chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
@@ -99,6 +99,8 @@ chaos:
 	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
 	$(say) "failover" "5,000 durable runs, queue limits and a schedule while schedulers and all nodes fail"
 	$(say) "bank" "transfer among 10 accounts while the coordinator, workers and all nodes are killed"
+	$(say) "flows" "run 500 checkouts while nodes are killed, and 1,000 parent flows on two threads"
+	$(say) "mixed" "mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)"
 	$(say) "upgrade" "upgrade the previous release node by node under load (needs the git history)"
 	$(say) "disks" "restart from disk, and run with corrupt, slow, full or missing disks"
 	$(say) "blackouts" "kill five storage nodes at once under load; BLACKOUTS=20"
@@ -175,7 +177,7 @@ engine: $(READY)
 ray:
 	@$(MAKE) engine ENGINE=ray
 	@unshare --map-root-user --net sh -c 'ip link set lo up && exec $(BIN)/pytest -k ray -m "long or not long" \
-	    tests/system/test_engines.py tests/contract/test_operators_storage.py'
+	    tests/system/test_engines.py tests/system/test_engine_needs.py tests/contract/test_operators_storage.py'
 
 ROUNDS ?= 50
 orders: $(READY)
@@ -186,6 +188,12 @@ failover: $(READY)
 
 bank: $(READY)
 	@$(BIN)/python -m tools.bank crashes
+
+flows: $(READY)
+	@$(BIN)/pytest -s -m long tests/system/test_flows.py
+
+mixed: $(READY)
+	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed
 
 upgrade: $(READY)
 	@$(BIN)/python -m tools.bank upgrade
