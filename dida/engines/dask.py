@@ -6,6 +6,7 @@ With `tls://` the certificates are those of Dask's own configuration (`distribut
 from __future__ import annotations
 
 import math
+from asyncio import wait_for
 from collections import deque
 from contextlib import suppress
 from functools import partial
@@ -54,16 +55,19 @@ class Dask:
             self._loop = LoopRunner()
             self._loop.start()
         try:
+            self._mismatch = self._loop.run_sync(self._compare_versions, callback_timeout=2 * CONNECT)
             self._client = Client(
                 self._address, timeout=CONNECT, set_as_default=False, name="dida", loop=self._loop.loop
             )
-            self.survey()
+            self._workers = self._current_workers()
             workers = list(self._workers)[:MAX_LOOKED]
             found = {w: self._client.submit(self._look, look, workers=[w], pure=False, retries=0) for w in workers}
             with suppress(TimeoutError):
                 deque(as_completed(list(found.values()), loop=self._client.loop, timeout=CONNECT), maxlen=0)
             problems = {worker: _problem(worker, future) for worker, future in found.items() if future.done()}
-        except (OSError, ValueError, RuntimeError) as problem:
+        except Exception as problem:  # noqa: BLE001 - a scheduler of another version may raise anything
+            if self._mismatch and not isinstance(problem, OSError):
+                raise EngineRefused(f"{self._mismatch}: install the same") from None
             raise EngineAway(in_one_line(problem)) from None
         if self._mismatch and _incompatible(found, self._workers):
             raise EngineRefused(f"{self._mismatch}: install the same")
@@ -73,28 +77,34 @@ class Dask:
     def survey(self) -> Survey:
         """Return the workers' capacities. A task that is pinned to workers that have all left is given back."""
         try:
-            workers = self._ask("identity", CONNECT)["workers"]  # `scheduler_info` would hide a dead scheduler
-            if not workers or workers.keys() != self._workers.keys():
-                self._mismatch = self._compare_versions()
-            self._workers = workers
+            workers = self._current_workers()
+            if workers.keys() != self._workers.keys():
+                self._mismatch = self._loop.run_sync(self._compare_versions, callback_timeout=2 * CONNECT)
+            first, self._workers = workers and not self._workers, workers
             for key in [key for key, pinned in self._pinned.items() if workers.keys().isdisjoint(pinned)]:
                 self.abandon(key, begun=False)
         except Exception as problem:  # noqa: BLE001 - as in `submit`
             raise EngineAway(f"no reply from {self._address} ({in_one_line(problem)})") from None
+        if first and self._mismatch:  # connect again, now that a probe can run
+            raise EngineAway(self._mismatch)
         return Survey(list(map(_capacity, workers.values())), self._mismatch)
 
-    def _ask(self, operation: str, timeout: float, **arguments: Any) -> Any:
+    def _current_workers(self) -> Any:
+        """`Client.scheduler_info` would hide a dead scheduler."""
         if self._client.status != "running":
             raise ConnectionError("the connection is lost")
-        return self._client.sync(getattr(self._client.scheduler, operation), callback_timeout=timeout, **arguments)
+        return self._client.sync(self._client.scheduler.identity, callback_timeout=CONNECT)["workers"]
 
-    def _compare_versions(self) -> str:
+    async def _compare_versions(self) -> str:
+        """It uses no `Client`, which may be unable to start when the versions differ."""
+        from distributed import Security, rpc
         from distributed.versions import get_versions
 
-        mine, found = _versions(get_versions()), {"scheduler": self._ask("versions", CONNECT)}
-        with suppress(TimeoutError):
-            replies = self._ask("broadcast", VERSIONS_TIMEOUT, msg={"op": "versions"}, on_error="ignore")
-            found |= {f"worker {address}": reply for address, reply in replies.items()}
+        async with rpc(self._address, timeout=CONNECT, connection_args=Security().get_connection_args("client")) as it:
+            mine, found = _versions(get_versions()), {"scheduler": await it.versions()}
+            with suppress(TimeoutError):
+                replies = await wait_for(it.broadcast(msg={"op": "versions"}, on_error="ignore"), VERSIONS_TIMEOUT)
+                found |= {f"worker {address}": reply for address, reply in replies.items()}
         others = (f"{who} has {_versions(reply)}" for who, reply in found.items() if _versions(reply) != mine)
         return next((f"the Dask {other}, this worker has {mine}" for other in others), "")
 
@@ -132,7 +142,7 @@ class Dask:
         """Close the client."""
         client, self._client = self._client, None
         self._futures.clear()
-        self._pinned, self._workers = {}, {}
+        self._pinned, self._workers, self._mismatch = {}, {}, ""
         if client is not None:
             client.close(timeout=1)
 

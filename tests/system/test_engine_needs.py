@@ -32,8 +32,8 @@ def exclusive(ctx: dida.Context) -> int:
 
 @dida.operator(engine="ENGINE", timeout=20, resources={"licence": 0.5})
 def meet(ctx: dida.Context, count: int) -> None:
-    ctx.state.update("met", int, lambda n: n + 1, default=0)
-    while ctx.state.get("met", int) < count:
+    os.makedirs(f"FOLDER/met/{ctx.run}")
+    while len(os.listdir("FOLDER/met")) < count:
         time.sleep(0.05)
 
 @dida.flow
@@ -67,7 +67,7 @@ def stack():
 def prepare(stack, folder, cluster):
     stack.callback(cluster.end)
     (folder / "operators").mkdir()
-    (folder / "operators/mine.py").write_text(OPERATORS.replace("ENGINE", cluster.name))
+    (folder / "operators/mine.py").write_text(OPERATORS.replace("ENGINE", cluster.name).replace("FOLDER", str(folder)))
     return {"DIDA_ENGINES": f"{cluster.name}={cluster.address}", **cluster.variables}
 
 
@@ -106,18 +106,19 @@ def test_dask(stack, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("works", [True, False])
-def test_another_version_of_dask(stack, tmp_path, works):
+@pytest.mark.parametrize("changed", ["", "identity", "update_graph"])
+def test_another_version_of_dask(stack, tmp_path, changed):
     (site := tmp_path / "site").mkdir()
-    patch = OTHER_VERSION
-    patch += "" if works else "distributed.Scheduler.update_graph = lambda self, other_arguments: None\n"
+    patch = OTHER_VERSION + (f"distributed.Scheduler.{changed} = lambda self, other_arguments: None" if changed else "")
     (site / "sitecustomize.py").write_text(patch)
     cluster = cluster_of(
         "dask", tmp_path, workers=1, before=["env", f"PYTHONPATH={site}:{environment()['PYTHONPATH']}"]
     )
     d = client_of(stack, tmp_path, cluster)
     until("it is named", lambda: "distributed 1.2, this worker has Python" in state(d), 30)
-    if works:
+    if changed == "update_graph":  # a probe needs a Dask worker
+        until("it is refused", lambda: "install the same" in state(d))
+    if not changed:
         assert d.call("Game") == "played"
     else:
         with pytest.raises(dida.RunFailed, match=r"distributed 1\.2, this worker has .*: install the same"):
@@ -126,10 +127,9 @@ def test_another_version_of_dask(stack, tmp_path, works):
 
 @pytest.mark.long
 def test_ray_with_tls(stack, tmp_path):
-    certificate, key = pytest.importorskip(
-        "ray._common.tls_utils", reason="no ray here: make ray"
-    ).generate_self_signed_tls_certs()
-    (pem := tmp_path / "ray.pem").write_text(certificate + key)
+    pem, names = tmp_path / "ray.pem", "subjectAltName=DNS:localhost,IP:127.0.0.1"
+    request = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ray -addext {names} -keyout -"
+    pem.write_bytes(subprocess.run(request.split(), check=True, capture_output=True).stdout)
     tls = {"RAY_USE_TLS": "1"} | {f"RAY_TLS_{name}": str(pem) for name in ("SERVER_CERT", "SERVER_KEY", "CA_CERT")}
     cluster = cluster_of("ray", tmp_path, options='--num-gpus=1 --resources={"licence":2}', more=tls)
     variables, port = environment(prepare(stack, tmp_path, cluster)), free_port()
@@ -142,6 +142,6 @@ def test_ray_with_tls(stack, tmp_path):
     stack.callback(command, "down")
     d = stack.enter_context(dida.connect(f"localhost:{port}", tls=str(tmp_path / ".dida/tls/me.pem")))
     until("it is reached", lambda: state(d) == "connected", CONNECTED)
-    assert ssl.get_server_certificate(("127.0.0.1", int(cluster.address.rpartition(":")[2]))) == certificate
+    assert ssl.get_server_certificate(("127.0.0.1", int(cluster.address.rpartition(":")[2]))) in pem.read_text()
     assert d.call("large")
     check_needs(d, cluster)

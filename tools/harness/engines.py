@@ -92,6 +92,7 @@ class RayCluster:
         self.variables: Mapping[str, str] = {
             "RAY_AUTH_TOKEN_PATH": str(token),
             "RAY_USAGE_STATS_ENABLED": "0",
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # use loopback, and look for no other address
             **(more or {}),
         }
         self._node = self._start()
@@ -100,6 +101,7 @@ class RayCluster:
         output = self._folder / "ray.output"
         options = f"--head --block --port={self._port} --ray-client-server-port={self._client} --disable-usage-stats"
         options += f" --num-cpus={self._threads} --include-dashboard=false --object-store-memory=100000000"
+        options += " --min-worker-port=10002 --max-worker-port=11999"  # below the ports of tests
         with output.open("wb") as file:
             node = subprocess.Popen(
                 [sys.executable, "-m", "ray.scripts.scripts", "start", *options.split(), *self._options.split()],
