@@ -7,6 +7,7 @@ one with the *lower* replica id is newer, so that all replicas agree.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 MAX_NUMBER = 2**53 - 1
 """Higher numbers are refused: not every JSON reader keeps them exact, and a version of 2^63 would win for ever."""
@@ -28,6 +29,7 @@ class Version:
         self._key = (number, -replica)
 
     @classmethod
+    @lru_cache(1024)
     def parse(cls, text: str) -> Version:
         """Return the version written as `4.1`; ValueError if it is malformed or out of range."""
         match = _FORM.fullmatch(text)

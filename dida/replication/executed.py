@@ -10,6 +10,7 @@ Source: the client table of Viewstamped Replication (Liskov and Cowling, 2012).
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from heapq import heappop, heappush
 from typing import Any
 
@@ -94,6 +95,7 @@ class _Session:
     """Number to the key and the journal of an update of a run."""
 
 
+@lru_cache(1024)  # an update's id is split about ten times on its way
 def split(id: str) -> tuple[str, int]:
     """Return session and number of an id; an id of another form is a session on its own, with one number."""
     session, colon, number = id.rpartition(":")

@@ -96,7 +96,10 @@ class ReplicaState:
     """True if a member has more than when the write concerns were checked last."""
     early: dict[str, None] = field(factory=dict)
     """Members that are to have the newest updates now: the end of a run waits until two nodes have what it wrote."""
-    _gossiping: set[str] = field(factory=set)
+    _gossiping: dict[str, Timestamp] = field(factory=dict)
+    """Members with gossip in flight, and how long the own streams were when it was sent."""
+    _old_commits: int = 0
+    """The own commits at the last tick. Newer ones need no gossip yet: the coordinator is announcing them."""
     _push_next: set[str] = field(factory=set)
     """Members that are to have the newest updates as soon as they have replied."""
     _due: dict[str, float] = field(factory=dict)
@@ -522,12 +525,15 @@ class ReplicaState:
     def tick(self, now: float) -> None:
         """Send what is due; truncate the log; expire sessions."""
         delay = self.context.config.gossip_delay
+        writes, commits = self.context.incarnation, self.context.commits
+        due = {writes: self.log.have.get(writes, 0), commits: self._old_commits}
+        self._old_commits = self.log.have.get(commits, 0)
         if self._hurried and self.held_by_all(self._hurried):
             self._hurried = {}
         for member in self.context.others():
             peer = member.component
             self._hurry(peer)
-            if not self._lacks(peer):
+            if covers(self.table[peer], due):
                 self._due.pop(peer, None)
             elif peer not in self._due:
                 self._due[peer] = now + delay
@@ -559,8 +565,8 @@ class ReplicaState:
         """Send gossip to `peer` now: the own streams, and what a reply waits for; one message at a time."""
         if peer in self._gossiping:
             return
-        self._gossiping.add(peer)
         own = {s: n for s, n in self.log.have.items() if incarnation_of(s) == self.context.incarnation}
+        self._gossiping[peer] = own
         member = self.context.member(peer)
         assert member is not None
         ranges = self.log.since(self.table[peer], merged(self._hurried, own))
@@ -600,7 +606,7 @@ class ReplicaState:
 
     def on_gossiped(self, peer: str, have: Timestamp | None, now: float) -> None:
         """Process the reply to gossip; None: it did not get through."""
-        self._gossiping.discard(peer)
+        sent = self._gossiping.pop(peer, {})
         if have is None or peer not in self.table:
             return
         before = self.table[peer]
@@ -609,7 +615,7 @@ class ReplicaState:
             self._due.pop(peer, None)
         elif peer in self._push_next:
             self.push(peer, hurry=True)
-        elif self.table[peer] is not before and now >= self._due.get(peer, now + 1):
+        elif self.table[peer] is not before and not covers(have, sent) and now >= self._due.get(peer, now + 1):
             self.push(peer)  # more than one message holds is due
         self._push_next.discard(peer)
         self._hurry(peer)
@@ -727,6 +733,7 @@ class ReplicaState:
         self.confirmed = True
         self._confirmed_lasting.clear()
         self._gossiping.clear()
+        self._old_commits = 0
         self._push_next.clear()
         self._due.clear()
         self._fetching.clear()

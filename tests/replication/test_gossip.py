@@ -719,3 +719,25 @@ def test_an_early_write_is_with_a_second_member_at_once() -> None:
     assert [hand.stored(number, key) for number in (second, *({2, 3, 4} - {second}))] == [["b", "a"], [], []]
     hand.ask(1, Write(key, "c"))
     assert hand.letters == []
+
+
+def test_writes_during_gossip_wait_for_the_next_tick():
+    """Under load a member gets one message per tick, not one per round trip."""
+    made = state(count=2)
+    made.execute(update(HERE, 1), 0.0)
+    made.tick(0.0)
+    made.execute(update(HERE, 2), 0.0)
+    made.on_gossiped(THERE, {HERE: 1}, 0.001)
+    assert len(sent(made)) == 1
+    made.tick(0.02)
+    assert len(sent(made)) == 1
+
+
+def test_a_commit_is_gossiped_only_if_its_announcement_is_late():
+    """Members have the record from PREPARE already."""
+    made = state(count=2)
+    made.execute(update(commit_stream(HERE), 1), 0.0)
+    made.tick(0.0)
+    assert not sent(made)
+    made.tick(0.02)
+    assert len(sent(made)) == 1
