@@ -87,6 +87,8 @@ class ClientOperation(ABC, Generic[_T]):
 
     changes = True
     """False if it may be repeated: then its outcome is never uncertain."""
+    coordinated = False
+    """True if any other member would forward it to the group's coordinator."""
 
     def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float) -> None:
         """`ends`: the deadline, on the clock of `now`."""
@@ -120,7 +122,7 @@ class ClientOperation(ABC, Generic[_T]):
                 return Pause(min(left, PAUSES[min(self._rounds, len(PAUSES)) - 1]))
             self._resting = False
             self._rounds += 1
-            self._plan = self.replicas.order(self.key, now)
+            self._plan = self.replicas.order(self.key, now, self.coordinated)
 
     def on_reply(self, member: StorageAddress, reply: Reply) -> Done[_T] | None:
         """Return the result, or None to go on with `next`. Raises the DidaError with which the operation ends."""
@@ -366,6 +368,7 @@ class SwapOperation(_Update["Version | None"]):
         super().__init__(replicas, seen, key, ends, ids)
         self.kind = kind
         self.rest = rest
+        self.coordinated = replicas.has_coordinator(key)
 
     def _patience(self, left: float) -> float:
         return max(3.0, left / 2)
@@ -386,6 +389,8 @@ class SwapOperation(_Update["Version | None"]):
 
 class CommitOperation(_Update[Committed]):
     """`commit`. One without writes only validates, so it has no id and is simply repeated."""
+
+    coordinated = True
 
     def __init__(
         self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, commit: Commit, ids: RequestIds | RunUpdate

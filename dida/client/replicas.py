@@ -26,6 +26,7 @@ class ReplicaDirectory:
         self.groups = Shards((), None)
         self.views: dict[int, str] = {}
         """Group to the name of its newest view."""
+        self._coordinated: set[int] = set()
         self._numbers: dict[int, int] = {}
         self._hearsay_number = 0
         self.dead: dict[str, None] = {}
@@ -75,6 +76,7 @@ class ReplicaDirectory:
         dead: Iterable[str],
         groups: Sequence[Sequence[int]] = (),
         elsewhere: Iterable[StorageAddress] = (),
+        coordinator: int | None = None,
     ) -> None:
         """Take over a view: `members` are alive, `dead` are dead; of the nodes `elsewhere` only the addresses are
         known."""
@@ -90,6 +92,8 @@ class ReplicaDirectory:
             self._hearsay_number = 0
         self.views[group] = view
         self._numbers[group] = number
+        if coordinator is not None:
+            self._coordinated.add(group)
         for id in dead:
             if id not in here:
                 self._bury(id)
@@ -131,9 +135,16 @@ class ReplicaDirectory:
         """Suspect this node no longer: it has replied."""
         self._suspected.pop(member.replica, None)
 
-    def order(self, key: str, now: float) -> list[StorageAddress]:
-        """Return the nodes in the order in which to ask for `key`: its owner first, suspected nodes last."""
-        order = [self._members[int(name)] for name in self._ring.order(key)]
+    def has_coordinator(self, key: str) -> bool:
+        """Return True if one member is known to coordinate all keys of this key's group."""
+        return bool(self._coordinated) and self.groups.of_key(key) in self._coordinated
+
+    def order(self, key: str, now: float, coordinated: bool = False) -> list[StorageAddress]:
+        """Return the nodes in the order in which to ask for `key`: its owner first, suspected nodes last.
+
+        If `coordinated`, the group's coordinator comes first, which has the lowest number.
+        """
+        order = list(self.living) if coordinated else [self._members[int(name)] for name in self._ring.order(key)]
         if len(self.groups) > 1:
             holder = self.groups.of_key(key)
             order.sort(key=lambda member: self.groups.of_replica(member.replica) != holder)

@@ -366,7 +366,11 @@ class StorageClient(AsyncListableStorage):
             members, elsewhere = map(_addresses, (view.members, view.elsewhere))
         except (DidaError, UserError):
             return False
-        self._changed(lambda: self.replicas.on_view(view.view, view.number, members, view.dead, view.groups, elsewhere))
+        self._changed(
+            lambda: self.replicas.on_view(
+                view.view, view.number, members, view.dead, view.groups, elsewhere, view.coordinator
+            )
+        )
         return True
 
 

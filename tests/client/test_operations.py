@@ -54,6 +54,24 @@ def test_the_ring_gives_the_order() -> None:
         assert [str(each.replica) for each in replicas.order(key, 0)] == list(Ring("1234").order(key))
 
 
+def test_swaps_go_to_the_coordinator_once_there_is_one():
+    """Until then they go to the key's home; a suspected coordinator is asked last."""
+    replicas = ReplicaDirectory(FOUR)
+
+    def asked():
+        swaps = (
+            SwapOperation(replicas, CausalContext(), str(key), 9, UpdateIf, ("a", "b"), ids=RequestIds("s"))
+            for key in range(50)
+        )
+        return {expect_try(swap).member.replica for swap in swaps}
+
+    assert asked() == {1, 2, 3, 4}
+    replicas.on_view("2@1:1", 2, FOUR, [], coordinator=1)
+    assert asked() == {1}
+    replicas.suspect(FOUR[0], 5)
+    assert asked() == {2}
+
+
 def test_the_group_that_holds_the_key_comes_first() -> None:
     """With partial replication a key is asked for at the members of its group, in the order of the ring."""
     replicas = ReplicaDirectory(FOUR[:2])
