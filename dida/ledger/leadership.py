@@ -31,6 +31,8 @@ TAKEOVER = 4.0
 HEARTBEAT = 1.0
 POLL = 0.2
 """Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
+LINGER = 0.003
+"""Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The limits of one commit."""
 ROWS_PER_SECOND = 10_000
@@ -170,6 +172,9 @@ class Leadership:
         while True:
             idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._around.now())
             if ledger.table.effects or self._around.now() >= self._confirmed + HEARTBEAT:
+                if ledger.jobs.runnable:
+                    yield Sleep(LINGER, light=True)
+                    ledger.tick()
                 writes, effects = ledger.table.flush()
                 yield from self._write(writes)
                 for effect in effects:
