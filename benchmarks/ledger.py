@@ -30,7 +30,6 @@ def _flow(name: str, calls: int) -> str:
 def durable_system() -> Iterator[Chains]:
     """A system whose scheduler leads the ledger and has run some flows."""
     with chains(3, storage_options=("--membership", "majority"), disks=True) as system:
-        one_by_one(system.port, JOB, 1)
         one_by_one(system.port, _flow("in_a_row", 3), 20, "ok done")
         yield system
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks import browser, compare, load, nodes, report, rows, scale, scripts
+from benchmarks import browser, compare, load, nodes, peers, report, rows, scale, scripts
 from benchmarks.evaluate import PARTS, where
 from benchmarks.load import Load, LoadFailed, pipelined
 from benchmarks.nodes import KEYS, bare, chains, populate, storage
@@ -221,3 +221,18 @@ def test_a_clone_without_an_environment_is_refused(tmp_path: Path, capsys: pytes
     with pytest.raises(SystemExit):
         compare.main(["--with", str(tmp_path)])
     assert f"missing environment in {tmp_path}: expected --with FOLDER" in capsys.readouterr().err
+
+
+@pytest.mark.system
+def test_a_missing_peer_is_left_out_with_the_reason(monkeypatch):
+    """Flows are still measured, beginning with one that has to wait for the first election."""
+
+    def missing(name):
+        raise peers.Missing(f"no {name}")
+
+    monkeypatch.setattr(peers, "_program", missing)
+    brief = rows.Bench(seconds=0.05, turns=1)
+    assert [(row.dida.value > 0, row.ratio, row.reached) for row in rows.GROUPS["flows"](brief)] == [
+        (True, None, None)
+    ] * 2
+    assert brief.notes == ["DBOS is left out: no initdb", "Temporal is left out: no temporal"]

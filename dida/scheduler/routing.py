@@ -92,7 +92,7 @@ class Router:
             if isinstance(request, Result):
                 request = replace(request, timeout=max(0.0, min(request.deadline, ends - self._now())))
             elif isinstance(request, Run):
-                request = replace(request, wait=0.0)
+                request = replace(request, wait=max(0.0, min(request.wait, ends - self._now())))
 
     async def _forward(self, request: Request, leader: str) -> Reply:
         to = Address.parse(leader)
