@@ -69,6 +69,7 @@ def one_turn(rows: Sequence[str], seconds: float) -> Iterator[tuple[str, dict[st
         else:
             replicas, operator, rate = CHAINS[row]
             with chains(replicas) as system:
+                time.sleep(0.3)  # older clones do not wait until every replica has the records
                 system.one_by_one(20, *[operator] * 3)
                 runs = int(rate * seconds)
                 yield row, measured(lambda: (runs, system.at_once(runs, [operator] * 3)))  # noqa: B023
@@ -79,8 +80,10 @@ def turn_of(clone: Path, python: str, rows: Sequence[str], seconds: float) -> di
     words = [python, "-P", __file__, "--one-turn", "--seconds", str(seconds)]
     words += ["--rows", *rows]
     done = subprocess.run(
-        words, cwd=clone, env=os.environ | {"PYTHONPATH": str(clone)}, check=True, capture_output=True, text=True
+        words, cwd=clone, env=os.environ | {"PYTHONPATH": str(clone)}, check=False, capture_output=True, text=True
     )
+    if done.returncode:
+        raise SystemExit(f"the measurement in {clone} failed:\n{done.stderr.strip()}")
     found: dict[str, dict[str, float]] = json.loads(done.stdout)
     return found
 
@@ -97,6 +100,7 @@ def main(words: Sequence[str]) -> int:
     options.add_argument("--one-turn", action="store_true", help="print one turn of the clone in $PWD as JSON")
     given = options.parse_args(words)
     if given.one_turn:
+        sys.path.insert(0, os.getcwd())
         print(json.dumps(dict(one_turn(given.rows, given.seconds))))
         return 0
     if given.other is not None:

@@ -242,6 +242,7 @@ def chains(
             for node in nodes.values():
                 node.wait_ready()
             populate(cluster.ports[1])
+            cluster.wait_equal(*cluster.ports)
             until("all workers can be reached", _reachable(scheduler, workers))
             assert scheduler.port is not None
             yield Chains(scheduler.port, nodes, start_scheduler)

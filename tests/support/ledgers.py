@@ -1,10 +1,9 @@
 """A ledger on clocks that the test moves, stored in a dict."""
 
+from dida.chains.records import Step
 from dida.ledger.effects import Launch, Surroundings
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import Table
-
-from dida.chains.records import Step
 from dida.wire.runs import Run
 
 
