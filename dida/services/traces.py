@@ -78,9 +78,11 @@ def _export(provider: Any, tracer: Any, run: RunRecord) -> None:
         if run.failed_at is not None and step is steps[-1]:
             clock = max(clock, end)
             span.set_status(StatusCode.ERROR, run.reason)
-            if run.error:
-                names = ("exception.type", "exception.message", "exception.stacktrace")
-                span.add_event("exception", dict(zip(names, (*run.error, run.traceback), strict=True)), _ns(clock))
+            if run.traceback:
+                about = {"exception.message": run.reason, "exception.stacktrace": run.traceback}
+                if run.error:  # only durable runs have it
+                    about["exception.type"], about["exception.message"] = run.error
+                span.add_event("exception", about, _ns(clock))
         span.end(_ns(clock))
     if run.reason:
         whole.set_status(StatusCode.ERROR, run.reason)

@@ -234,7 +234,7 @@ def test_any_request(
     where = path.replace("{run}", quote(part, safe="")).replace("{key}", quote(part, safe=""))
     status, _, headers = ask(port, method, f"{where}?{urlencode(query)}" if query else where, body, header)
     assert status < 500 or (status == 503 and "Retry-After" in headers), status
-    operation = DOCUMENT["paths"][path].get(method.lower())
+    operation = DOCUMENT["paths"][path].get("get" if method == "HEAD" else method.lower())
     assert str(status) in operation["responses"] if operation is not None else status in (200, 400, 404, 405, 503)
 
 

@@ -41,9 +41,9 @@ def test_prometheus_fills_every_panel_and_notices_a_dead_node(tmp_path, flag, co
         for key in list(tmp_path.rglob("ca.key")):
             dida("ca", "issue", "viewer", "prometheus", "--folder", key.parent)
             shutil.copytree(key.parent, monitoring / "tls")
-        words = ("prometheus", f"--config.file={config}", "--storage.tsdb.path=data")
+        words = ("prometheus", f"--config.file={config}", "--storage.tsdb.path=data", "--log.level=warn")
         stack.enter_context(running(*words, "--web.listen-address=127.0.0.1:9090", cwd=monitoring))
-        dida("run", "--durable", "Ada", "greet")
+        dida("run", "--durable", "Ada", "Greet")
         dida("get", "missing", check=False)
         nodes = {node["id"]: node for node in json.loads(dida("status", "-o", "json"))["nodes"] if "metrics" in node}
         until("every node is scraped", lambda: {each.get("node") for each in query("up == 1")} >= {*nodes, None}, 40)
