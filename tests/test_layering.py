@@ -23,7 +23,6 @@ CLOCKS = {"time", "datetime"}
 CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
 TIME_OF_DAY = {
-    "dida.worker.server.bundles",
     "dida.cli.runs",
     "dida.scheduler.node",
     "dida.scheduler.admission",
@@ -41,7 +40,6 @@ DATES = {
     "dida.flows.api",
     "dida.testing.client",
     "dida.ledger.calendar",
-    "dida.console.flow_tree",
     "dida.wire.settings",
     "dida.cli.protect",
     "dida.security.authority",

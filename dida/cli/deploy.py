@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -61,7 +61,7 @@ def _show(found: list[DeploymentInfo], form: str) -> None:
 
     rows = [["version", "deployed", "files", "bytes", "state"]]
     for each in found:
-        when = f"{datetime.fromtimestamp(each.deployed).astimezone():%Y-%m-%d %H:%M:%S}"
+        when = f"{(datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=each.deployed)).astimezone():%Y-%m-%d %H:%M:%S}"
         rows.append([each["version"], when, str(each.files), f"{each.bytes:,}", "current" * each.current])
         if each.warning:
             warn(f"warning: {each.warning}")

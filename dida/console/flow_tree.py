@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from datetime import UTC, datetime
 from typing import Any
 
 from dida.chains.records import short_id
+from dida.ledger import calendar
 
 PER_FLOW = 30
 """The most children shown for one flow."""
@@ -52,6 +52,6 @@ def _described(child: Mapping[str, Any]) -> str:
     name = child["name"] if child["kind"] == "call" else f"{child['kind']} {child['name']}".strip()
     parts = [name, child["phase"], short_id(child["run"]) if "run" in child else "", child.get("input")]
     if child["phase"] == "waiting" and "until" in child:
-        parts.append(f"until {datetime.fromtimestamp(child['until'], UTC).isoformat(timespec='seconds')}")
+        parts.append(f"until {calendar.shown(child['until'])}")
     parts.append(f"-> {child['output']}" if "output" in child else child.get("reason"))
     return "  ".join(filter(None, parts))
