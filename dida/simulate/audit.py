@@ -87,7 +87,7 @@ class Audit:
             if job.operator not in FLOWS:
                 self._check_steps(old, job)
             if job.began not in (0, old.began):
-                self._check_start(job, proposed)
+                self._check_start(job, proposed, before)
         for schedule in table[Schedule].values():
             self._check_ticks(schedule)
 
@@ -125,7 +125,7 @@ class Audit:
         late = len(updates) > self.failed[child]
         return f"{child} is recorded as failed after {self.failed[child]} updates, and made {updates}" if late else ""
 
-    def _check_start(self, job: Job, now: float) -> None:
+    def _check_start(self, job: Job, now: float, before: dict[str, Job]) -> None:
         assert job.began >= job.not_before, f"{job.id} has started before its time"
         if job.undoing:
             calls = [each.phase for each in self.jobs.values() if each.undo and each.input == job.input]
@@ -140,6 +140,8 @@ class Audit:
             others = [each for each in others if each.queue_key == job.queue_key]
             assert all(each.phase in (QUEUED, *ENDED) for each in others), f"{job.id} exceeds the limit of its key"
         for other in others:
+            if other.id not in before and other.start + 0.001 > job.began:
+                continue  # it arrived in the same batch, but after that start
             if other.phase == QUEUED and not (other.not_before or other.serial or root_of(other, self.jobs).retry_id):
                 assert (-job.priority, job.number) < (-other.priority, other.number), f"{job.id} overtook {other.id}"
 
