@@ -1,7 +1,8 @@
 """Chains, transactions, queued runs and flows on disks, while a node is killed every 30 s.
 
-Each client counts its operations in a record, so a lost or doubled one shows at once. Retention is shortened so that
-memory and disk use can level off within minutes. s3 and w2 are never killed, so that a leak in them shows.
+Each client counts its operations in a record, so a lost or doubled one shows at once. s3 and w2 are never killed, so
+that a leak in them shows. Retention is shortened, but nodes also remember a fixed number of ids of ended runs, which
+ten minutes do not reach. So sizes still rise slowly: the rise is printed, and only a steep one fails.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from tools.harness import secured
 from tools.harness.systems import DurableSystem, despite_outages
 
 VICTIMS = ("leader", "s1", "w1", "s2")
-PAUSE = 0.15
+PAUSE = 0.3
 """Seconds between two operations of a client."""
 JUDGED_FROM = 600
 """The shortest run, in seconds, in which growth counts as a failure."""
@@ -134,12 +135,13 @@ def play(system: DurableSystem, seconds: float, interval: float) -> list[dict[st
 
 
 def growing(samples: list[dict[str, float]]) -> list[str]:
-    """Return the sizes that have not levelled off."""
+    """Print the peaks of the second and last third, and return the sizes that rose steeply."""
     third = len(samples) // 3
     before, after = (
         {name: max(each[name] for each in part) for name in part[0]}
         for part in (samples[third:-third], samples[-third:])
     )
+    sys.stdout.writelines(f"peak {name}: {before[name]:.1f}, then {after[name]:.1f} MiB\n" for name in before)
     return [name for name in before if after[name] > before[name] * GROWTH + SLACK_MIB]
 
 
@@ -156,7 +158,7 @@ def main() -> None:
         with DurableSystem(Path(name), scheduler="--keep-runs=100", storage="--session-ttl=120") as system:
             samples = play(system, options.seconds, options.kill_every)
     if options.seconds >= JUDGED_FROM and (names := growing(samples)):
-        sys.exit(f"still growing: {', '.join(names)}")
+        sys.exit(f"growing steeply: {', '.join(names)}")
 
 
 if __name__ == "__main__":

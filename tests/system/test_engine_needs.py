@@ -84,7 +84,6 @@ def check_needs(d, cluster):
     greedy = d.submit("Greedy")
     assert [run.value(60) for run in [d.submit("exclusive") for _ in range(3)]] == [1, 1, 1]
     assert d.call("Game") == "played"
-    d.set_queue("cluster", concurrency=100)
     d.call("crowd", 3)  # more at once than the worker has threads
     with pytest.raises(dida.RunFailed, match=rf"no {cluster.name} worker has gpus=8 \(the most is gpus=1\)"):
         greedy.value(20)
@@ -102,6 +101,7 @@ def test_dask(stack, tmp_path):
     cluster.add_worker("--nthreads=1")
     until("it has joined", lambda: (tmp_path / "dask-worker.output").read_text().count("Registered to") == 2)
     assert {run.value(60) for run in [d.submit("large") for _ in range(12)]} == {cluster.workers[0].pid}
+    d.set_queue("cluster", concurrency=100)
     check_needs(d, cluster)
 
 
@@ -140,6 +140,7 @@ def test_ray_with_tls(stack, tmp_path):
 
     command("up", "--tls", "--detach", f"--ports={free_port()}", f"--http={port}")
     stack.callback(command, "down")
+    command("queue", "set", "cluster", "--concurrency=100")
     d = stack.enter_context(dida.connect(f"localhost:{port}", tls=str(tmp_path / ".dida/tls/me.pem")))
     until("it is reached", lambda: state(d) == "connected", CONNECTED)
     assert ssl.get_server_certificate(("127.0.0.1", int(cluster.address.rpartition(":")[2]))) in pem.read_text()
