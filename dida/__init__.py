@@ -67,7 +67,7 @@ __all__ = [
     "operator",
     "resource",
 ]
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _EXPORTS = {
     "functions.state": ("AsyncState", "State"),
