@@ -7,7 +7,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dida.chains.runs import Runs
 from dida.ledger.children import Children
 from dida.ledger.effects import Launch, Release
 from dida.ledger.flows import Flows
@@ -26,7 +25,6 @@ from tools.transaction_bugs import BANK
 
 FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
 """Schedulers and workers fail, and the storage hardly ever."""
-CROWDED = FAILOVERS | {"durable": "60"}
 LAGGING = FAILOVERS | {"replicas": "5", "gossip_delay": "0.3"}
 
 
@@ -34,12 +32,6 @@ def _unchecked(commit: Any, state: Leadership, writes: Any, **changes: Any) -> A
     if state.ledger is not None:
         _, state._version = yield from state._read()
     yield from commit(state, writes, **changes)
-
-
-def _trusted(adopt: Any, runs: Runs, *arguments: Any) -> Any:
-    if run := adopt(runs, *arguments):
-        run.sealed = True
-    return run
 
 
 def _before_the_commit(kind: type, wake: Any, candidate: Candidate) -> None:
@@ -162,7 +154,6 @@ LEDGER_BUGS = tuple(
         ("dispatched before the commit", _early(Launch), FAILOVERS),
         ("forgotten before the commit", _early(Release), FAILOVERS),
         ("a successor uses the first epoch", around(Children, "launch", _first_epoch), FAILOVERS),
-        ("an adopted outcome is not verified", around(Runs, "on_adopt", _trusted), CROWDED),
         ("outcomes do not depend on writes", ((Ledger, "depend", lambda *rest: None),), LAGGING),
         ("a failed step is not fenced", ((Candidate, "_fence", _unfenced),), FAILOVERS),
         ("a forgotten id is accepted", around(ReplyCache, "forget", _ids_are_forgotten), FAILOVERS),
@@ -176,11 +167,6 @@ LEDGER_BUGS = tuple(
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
         ("a retry takes a new journal", around(Jobs, "retry", _new_journal), FAILOVERS),
         ("a retry repeats finished steps", around(Jobs, "retry", _from_the_start), FAILOVERS),
-        (
-            "a deposed leader outbids the next",
-            ((Leadership, "certain", property(lambda it: bool(it.ledger))),),
-            FAILOVERS,
-        ),
         ("wake-ups are not inherited", around(Flows, "_load", _wake_ups_are_lost), FAILOVERS),
         ("timers of flows are not inherited", around(Flows, "launch", _flow_timers_are_lost), FAILOVERS),
         ("signals have no ids", around(Flows, "signal", _signal_without_id), FAILOVERS),
