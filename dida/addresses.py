@@ -54,6 +54,19 @@ class Address(Struct, frozen=True):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+class ProxiedAddress(Address, frozen=True):
+    """A gateway under a sub-path of a reverse proxy."""
+
+    path: str
+
+
+def entry_address(text: str) -> Address:
+    """Return the address in a URL that a client was given, which may have a sub-path."""
+    match = re.fullmatch(r"(http://[^/]+)((?:/[\w.~%@+-]+)+)/?", text.strip(), re.ASCII)
+    address = Address.parse(match[1] if match else text)
+    return ProxiedAddress(address.host, address.port, match[2]) if match else address
+
+
 @lru_cache(maxsize=1024)
 def _parsed(text: str) -> Address:
     """Cached: the same few texts come again with each request of a chain."""

@@ -21,7 +21,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dida import errors
-from dida.addresses import Address, StorageAddress
+from dida.addresses import Address, StorageAddress, entry_address
 from dida.client.operations import (
     ClientOperation,
     ListOperation,
@@ -135,7 +135,7 @@ class Conversation:
         that does not go back, in seconds."""
         self.deadline = deadline
         self.seen = CausalContext()
-        self.nodes = Nodes(tuple(map(Address.parse, urls or ())))
+        self.nodes = Nodes(tuple(map(entry_address, urls or ())))
         if urls is not None and not self.nodes.urls:
             raise UserError("missing URL: give any node's address, such as localhost:2000")
         self._ids = RequestIds(session)

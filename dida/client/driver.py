@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection
 from typing import Any, TypeVar
 
-from dida.addresses import Address
+from dida.addresses import Address, ProxiedAddress
 from dida.client.conversation import Ask, Call
 from dida.client.forks import PerProcess
 from dida.client.operations import Pause
@@ -49,7 +49,7 @@ class Driver(ABC):
             call.close()
 
     async def _reply(self, step: Ask) -> Reply:
-        if self._gateway is None:
+        if self._gateway is None and not isinstance(step.address, ProxiedAddress):
             try:
                 return await self.ask(step)
             except SpeaksHttp:

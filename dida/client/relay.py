@@ -8,7 +8,7 @@ from io import BytesIO
 from types import SimpleNamespace
 from typing import Any, cast
 
-from dida.addresses import Address
+from dida.addresses import Address, ProxiedAddress
 from dida.client.conversation import Ask
 from dida.errors import FORBIDDEN, UNAVAILABLE, DidaError, Unavailable, Unreachable
 from dida.wire import grammar
@@ -19,7 +19,8 @@ def encode(gateway: Address, step: Ask, token: str | None) -> bytes:
     """Return the HTTP request that passes a line on to a node, or to the gateway itself."""
     node = "" if step.address == gateway else str(step.address)
     body = json.dumps({"node": node, "line": grammar.encode(step.request).decode()})
-    head = ["POST /v1/lines HTTP/1.1", f"Host: {gateway}", "Connection: close", "Content-Type: application/json"]
+    path = gateway.path if isinstance(gateway, ProxiedAddress) else ""
+    head = [f"POST {path}/v1/lines HTTP/1.1", f"Host: {gateway}", "Connection: close", "Content-Type: application/json"]
     if token:
         if not token.isprintable():
             raise DidaError(FORBIDDEN, "the token contains a line break or control character: remove it")

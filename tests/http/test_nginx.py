@@ -6,7 +6,10 @@ from urllib.parse import quote
 
 import httpx
 import pytest
+from click.testing import CliRunner
 
+import dida
+from dida.cli.main import main
 from tests.support.programs import needs, private_network, running
 from tests.support.whole import Whole
 from tools.harness.nodes import ROOT, until
@@ -51,6 +54,14 @@ def test_keys_arrive_unchanged(http, key):
 def test_slashes_survive_a_proxy_that_decodes_them(http):
     assert http.put("/plain/v1/records/x%2Fy", json={"value": "1"}).json()["key"] == "x/y"
     assert http.get("/plain/v1/records/x%2Fy/versions").json()["key"] == "x/y"
+
+
+def test_the_python_client_accepts_a_sub_path(http):
+    with dida.connect(f"{ORIGIN}/dida/") as client:
+        client.storage.write("c/d", "1")
+        client.run("c/d", ["Writes"]).result()
+        assert client.storage.read("c/d").value == "1!"
+    assert CliRunner().invoke(main, ["get", "c/d", "--url", f"{ORIGIN}/dida"]).stdout == "1!\n"
 
 
 def test_links_have_the_prefix(http):
