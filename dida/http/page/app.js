@@ -1,53 +1,67 @@
-// The pages by their addresses. Each page is a function (main, words, query): it fills `main`, and returns how to stop.
-import { follow, h, problem, watch } from "./ui.js";
+// The router. A page is a function (element, { name, query, signal }); `signal` aborts when the user leaves it.
+import { identify, notify } from "./actions.js";
+import { ROOT } from "./api.js";
+import { h } from "./dom.js";
 import live from "./live.js";
 import nodes from "./nodes.js";
+import operators from "./operators.js";
+import queues from "./queues.js";
 import { record, records } from "./records.js";
 import run from "./run.js";
 import runs from "./runs.js";
+import schedules from "./schedules.js";
+import start from "./start.js";
+import { follow, watch } from "./stream.js";
+import { navigate, problem } from "./ui.js";
 
-const PAGES = [
-  [/^\/$/, "Live", live],
-  [/^\/runs$/, "Runs", runs],
-  [/^\/runs\/([^/]+)$/, "Run", run],
-  [/^\/records$/, "Records", records],
-  [/^\/records\/([^/]+)$/, "Record", record],
-  [/^\/nodes$/, "Nodes", nodes],
-];
+const PAGES = new Map([
+  ["", ["Live", live]],
+  ["runs", ["Runs", runs]],
+  ["runs/*", ["Run", run]],
+  ["start", ["Start a run", start]],
+  ["queues", ["Queues", queues]],
+  ["schedules", ["Schedules", schedules]],
+  ["operators", ["Operators", operators]],
+  ["records", ["Records", records]],
+  ["records/*", ["Record", record]],
+  ["nodes", ["Nodes", nodes]],
+]);
+const MISSING = ["Not found", (place) => place.append(h("p", {}, "There is no such page."))];
 const main = document.getElementById("main");
-let stop = () => {};
+let visit;
 
-function show() {
-  stop();
-  stop = () => {};
-  const [pattern, title, page] = PAGES.find(([each]) => each.test(location.pathname)) ?? [/^/, "Nothing here", () => main.append(h("p", {}, "There is no such page."))];
-  const words = pattern.exec(location.pathname).slice(1).map(decodeURIComponent);
-  document.title = `${words[0] ?? title} · DIDA`;
-  for (const link of document.querySelectorAll("nav a")) {
-    const here = link.pathname === "/" ? location.pathname === "/" : location.pathname.startsWith(link.pathname);
-    link.toggleAttribute("aria-current", here);
-    if (here) link.setAttribute("aria-current", "page");
-  }
-  main.replaceChildren(h("h1", {}, words[0] ? `${title} ${words[0]}` : title));
+async function show() {
+  visit?.abort();
+  visit = new AbortController();
+  notify("");
+  const [first, ...rest] = location.pathname.slice(ROOT.length).split("/");
+  const [title, page] = PAGES.get(rest[0] ? `${first}/*` : first) ?? MISSING;
+  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.pathname === ROOT + first ? "page" : null;
+  const place = h("div");
+  main.replaceChildren(place);
   try {
-    stop = page(main, words, new URLSearchParams(location.search)) ?? stop;
+    const name = decodeURIComponent(rest.join("/"));
+    document.title = `${name || title} · DIDA`;
+    place.append(h("h1", {}, `${title} ${name}`.trim()));
+    await page(place, { name, query: new URLSearchParams(location.search), signal: visit.signal });
   } catch (caught) {
-    main.append(problem(caught));
+    place.append(problem(caught));
   }
 }
 
+// Relative links would change their meaning with each navigation.
+for (const link of document.querySelectorAll("header a, link[rel=icon]")) link.setAttribute("href", link.href);
 document.addEventListener("click", (event) => {
-  const link = event.target.closest?.("a[href^='/']");
+  const link = event.target.closest?.("a[href]");
   if (!link || event.defaultPrevented || event.button || event.metaKey || event.ctrlKey || event.shiftKey) return;
   event.preventDefault();
-  history.pushState(null, "", link.href);
-  show();
-  main.focus({ preventScroll: true });
-  scrollTo(0, 0);
+  if (link.hash) main.focus();
+  else navigate(link.href);
 });
-addEventListener("popstate", show);
 watch((kind, data) => {
   if (kind === "nodes") document.getElementById("insecure").hidden = !data.nodes.some((node) => node.insecure_network);
 });
+await identify();
+addEventListener("popstate", show);
 show();
 follow();

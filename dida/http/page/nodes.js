@@ -1,33 +1,32 @@
 // Every node: what it says of itself, the end of its output, and what an administrator can do with it.
-import { fill, h, problem, state, table, tell, watch } from "./ui.js";
+import { button, needs } from "./actions.js";
+import { tell } from "./api.js";
+import { h, render } from "./dom.js";
+import { watch } from "./stream.js";
+import { code, nodeName, problem, state, table } from "./ui.js";
 
 const SHORT = { storage: ["view", "records", "reads", "writes", "updateifs"], worker: ["active", "executed", "failed"], scheduler: ["runs", "going_on", "done", "failed"] };
+const counters = (node) => (SHORT[node.role] ?? []).filter((name) => name in node).map((name) => `${name.replace("going_on", "in progress")} ${node[name]}`).join(", ");
 
-export default function nodes(main) {
+export default function nodes(main, { signal }) {
   const list = h("div");
   const details = h("section", { "aria-live": "polite" });
   main.append(list, details);
   let known = [];
 
-  const stop = watch((kind, data) => {
+  watch((kind, data) => {
     if (kind !== "nodes") return;
     known = data.nodes;
-    fill(list, known.map((node) => [node.id, node.role, node.url]), (rows) =>
-      table([{ name: "node" }, { name: "role" }, { name: "address" }, { name: "state" }, { name: "counters", className: "text wide" }, { name: "more" }],
-        rows.map(([id, role, url], at) => [id, role, h("span", { className: "code" }, url.replace("http://", "")), "", "",
-          h("button", { type: "button", "aria-label": `Look at ${id}`, onclick: () => look(known[at]) }, "Look")]), "No node is known."));
-    list.querySelectorAll("tbody tr").forEach(({ cells }, at) => { // in place: a button keeps the focus
-      const node = known[at];
-      fill(cells[3], node.state, state);
-      fill(cells[4], (SHORT[node.role] ?? []).filter((name) => node[name] !== undefined).map((name) => `${name.replace("_", " ")} ${node[name]}`).join(", "), String);
-    });
-  });
+    render(list, table(["node", "role", "address", "state", "counters:text", "actions:actions"], known.map((node) => [
+      nodeName(node), node.role, code(node.url.replace("http://", "")), state(node.state), counters(node),
+      button("Look", () => look(node), { "aria-label": `Look at ${node.id}` })]), "No node is known."));
+  }, signal);
 
   async function look(node) {
     const output = h("pre", { tabIndex: 0 }, "…");
     const said = h("p", { role: "status" });
     const act = (text, line) => {
-      const button = h("button", { type: "button", onclick: async () => {
+      const button = h("button", { type: "button", ...needs("admin"), onclick: async () => {
         if (button.textContent === text) { button.textContent = `${text}: sure?`; return; }
         button.disabled = true;
         try {
@@ -41,8 +40,9 @@ export default function nodes(main) {
     const members = Object.entries(node).filter(([name]) => !["id", "notes"].includes(name));
     details.replaceChildren(h("h2", {}, node.id), h("p", { className: "tools" }, node.role === "worker" ? act("Drain", "drain") : null, node.role !== "http" ? act("Crash", "crash") : null), said,
       ...(node.notes ?? []).map((note) => h("p", {}, note)),
-      table([{ name: "member" }, { name: "value", className: "text" }], members.map(([name, value]) => [name, typeof value === "object" ? JSON.stringify(value) : String(value)]), ""),
+      table(["member", "value:text"], members.map(([name, value]) => [name, typeof value === "object" ? JSON.stringify(value) : String(value)]), ""),
       h("h2", {}, "End of its output"), h("div", { className: "sheet" }, output));
+    details.scrollIntoView({ block: "nearest" });
     const pcs = known.filter((each) => each.role === "pcs");
     for (const each of pcs) {
       const reply = await tell(each.url.replace("http://", ""), `output ${JSON.stringify(node.id)} 100`).catch(() => null);
@@ -50,5 +50,4 @@ export default function nodes(main) {
     }
     output.textContent = pcs.length ? "No PCS has started this node." : "Only a PCS knows the output of nodes, and there is none.";
   }
-  return stop;
 }

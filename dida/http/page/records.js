@@ -1,7 +1,9 @@
 // The records, and for one of them its versions with the runs that wrote them.
-import { get, h, keyLink, problem, runLink, table } from "./ui.js";
+import { get } from "./api.js";
+import { h } from "./dom.js";
+import { keyLink, problem, remember, runLink, table } from "./ui.js";
 
-export function records(main, words, query) {
+export function records(main, { query }) {
   const input = h("input", { type: "search", size: 30, value: query.get("prefix") ?? "" });
   const found = h("div");
   const next = h("button", { type: "button", hidden: true }, "More");
@@ -9,12 +11,12 @@ export function records(main, words, query) {
   let rows = [];
   async function load(cursor = "") {
     const turn = ++asked;
-    history.replaceState(null, "", input.value ? `?prefix=${encodeURIComponent(input.value)}` : location.pathname);
+    remember({ prefix: input.value });
     try {
-      const page = await get(`/v1/records?limit=200&prefix=${encodeURIComponent(input.value)}${cursor && `&cursor=${encodeURIComponent(cursor)}`}`);
+      const page = await get(`v1/records?limit=200&prefix=${encodeURIComponent(input.value)}${cursor && `&cursor=${encodeURIComponent(cursor)}`}`);
       if (turn !== asked) return;
       rows = [...(cursor ? rows : []), ...page.records];
-      found.replaceChildren(table([{ name: "record" }, { name: "value", className: "text" }, { name: "version" }],
+      found.replaceChildren(table(["record:text", "value:text", "version"],
         rows.map((each) => [keyLink(each.key), each.value, h("span", { className: "code" }, each.version)]), "No record begins with that."));
       next.hidden = !page.cursor;
       next.onclick = () => load(page.cursor);
@@ -28,16 +30,16 @@ export function records(main, words, query) {
 
 /** Return the kept runs that have changed a record, by the versions that they wrote. */
 export async function writersOf(key, signal) {
-  const { runs } = await get(`/v1/runs?limit=1000&record=${encodeURIComponent(key)}`, undefined, signal).catch(() => ({ runs: [] }));
+  const { runs } = await get(`v1/runs?limit=1000&record=${encodeURIComponent(key)}`, signal).catch(() => ({ runs: [] }));
   return new Map(runs.flatMap((run) => (run.wrote ?? []).map((version) => [version, run])));
 }
 
-export function record(main, [key]) {
+export function record(main, { name: key }) {
   const found = h("div");
   main.append(found);
   (async () => {
-    const [{ versions }, writers] = await Promise.all([get(`/v1/records/${encodeURIComponent(key)}/versions`), writersOf(key)]);
-    found.replaceChildren(table([{ name: "version" }, { name: "value", className: "text" }, { name: "written by" }],
+    const [{ versions }, writers] = await Promise.all([get(`v1/records/${encodeURIComponent(key)}/versions`), writersOf(key)]);
+    found.replaceChildren(table(["version", "value:text", "written by"],
       versions.map((each) => {
         const run = writers.get(each.version);
         const who = run ? [runLink(run.run), ` ${run.operators.join(" → ")}`] : h("span", { className: "quiet" }, "a client, or a run that is not kept any more");

@@ -1,101 +1,63 @@
-// The story of one run: what waited, what each step got and did, and why it failed.
-import { writersOf } from "./records.js";
-import { get, h, keyLink, problem, runLink, state, table, time, took, watch } from "./ui.js";
+// One run: where it is, what it is waiting for or why it failed, and what can be done about it.
+import { button, performing } from "./actions.js";
+import { get, path } from "./api.js";
+import { h } from "./dom.js";
+import { age, phaseOf, time, took } from "./format.js";
+import { polled } from "./poll.js";
+import { signalForms, toolbar } from "./run-actions.js";
+import runRecords from "./run-records.js";
+import steps from "./steps.js";
+import flowTree from "./tree.js";
+import { block, code, facts, link, runLink, section, state, value } from "./ui.js";
 
-export default function run(main, [id]) {
-  const story = h("div");
-  main.append(story);
-  const values = new Map(); // key to its kept versions, newest first
-  const writers = new Map(); // key to the runs that wrote its versions
-  const ending = new AbortController();
-  let asked = 0;
-  let goesOn = false;
-
-  async function load() {
-    const turn = ++asked;
-    try {
-      const found = await get(`/v1/runs/${encodeURIComponent(id)}`, undefined, ending.signal);
-      goesOn = found.state === "going on";
-      const keys = [...new Set((found.steps ?? []).flatMap((step) => (step.records ?? []).map((touch) => touch.key)))];
-      await Promise.all(keys.slice(0, 50).map(async (key) => {
-        const page = await get(`/v1/records/${encodeURIComponent(key)}/versions`, undefined, ending.signal).catch(() => ({ versions: [] }));
-        values.set(key, page.versions);
-        if (!goesOn) writers.set(key, await writersOf(key, ending.signal));
-      }));
-      for (const [key, version, value] of found.values ?? []) {
-        const kept = values.get(key) ?? [];
-        if (!kept.some((each) => each.version === version)) values.set(key, [...kept, { version, value }].sort((a, b) => parseInt(b.version) - parseInt(a.version)));
-      }
-      if (turn === asked && !ending.signal.aborted) story.replaceChildren(...tell(found, values, writers));
-    } catch (caught) {
-      if (!ending.signal.aborted) story.replaceChildren(problem(caught));
-    }
-  }
-
-  load();
-  const stop = watch((kind, data) => { if (kind === "runs" && ((data.gap && goesOn) || data.runs.some((each) => each.run === id))) load(); });
-  return () => { stop(); ending.abort(); };
+export default function runPage(main, { name, query, signal }) {
+  const tree = flowTree(name, query, signal);
+  let records = {};
+  main.append(polled(signal, 1000, async () => {
+    const run = await get(path`v1/runs/${name}`, signal);
+    const stage = `${run.state} ${run.steps?.length} ${run.rounds}`;
+    if (records.stage !== stage) records = { stage, draw: await runRecords(run, signal) };
+    return [toolbar(run), explanation(run), summary(run), steps(run), run.flow && (await tree(run)),
+      run.traceback && section("Traceback", block(run.traceback)), records.draw(), printed(run), command(`dida show ${run.run}`)];
+  }));
 }
 
-function tell(run, values, writers) {
-  const steps = run.steps ?? [];
-  const began = Math.min(run.start ?? Infinity, steps[0]?.start ?? Infinity);
-  const last = steps.at(-1);
-  const span = Math.max(run.ms ?? 0, last ? 1000 * (last.start - began) + last.ms : 0, 1);
-  const facts = [["state", state(run.state)], ["took", run.ms ? took(run.ms) : "–"], ["input", h("span", { className: "code" }, run.input ?? "")]];
-  if (run.application) facts.push(["application", run.application]);
-  if (run.state === "done") facts.push(["output", h("span", { className: "code" }, run.output)]);
+function explanation(run) {
+  const message = (key, tone, ...content) => h("div", { className: `message ${tone}`, "data-key": key }, content);
   return [
-    run.reason ? h("div", { className: "message", role: "alert" }, h("pre", {}, run.reason)) : null,
-    h("div", { className: "sheet" }, h("table", {}, h("tbody", {}, facts.map(([name, value]) => h("tr", {}, h("th", { scope: "row" }, name), h("td", { className: "text" }, value)))))),
-    h("h2", {}, "Steps"),
-    table([{ name: "#", className: "number" }, { name: "operator" }, { name: "worker" }, { name: "time" }, { name: "took", className: "number" }, { name: "output", className: "text" }],
-      steps.map((step, at) => [String(at), step.operator, [step.worker, h("div", { className: "quiet" }, step.why || "", step.attempt > 1 ? ` · attempt ${step.attempt}` : "")],
-        line(step, steps[at - 1], began, span), took(step.ms), h("span", { className: "code" }, step.output)]).concat(run.operator ? [failed(run, last, began, span)] : []), run.state === "going on" ? "No step has ended yet." : "No step has ended."),
-    ...(run.traceback ? [h("h2", {}, "Traceback"), h("div", { className: "sheet" }, h("pre", { tabIndex: 0 }, run.traceback))] : []),
-    h("h2", {}, "Records"),
-    table([{ name: "step", className: "number" }, { name: "record" }, { name: "how" }, { name: "version" }, { name: "before", className: "text" }, { name: "value", className: "text" }, { name: "written by" }],
-      steps.flatMap((step, at) => (step.records ?? []).map((touch) => [...touched(touch, at, values.get(touch.key) ?? []), author(writers.get(touch.key)?.get(touch.version), run)])), "None were used."),
-    ...printed(run, steps),
-    h("h2", {}, "The same at a terminal"),
-    h("p", { className: "tools" }, h("code", {}, `dida show ${run.run}`), h("button", { type: "button", onclick: (event) => copy(event.target, `dida show ${run.run}`) }, "Copy")),
-  ].filter(Boolean);
+    run.reason && message("reason", "", h("pre", { role: "alert", tabIndex: 0 }, run.reason),
+      run.phase === "parked" && h("p", {}, "The flow is parked. Fix or roll back its code, then retry it."),
+      run.state === "failed" && run.parent && h("p", {}, "This is a call of a flow. To run it again, retry ", link(path`runs/${run.parent}`, "the flow"), "."),
+      run.failed_compensations && h("p", {}, "Retry runs the failed compensations again: ", run.failed_compensations.map((id) => [runLink(id), " "]))),
+    run.last_error && message("error", "warning", h("p", {}, "Retrying. The last attempt ", h("bdi", {}, run.last_error))),
+    run.waiting_for && run.phase !== "parked" && message("wait", "warning", h("p", {}, "Waiting for ", h("bdi", {}, run.waiting_for)), signalForms(run)),
+  ];
 }
 
-const author = (writer, run) => (!writer ? "" : writer.run === run.run ? h("span", { className: "quiet" }, "this run") : runLink(writer.run));
-
-/** The row of the step that has failed: all the time from the one before to the end of the run. */
-function failed(run, before, began, span) {
-  const start = before ? before.start + before.ms / 1000 : began;
-  const ms = Math.max(0, run.ms - 1000 * (start - began));
-  return [String(run.position), run.operator, run.worker, line({ start, ms }, before, began, span, "failed"), took(ms), state("failed")];
+function summary(run) {
+  const open = run.state === "going on";
+  return h("div", { className: "sheet", "data-key": "summary" }, facts("facts", {
+    state: state(phaseOf(run)),
+    flow: run.flow && (run.remaining?.[0] ?? run.steps.map((step) => step.operator).join(" → ")),
+    submitted: run.start > 0 && time(run.start),
+    elapsed: open && run.start > 0 && age(run.start),
+    duration: !open && took(run.ms || null),
+    "code version": run.code ? link("operators", code(run.code)) : run.phase === "queued" ? "chosen at start" : "worker's folder",
+    queue: run.queue && link("queues", run.queue),
+    "queue key": run.queue_key,
+    priority: run.priority,
+    schedule: run.schedule && link("schedules", run.schedule),
+    application: !run.schedule && run.application,
+    parent: run.parent && runLink(run.parent),
+  }), facts("facts long", { input: run.input ? value(run.input) : "–", output: run.output && value(run.output) }));
 }
 
-function line(step, before, began, span, outcome = "") {
-  const place = (from, ms, kind, title) => {
-    const made = h("span", { className: kind, title });
-    made.style.left = `${Math.min(99, Math.max(0, (100 * 1000 * (from - began)) / span))}%`;
-    made.style.width = `${Math.min(100, (100 * ms) / span)}%`;
-    return made;
-  };
-  const ended = before ? before.start + before.ms / 1000 : began;
-  const waited = 1000 * (step.start - ended);
-  return h("div", { className: "line", role: "img", "aria-label": `began at ${time(step.start)}, ${waited > 1 ? `waited ${took(waited)}, ` : ""}took ${took(step.ms)}` },
-    waited > 1 ? place(ended, waited, "wait", `waited ${took(waited)}`) : null, place(step.start, step.ms, outcome, `took ${took(step.ms)}`));
+function printed(run) {
+  const found = [...(run.steps ?? []).map((step, at) => [`${at} ${step.operator}`, step.printed]), [run.operator, run.printed]].filter(([, text]) => text);
+  return found.length > 0 && section("Printed", found.map(([name, text]) => h("details", { open: found.length < 3 }, h("summary", {}, name), block(text))));
 }
 
-function touched(touch, at, versions) {
-  const place = versions.findIndex((each) => each.version === touch.version);
-  const value = place < 0 ? h("span", { className: "quiet" }, "not kept any more") : versions[place].value ?? h("span", { className: "quiet" }, "deleted");
-  const changed = !["read", "refused", "stale"].includes(touch.how);
-  return [String(at), keyLink(touch.key), touch.how, h("span", { className: "code" }, touch.version), changed && place >= 0 ? versions[place + 1]?.value ?? "" : "", value];
-}
-
-function printed(run, steps) {
-  const found = steps.map((step, at) => [`${at} ${step.operator}`, step.printed]).concat([[run.operator, run.printed]]).filter(([, text]) => text);
-  return found.length ? [h("h2", {}, "Printed"), ...found.map(([name, text]) => h("details", { open: found.length < 3 }, h("summary", {}, name), h("div", { className: "sheet" }, h("pre", { tabIndex: 0 }, text))))] : [];
-}
-
-async function copy(button, text) {
-  await navigator.clipboard?.writeText(text).then(() => { button.textContent = "Copied"; }, () => { button.textContent = "Not possible here"; });
+function command(text) {
+  const copy = performing(() => navigator.clipboard.writeText(text).then(() => "Copied."));
+  return section("Command line", h("p", {}, h("code", {}, text), " ", navigator.clipboard && button("Copy", copy)));
 }

@@ -1,0 +1,25 @@
+"""The routes that exist mainly for the dashboard."""
+
+from __future__ import annotations
+
+from dida.client.conversation import Call
+from dida.http.exchange import Exchange, Response, Route
+from dida.permissions import OF_PEOPLE
+from dida.wire.runs import Stats
+
+
+def read_caller(request: Exchange) -> Call[Response]:
+    yield from ()
+    permissions = [str(each) for each in OF_PEOPLE if each in request.caller.granted]
+    return Response(200, {"name": request.caller.name, "permissions": permissions})
+
+
+def read_stats(request: Exchange) -> Call[Response]:
+    reply = yield from request.talk.ask_leader(Stats())
+    return Response(200, {name: value for name, value in reply.object.items() if name != "leader"})
+
+
+ROUTES = (
+    Route("GET", "/v1/me", "The caller's token name and permissions.", read_caller, statuses={200: "the caller"}),
+    Route("GET", "/v1/stats", "Recent throughput, errors and latency.", read_stats, statuses={200: "the figures"}),
+)

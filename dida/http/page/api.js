@@ -1,0 +1,91 @@
+// Requests to the gateway, and the token that goes with them.
+import { dialog, h } from "./dom.js";
+
+/** The path under which the dashboard is served, with a trailing slash. A proxy may choose any. */
+export const ROOT = new URL("..", import.meta.url).pathname;
+const TOKEN = `token ${ROOT}`;
+const TIMEOUT = 30000;
+
+/** A template tag that percent-encodes each value. */
+export const path = (texts, ...values) => String.raw(texts, ...values.map(encodeURIComponent));
+
+/** Return a query string without the empty parameters. */
+export function search(parameters) {
+  const text = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)));
+  return text && `?${text}`;
+}
+
+/** An error response, with its `status` and `code`. */
+export class Refusal extends Error {
+  constructor(status, members) {
+    super(members.detail ?? `the gateway replied ${status}`);
+    this.status = status;
+    this.code = members.code;
+  }
+}
+
+let skew = 0;
+/** The gateway's time in seconds, in case the browser's clock is wrong. */
+export const now = () => (Date.now() + skew) / 1000;
+
+let prompt = null;
+export async function request(url, options = {}) {
+  const token = sessionStorage.getItem(TOKEN);
+  const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };
+  const response = await fetch(ROOT + url, { ...options, headers, cache: "no-store" }).catch(() => {
+    throw new Error(`The gateway did not answer.${options.method ? " The request may still have taken effect." : ""}`);
+  });
+  const ahead = Date.parse(response.headers.get("Date")) + 500 - Date.now();
+  skew = Math.abs(ahead) > 3000 ? ahead : 0; // the header has whole seconds only
+  if (response.ok) return response;
+  if (response.status === 401) await (prompt ??= signIn(token ? "That token was not accepted." : "This system requires a token."));
+  throw new Refusal(response.status, await response.json().catch(() => ({})));
+}
+
+export async function get(url, signal) {
+  return (await request(url, { signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT), signal].filter(Boolean)) })).json();
+}
+
+let unanswered = null;
+/** POST JSON. Repeating a request whose outcome is unknown reuses its idempotency key, so it takes effect once. */
+export async function post(url, members = {}) {
+  const body = JSON.stringify(members);
+  const key = unanswered?.request === url + body ? unanswered.key : crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const headers = { "Content-Type": "application/json", "Idempotency-Key": key };
+  unanswered = null;
+  try {
+    return await (await request(url, { method: "POST", headers, body, signal: AbortSignal.timeout(TIMEOUT) })).json();
+  } catch (caught) {
+    if (!(caught.status < 500) || caught.status === 409) unanswered = { request: url + body, key };
+    throw caught;
+  }
+}
+
+/** Send a protocol line to a node, and return its reply without the `ok`. */
+export async function tell(node, line) {
+  const { line: reply } = await post("v1/lines", { node, line });
+  if (reply.startsWith("error ")) throw new Refusal(400, { detail: reply.slice(6) });
+  return reply.replace(/^(ok|no) ?/, "");
+}
+
+/** Yield the pages of a run listing, until there were `most` runs. */
+export async function* listRuns(filter, most, signal) {
+  for (let cursor = "", left = most; cursor !== undefined && left > 0; ) {
+    const page = await get(`v1/runs${search({ ...filter, limit: Math.min(left, 1000), cursor })}`, signal);
+    yield page.runs;
+    [cursor, left] = [page.cursor, left - page.runs.length];
+  }
+}
+
+/** Ask for a token, and reload the page with it. */
+export async function signIn(why) {
+  const input = h("input", { type: "password", autocomplete: "off", required: true, pattern: "[ -~]+" });
+  if (!(await dialog("Sign in", "Sign in", h("p", {}, why, " Create one with ", h("code", {}, "dida token new"), "."), h("label", {}, "Token", input)))) return;
+  sessionStorage.setItem(TOKEN, input.value.trim());
+  location.reload();
+}
+
+export function signOut() {
+  sessionStorage.removeItem(TOKEN);
+  location.reload();
+}

@@ -1,0 +1,45 @@
+// What is stuck and why: problems with nodes, queues and schedules, and the runs that are in progress.
+import { get, listRuns } from "./api.js";
+import { h } from "./dom.js";
+import { age, cause, count, plural, took } from "./format.js";
+import { polled } from "./poll.js";
+import { link, runLink, runsLink, section, state, table } from "./ui.js";
+
+const PHASES = ["parked", "compensating", "waiting", "running"];
+const SAMPLE = 200; // runs of each phase
+const SHOWN = 8;
+const LONG_WAIT = 60;
+
+const warning = (...text) => h("p", { className: "message warning" }, text);
+
+export function nodeProblems(nodes) {
+  const silent = nodes.filter((node) => node.state === "silent");
+  return [
+    silent.length > 0 && warning("Not responding: ", link("nodes", silent.map((node) => `${node.role} ${node.id}`).join(", ")), "."),
+    nodes.some((node) => node.leader) && !nodes.some((node) => node.leading) && warning("No scheduler is leading, so durable runs are on hold."),
+    nodes.filter((node) => node.role === "scheduler").map((node) => node.notes?.map((text) => warning(link("nodes", node.id), `: ${text}`))),
+  ];
+}
+
+export function inProgress(signal) {
+  async function sample(phase) {
+    const runs = [];
+    for await (const page of listRuns({ state: "going on", phase }, SAMPLE, signal)) runs.push(...page);
+    return runs;
+  }
+  return polled(signal, 3000, async () => {
+    const [{ queues }, { schedules }, ...samples] = await Promise.all([get("v1/queues", signal), get("v1/schedules", signal), ...PHASES.map(sample)]);
+    const urgency = (run) => [run.reason, run.last_error, run.signals, true].findIndex(Boolean);
+    const runs = [...new Map(samples.flat().map((run) => [run.run, run])).values()].sort((a, b) => urgency(a) - urgency(b) || a.start - b.start);
+    const totals = [...PHASES.map((phase, at) => [phase, samples[at].length < SAMPLE ? samples[at].length : `${SAMPLE}+`]), ["queued", queues.reduce((sum, each) => sum + each.queued, 0)]];
+    return [
+      queues.filter((it) => (it.paused && it.queued) || it.oldest_wait > LONG_WAIT).sort((a, b) => b.oldest_wait - a.oldest_wait).slice(0, SHOWN).map((it) =>
+        warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(it.queued, "run")}.`, it.oldest_wait > 0 && ` The oldest has waited ${took(1000 * it.oldest_wait)}.`)),
+      schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", link("schedules", it.name), ` cannot start runs: ${it.problem}`)),
+      section("In progress",
+        h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total]) => runsLink({ state: phase }, state(phase), ` ${count(total)}`))),
+        table(["run", "state", "operators:text", "input:text code", "details:text", "age:number"],
+          runs.slice(0, SHOWN).map((run) => [runLink(run.run), state(run.phase), run.operators.join(" → "), run.input, cause(run), age(run.start)]), "Nothing is running or waiting.")),
+    ];
+  }, { steady: true });
+}

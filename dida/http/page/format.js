@@ -1,0 +1,34 @@
+// Numbers, durations and times as text.
+import { now } from "./api.js";
+
+export const count = (number) => number.toLocaleString("en");
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+export const rounded = (number) => number.toLocaleString("en", { maximumSignificantDigits: number < 10 ? 2 : 3 });
+
+export function took(ms) {
+  if (ms === null || ms === undefined) return "–";
+  if (ms < 999.5) return ms < 1 ? "< 1 ms" : `${Math.round(ms)} ms`;
+  const seconds = Math.round(ms / 1000);
+  if (seconds < 60) return `${ms < 1e4 ? Number((ms / 1000).toFixed(1)) : seconds} s`;
+  const [size, unit, small, part] = seconds < 3600 ? [60, "min", 1, "s"] : seconds < 86400 ? [3600, "h", 60, "min"] : [86400, "d", 3600, "h"];
+  const rest = Math.floor((seconds % size) / small);
+  return `${Math.floor(seconds / size)} ${unit}${rest ? ` ${rest} ${part}` : ""}`;
+}
+
+/** The distance of a time from now, in whole seconds. */
+export const age = (seconds) => took(1000 * Math.max(1, Math.round(Math.abs(now() - seconds))));
+export const relative = (seconds) => (seconds > now() ? `in ${age(seconds)}` : `${age(seconds)} ago`);
+
+const CLOCK = new Intl.DateTimeFormat([], { timeStyle: "medium", hourCycle: "h23" });
+const DAY = new Intl.DateTimeFormat([], { month: "short", day: "numeric" });
+
+/** The local time, with the date unless it is today. */
+export function time(seconds) {
+  const date = new Date(1000 * seconds);
+  return `${date.toDateString() === new Date().toDateString() ? "" : `${DAY.format(date)}, `}${CLOCK.format(date)}`;
+}
+
+export const phaseOf = (run) => run.phase ?? (run.state === "going on" ? "running" : run.state);
+
+/** Why a run has failed or is not moving; empty if all is well. */
+export const cause = (run) => run.reason || (run.last_error && `retrying: ${run.last_error}`) || (run.waiting_for && `waiting for ${run.waiting_for}`) || "";

@@ -1,0 +1,47 @@
+// Operators and deployments, with their recent rate, errors and latency.
+import { action, button, confirmed, needs } from "./actions.js";
+import { ROOT, get, path, post } from "./api.js";
+import { h } from "./dom.js";
+import { count, rounded, time, took } from "./format.js";
+import { polled, refresh } from "./poll.js";
+import { code, navigate, note, remember, runsLink, section, table, tag } from "./ui.js";
+
+const FIGURES = ["rate:number", "errors:number", "p50:number", "p99:number"];
+const MAX_ROWS = 200;
+const CATALOG_AGE = 15000; // listing operators asks every worker
+
+export default function operators(main, { query, signal }) {
+  const filter = h("input", { type: "search", value: query.get("name"), oninput: () => { remember({ name: filter.value }); refresh(); } });
+  let catalog = { loaded: 0 };
+  main.append(h("div", { className: "tools" }, h("label", {}, "Name", filter)), polled(signal, 2000, async () => {
+    const [stats, { current, deployments }] = await Promise.all([get("v1/stats", signal), get("v1/deployments", signal)]);
+    if (catalog.current !== current || Date.now() > catalog.loaded + CATALOG_AGE) catalog = { ...(await get("v1/operators", signal)), current, loaded: Date.now() };
+    const [byOperator, byVersion] = [stats.operators, stats.deployments].map((each) => new Map(Object.entries(each)));
+    const found = catalog.operators.filter((each) => each.operator.toLowerCase().includes(filter.value.toLowerCase()));
+    return [
+      h("p", { className: "quiet" }, current ? ["Deployment ", code(current), " is current."] : "Workers use their own folders.", ` Figures cover the last ${took(1000 * stats.window)}.`),
+      table(["operator:text", "workers", ...FIGURES, "actions:actions"], found.slice(0, MAX_ROWS).map((each) => row(each, byOperator.get(each.operator))), "No operators found."),
+      found.length > MAX_ROWS && note(`Showing ${MAX_ROWS} of ${count(found.length)}. Filter by name to see the others.`),
+      section("Deployments", table(["version", "deployed", "files:number", ...FIGURES, "actions:actions"],
+        deployments.map((each) => [[code(each.version), each.current && tag("current")], time(each.deployed), count(each.files), ...figures(byVersion.get(each.version)),
+          !each.current && action("Make current", "admin", () => activate(each.version))]), ["Nothing is deployed. Ship code with ", code("dida deploy"), "."])),
+    ];
+  }));
+}
+
+function row({ operator, signature, summary, problem, workers }, stats) {
+  return [[runsLink({ operator }, operator), code(signature), summary && note(summary), problem && h("div", { className: "failed" }, problem)], workers.join(", ") || "none", ...figures(stats),
+    !problem && button("Start", () => navigate(ROOT + path`start?operator=${operator}`), { "aria-label": `Start ${operator}`, ...needs("runner") })];
+}
+
+function figures(stats) {
+  if (!stats) return FIGURES.map(() => "–");
+  const errors = stats.failed && h("span", { className: "failed" }, `${count(stats.failed)} (${rounded((100 * stats.failed) / stats.count)}%)`);
+  return [`${rounded(stats.rate)}/s`, errors, took(stats.p50_ms), took(stats.p99_ms)];
+}
+
+async function activate(version) {
+  if (!(await confirmed(`Make ${version} current?`, "New runs will use this version. Runs in progress keep theirs.", "Deploy"))) return "";
+  await post("v1/deployments", { version });
+  return `Deployed ${version}.`;
+}

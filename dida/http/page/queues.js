@@ -1,0 +1,27 @@
+// Queues: their depth, oldest wait and limits.
+import { action, confirmed, roleHint } from "./actions.js";
+import { get, path, post } from "./api.js";
+import { count, plural, rounded, took } from "./format.js";
+import { pauseButton } from "./pause.js";
+import { polled } from "./poll.js";
+import { runsLink, state, table } from "./ui.js";
+
+export default function queues(main, { signal }) {
+  main.append(polled(signal, 1000, async () => [
+    table(["queue:text", "state", "depth:number", "running:number", "oldest wait:number", "limits", "actions:actions"], (await get("v1/queues", signal)).queues.map(row)),
+    roleHint("admin", "Changing a queue"),
+  ]));
+}
+
+function row(queue) {
+  const { name, concurrency, rate, per_key: perKey } = queue;
+  const limits = [concurrency && `concurrency ${count(concurrency)}`, rate && (rate < 1 ? `${rounded(60 * rate)}/min` : `${count(rate)}/s`), perKey && `${perKey} per key`];
+  return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : "active"), count(queue.queued), count(queue.running),
+    took(1000 * queue.oldest_wait || null), limits.filter(Boolean).join(", ") || "none",
+    [pauseButton("queue", queue), action("Purge", "admin", () => purge(queue), { "aria-label": `Purge ${name}`, disabled: !queue.queued })]];
+}
+
+async function purge({ name, queued }) {
+  if (!(await confirmed(`Purge ${name}?`, `This cancels all runs that have not started, currently ${count(queued)}.`, "Purge"))) return "";
+  return `Cancelled ${plural((await post(path`v1/queues/${name}/purge`)).purged, "run")}.`;
+}

@@ -1,0 +1,81 @@
+// Cancelling, retrying and signalling runs.
+import { action, button, confirmed, needs, notify, performing, roleHint } from "./actions.js";
+import { ROOT, path, post } from "./api.js";
+import { dialog, h } from "./dom.js";
+import { count, plural } from "./format.js";
+import { code, navigate } from "./ui.js";
+
+const CONCURRENCY = 4;
+
+export const canCancel = (run) => run.state === "going on";
+export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent);
+
+/** Apply a verb to each run. Returns the refusals. */
+async function applyToAll(runs, verb, body) {
+  const refused = [];
+  const pending = runs.entries();
+  await Promise.all(Array.from({ length: CONCURRENCY }, async () => {
+    for (const [at, run] of pending) {
+      if (at && at % 50 === 0) notify(`Sent ${count(at)} of ${count(runs.length)}. Keep this tab open.`);
+      const message = await post(path`v1/runs/${run.run}/${verb}`, body).then((reply) => reply.cancelled === false && `run ${run.run} had already ended`, (caught) => caught.message);
+      if (message) refused.push({ run, message });
+    }
+  }));
+  return refused;
+}
+
+function report(verb, runs, refused) {
+  const text = `${verb} ${plural(runs.length - refused.length, "run")}.`;
+  if (refused.length) throw new Error(runs.length === 1 ? refused[0].message : `${text} ${count(refused.length)} did not succeed, for example: ${refused[0].message}`);
+  return text;
+}
+
+export const cancelRuns = async (runs) => report("Cancelled", runs, await applyToAll(runs, "cancel"));
+
+const suggestsFresh = (text) => text?.includes("--fresh");
+const confirmFresh = (runs) => confirmed(`Retry ${plural(runs.length, "run")} afresh?`,
+  "The failed work cannot be resumed from what was recorded. A fresh retry runs it from the start, and may repeat changes that it has already made.", "Retry afresh");
+
+/** Retry runs, and offer a fresh retry for those that cannot be resumed. */
+export async function retryRuns(runs) {
+  let refused = await applyToAll(runs, "retry");
+  const stuck = refused.filter((each) => suggestsFresh(each.message)).map((each) => each.run);
+  if (stuck.length && (await confirmFresh(stuck))) {
+    refused = [...refused.filter((each) => !suggestsFresh(each.message)), ...(await applyToAll(stuck, "retry", { fresh: true }))];
+  }
+  return report("Retried", runs, refused);
+}
+
+export function toolbar(run) {
+  const cancel = async () => (await confirmed("Cancel this run?", run.flow ? "Its calls are cancelled too, and its compensations run." : "What it has already written stays.", "Cancel run")) && cancelRuns([run]);
+  const fresh = async () => (await confirmFresh([run])) && report("Retried", [run], await applyToAll([run], "retry", { fresh: true }));
+  return h("div", { className: "tools", "data-key": "toolbar" },
+    canRetry(run) && action("Retry", "runner", () => retryRuns([run]), { className: "primary" }),
+    canRetry(run) && suggestsFresh(run.reason) && action("Retry afresh", "runner", fresh),
+    canCancel(run) && action("Cancel", "runner", cancel),
+    canCancel(run) && run.flow && action(run.signals ? "Other signal…" : "Send signal…", "runner", () => askForSignal(run)),
+    !canCancel(run) && button("Run again…", () => navigate(ROOT + path`start?like=${run.run}`), needs("runner")),
+    roleHint("runner", "Changing a run"));
+}
+
+async function sendSignal(run, name, value) {
+  await post(path`v1/runs/${run.run}/signals/${name}`, { value });
+  return `Sent signal ${name}.`;
+}
+
+async function askForSignal(run) {
+  const [name, value] = [h("input", { required: true }), h("textarea", { rows: 3 })];
+  const fields = [h("p", {}, "The flow keeps a signal until it waits for that name."), h("label", {}, "Name", name), h("label", {}, "Value (JSON or text)", value)];
+  return (await dialog("Send a signal", "Send", fields)) && sendSignal(run, name.value, value.value);
+}
+
+/** A form for each signal that a flow is waiting for. */
+export function signalForms(run) {
+  return (run.signals ?? []).map(({ name, type }) => {
+    const properties = { name: "value", ...needs("runner") };
+    const input = type === "bool" ? h("select", properties, h("option", {}, "true"), h("option", {}, "false"))
+      : h("input", { ...properties, size: 36, autocomplete: "off", placeholder: type === "str" ? "text" : "JSON" });
+    return h("form", { "data-key": name, onsubmit: performing((form) => sendSignal(run, name, form.elements.value.value)) },
+      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, "Send signal"));
+  });
+}

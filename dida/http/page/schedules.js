@@ -1,0 +1,28 @@
+// Schedules: when each runs next, and how its last run went.
+import { roleHint } from "./actions.js";
+import { get } from "./api.js";
+import { h } from "./dom.js";
+import { count, relative, time, took } from "./format.js";
+import { pauseButton } from "./pause.js";
+import { polled } from "./poll.js";
+import { code, note, runLink, runsLink, state, table } from "./ui.js";
+
+export default function schedules(main, { signal }) {
+  main.append(polled(signal, 1000, async () => [
+    table(["schedule:text", "state", "when", "next run", "last run", "skipped:number", "actions:actions"],
+      (await get("v1/schedules", signal)).schedules.map(row), ["No schedules yet. Create one with ", code("dida schedule set"), "."]),
+    roleHint("admin", "Changing a schedule"),
+  ]));
+}
+
+function row(it) {
+  const next = it.next.map((text) => Date.parse(text) / 1000);
+  return [
+    [runsLink({ application: it.name }, it.name), note(it.operators.join(" → "), " ", code(it.input))],
+    it.problem ? [state("failed"), note(it.problem)] : state(it.paused ? "paused" : "active"),
+    [it.cron ? [code(it.cron), ` ${it.timezone}`] : `every ${took(1000 * it.every)}`, note(`overlap: ${it.overlap}, catch-up: ${it.catch_up}`)],
+    next.length ? [h("span", { title: next.map(time).join("\n") }, time(next[0])), note(relative(next[0]))] : "–",
+    it.last_phase ? [runLink(it.last_run), note(state(it.last_phase), ` ${relative(it.last_start)}`)] : it.last_run ? "no longer retained" : "never",
+    count(it.skipped), pauseButton("schedule", it),
+  ];
+}

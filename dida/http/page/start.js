@@ -1,0 +1,52 @@
+// Starting a run. `?operator=NAME` preselects an operator, and `?like=RUN` copies an earlier run.
+import { needs, performing, roleHint } from "./actions.js";
+import { get, path, post } from "./api.js";
+import { h, render } from "./dom.js";
+import { inputField } from "./schema-form.js";
+import { code, navigate, note, remember, runPath } from "./ui.js";
+
+export default async function start(main, { query, signal }) {
+  const [{ operators }, { queues }, like] = await Promise.all([get("v1/operators", signal), get("v1/queues", signal).catch(() => ({ queues: [] })),
+    query.has("like") ? get(path`v1/runs/${query.get("like")}`, signal) : null]);
+  const [first, ...rest] = like ? [...like.steps.map((step) => step.operator), ...(like.remaining ?? [])] : [query.get("operator")];
+  const options = (empty, names, chosen) => [h("option", { value: "" }, empty), names.map((name) => h("option", { selected: name === chosen }, name))];
+
+  const operator = h("select", { required: true, onchange: () => { remember({ operator: operator.value }); rebuild(); } },
+    options("Choose…", operators.filter((each) => !each.problem).map((each) => each.operator), first));
+  const raw = h("input", { type: "checkbox", checked: Boolean(like), onchange: () => rebuild() });
+  const [about, place] = [h("div"), h("div")];
+  const chain = h("input", { value: rest.join(" "), placeholder: "names, separated by spaces" });
+  const queue = h("select", {}, options("none", queues.map((each) => each.name), like?.queue));
+  const key = h("input", { value: like?.queue_key });
+  const priority = h("input", { type: "number", value: like?.priority, placeholder: "0" });
+  const delay = h("input", { placeholder: "such as 10m" });
+  const durable = h("input", { type: "checkbox", checked: like?.durable });
+  let input;
+  let typed = {}; // the schema's fields, which keep their values while the raw text is shown
+
+  function rebuild(text = input.read()) {
+    const { schema, signature = "", summary } = operators.find((each) => each.operator === operator.value) ?? {};
+    const required = Boolean(schema?.input.properties) || !signature.includes(" = ");
+    if (typed.operator !== operator.value) typed = { operator: operator.value, ...inputField(schema?.input, { required }) };
+    input = raw.checked ? inputField({}, { text }) : typed;
+    render(about, code(signature), note(summary));
+    place.replaceChildren(input.element);
+  }
+
+  async function submit() {
+    const { run, warning } = await post("v1/runs", {
+      input: input.read(), operators: [operator.value, ...chain.value.split(/[\s,]+/).filter(Boolean)],
+      durable: durable.checked, queue: queue.value || null, queue_key: key.value || null, priority: Number(priority.value), delay: delay.value || 0,
+    });
+    navigate(runPath(run));
+    return warning;
+  }
+
+  rebuild(like?.input ?? "");
+  main.append(h("form", { className: "stacked", onsubmit: performing(submit) },
+    h("label", {}, "Operator", operator), about, place, h("label", { className: "inline" }, raw, "Edit as raw text"),
+    h("details", { open: Boolean(like) }, h("summary", {}, "Options"), h("div", { className: "stacked" },
+      Object.entries({ "Further steps": chain, Queue: queue, "Queue key": key, Priority: priority, Delay: delay }).map((each) => h("label", {}, each)),
+      h("label", { className: "inline" }, durable, "Durable (implied by a queue, a delay or a flow)"))),
+    h("div", { className: "tools" }, h("button", { className: "primary", ...needs("runner") }, "Start run"), roleHint("runner", "Starting a run"))));
+}

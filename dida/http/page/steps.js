@@ -1,0 +1,32 @@
+// The steps of a run on a timeline: finished, current or failed, and remaining.
+import { now } from "./api.js";
+import { h } from "./dom.js";
+import { count, phaseOf, time, took } from "./format.js";
+import { note, section, state, table, timeline, value } from "./ui.js";
+
+export default function steps(run) {
+  const all = (run.steps ?? []).map((step) => ({ ...step, phase: "done" }));
+  const end = (step) => step.start + step.ms / 1000;
+  const [next, ...later] = run.remaining ?? [];
+  if (run.current) {
+    all.push({ ...run.current, start: now() - run.current.ms / 1000, phase: phaseOf(run), progress: run.progress });
+  } else if (run.operator && !run.durable) { // a plain run's failed step took the rest of its time
+    const start = all.length ? end(all.at(-1)) : run.start;
+    all.push({ operator: run.operator, worker: run.worker, start, ms: Math.max(0, run.ms - 1000 * (start - run.start)), phase: phaseOf(run) });
+  } else if (next) {
+    all.push({ operator: next, worker: run.worker, phase: phaseOf(run) });
+  }
+  all.push(...later.map((operator) => ({ operator, phase: run.state === "going on" ? "pending" : "not run" })));
+  if (run.flow && all.length === 1) return null; // the tree says it all
+
+  const timed = all.filter((step) => step.start);
+  const axis = [Math.min(run.start, ...timed.map((step) => step.start)), Math.max(...timed.map(end))];
+  const bar = (step, before) => timeline(axis, { ...step, queued: before?.start ? end(before) : axis[0], end: end(step) }, `started at ${time(step.start)}, ${took(step.ms)}`);
+  return section("Steps", table(["#", "operator", "state", "worker", "attempt:number", "timeline:bars", "duration:number", "output:text"],
+    all.map((step, at) => [at, step.operator, [state(step.phase), step.progress && progress(step.progress)], [step.worker, step.why && note(step.why)], step.attempt,
+      step.start > 0 && bar(step, all[at - 1]), step.ms >= 0 && took(step.ms), step.output && value(step.output)]), "No steps are recorded."));
+}
+
+function progress({ done, total }) {
+  return total ? note(h("progress", { max: total, value: done, "aria-label": "Progress" }), `${count(done)} of ${count(total)}`) : note(`${count(done)} done`);
+}

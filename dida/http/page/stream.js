@@ -1,0 +1,56 @@
+// The stream of changes to runs and nodes, which all pages share.
+import { Refusal, request } from "./api.js";
+
+const listeners = new Set();
+const last = {};
+
+/** Call `listener(kind, data)` for each event, and at once with the newest of each kind, until `signal` aborts. */
+export function watch(listener, signal) {
+  listeners.add(listener);
+  for (const [kind, data] of Object.entries(last)) listener(kind, kind === "runs" ? { ...data, gap: true, runs: [...kept.values()].reverse() } : data);
+  signal?.addEventListener("abort", () => listeners.delete(listener));
+}
+
+function say(text, bad) {
+  const link = document.getElementById("link");
+  if (link.textContent !== text) link.textContent = text;
+  link.classList.toggle("bad", bad);
+}
+
+/** Read the stream of changes for ever; connect again when it ends. */
+export async function follow() {
+  for (let pause = 500; ; pause = Math.min(2 * pause, 5000)) {
+    try {
+      const reader = (await request("v1/events")).body.pipeThrough(new TextDecoderStream()).getReader();
+      say("live", false);
+      pause = 500;
+      for (let text = ""; ; ) {
+        const { value, done } = await reader.read();
+        if (done) break;
+        const events = (text + value).split("\n\n");
+        text = events.pop();
+        for (const event of events) deliver(event);
+      }
+    } catch (problem) {
+      if (problem instanceof Refusal && [401, 403].includes(problem.status)) return say(problem.message, true);
+    }
+    say("no connection: trying again", true);
+    await new Promise((resume) => setTimeout(resume, pause));
+  }
+}
+
+function deliver(event) {
+  const kind = /^event: (.*)$/m.exec(event)?.[1];
+  const data = /^data: (.*)$/m.exec(event)?.[1];
+  if (!kind || !data) return;
+  const found = JSON.parse(data);
+  if (kind === "runs") keep(found.runs);
+  last[kind] = found;
+  for (const listener of [...listeners]) listener(kind, found);
+}
+
+const kept = new Map(); // the newest runs, the newest one last
+function keep(runs) {
+  for (let at = runs.length - 1; at >= 0; at -= 1) { kept.delete(runs[at].run); kept.set(runs[at].run, runs[at]); }
+  while (kept.size > 1000) kept.delete(kept.keys().next().value);
+}

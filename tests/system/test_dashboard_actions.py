@@ -1,0 +1,191 @@
+"""Operating a protected system from the dashboard, in Chromium. DIDA_TEST_CHILDREN sets the size of the large flow."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect, sync_playwright
+
+from dida.client.sync import connect
+from dida.permissions import OF_PEOPLE
+from dida.security import tokens
+from tools.harness.nodes import environment, free_port, until
+from tools.harness.secured import SECURED
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.timeout(120),
+    pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)"),
+    pytest.mark.skipif(SECURED, reason="these have their own certificates"),
+]
+CHILDREN = int(os.environ.get("DIDA_TEST_CHILDREN", "800"))
+MARKUP = '<img src=x onerror="alert(1)">&amp;' + "W" * 150
+
+
+@pytest.fixture(scope="module")
+def system(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("dashboard")
+    (folder / "operators").mkdir()
+    shutil.copy(Path(__file__).parents[1] / "support/dashboard_operators.py", folder / "operators")
+    secrets = {str(role): tokens.new(folder / "tokens", role, str(role)) for role in OF_PEOPLE}
+
+    def dida(*words):
+        command, env = [sys.executable, "-m", "dida.cli.main", *words], environment({"DIDA_TOKENS": f"{folder}/tokens"})
+        done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    dida("up", "--tls", "--detach", "--storage-nodes", "1", "--worker-nodes", "1", "--ports", str(free_port()))
+    try:
+        dida("deploy", "operators")
+        state = json.loads((folder / ".dida/system.json").read_text())
+        with (
+            connect(*state["urls"], tls=str(folder / ".dida/tls"), token=secrets["admin"]) as client,
+            sync_playwright() as play,
+            play.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"]) as browser,
+        ):
+            client.set_queue("mail", concurrency=2)
+            client.set_schedule("nightly", MARKUP, ["reserve"], cron="0 3 * * *")
+            context = browser.new_context(base_url=state["http"], ignore_https_errors=True)
+            context.set_default_timeout(10_000)
+            yield SimpleNamespace(client=client, browser=context, tokens=secrets)
+    finally:
+        dida("down")
+
+
+@pytest.fixture
+def visit(system):
+    """Opens a path with a role's token. The page must raise no error and create no element from users' text."""
+    page, problems = system.browser.new_page(), []
+    page.on("pageerror", lambda problem: problems.append(str(problem)))
+    page.on("console", lambda said: "Content Security" in said.text and problems.append(said.text))
+
+    def visit(path, role="runner"):
+        page.add_init_script(f"sessionStorage.setItem('token /', {system.tokens[role]!r})")
+        page.goto(path)
+        return page
+
+    yield visit
+    assert (problems, page.locator("img").count()) == ([], 0)
+    page.close()
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def check_accessibility(page):
+    """Wide and light, then narrow and dark."""
+    for width, scheme in ((1280, "light"), (360, "dark")):
+        page.set_viewport_size({"width": width, "height": 800})
+        page.emulate_media(color_scheme=scheme)
+        assert [(each["id"], each["nodes"][0]["html"]) for each in Axe().run(page).response["violations"]] == []
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+def test_a_waiting_flow_is_found_and_signalled(system, visit):
+    run = system.client.submit("checkout", MARKUP)
+    until("it waits", lambda: "signals" in run.status())
+    page = visit("/")
+    expect(page.get_by_role("row", name="sc1")).to_contain_text("leader")
+    page.get_by_role("row", name="waiting for signal approved").get_by_role("link", name=run.id).click()
+    page.get_by_label("Value of approved").select_option("false")
+    page.get_by_role("button", name="Calls of restock").click()  # a redraw must keep the choice
+    expect(page.get_by_role("row", name="2.3 reserve")).to_contain_text("done")
+    page.get_by_text(MARKUP, exact=True).first.wait_for()
+    check_accessibility(page)
+    button(page, "Send signal").click()
+    assert run.result(10).output == "false"
+    expect(button(page, "Send signal")).to_have_count(0)
+
+
+def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
+    runs = [system.client.submit("upload", f"{tmp_path}/file") for _ in range(3)]
+    assert {run.outcome(10).state for run in runs} == {"failed"}
+    (tmp_path / "file").write_text("uploaded")
+    page = visit(f"/runs/{runs[0].id}")
+    button(page, "Retry").click()
+    page.get_by_role("cell", name="uploaded").wait_for()
+    page.goto(f"/runs?state=failed&text={tmp_path}")
+    page.get_by_text("2 of ").wait_for()
+    page.get_by_label("Choose all").check()
+    button(page, "Retry chosen runs (2)").click()
+    page.get_by_text("Retried 2 runs.").wait_for()
+    page.get_by_label("State").select_option("done")
+    page.get_by_text("3 of ").wait_for()
+    page.get_by_role("link", name="Operators").click()
+    expect(page.get_by_role("row", name="upload")).to_contain_text("3 (50%)")
+    expect(page.get_by_role("row", name="current")).to_contain_text("/s")
+    check_accessibility(page)
+
+
+def test_queues_and_schedules_are_paused(system, visit):
+    page = visit("/queues", "admin")
+    button(page, "Pause mail").click()
+    expect(button(page, "Resume mail")).to_be_focused()
+    run = system.client.options(queue="mail").submit("reserve", "tea")
+    check_accessibility(page)
+    page.get_by_role("link", name="Live").click()
+    page.get_by_text("is paused with 1 run.").get_by_role("link").click()
+    button(page, "Resume mail").click()
+    assert run.result(10).output == "tea"
+    page.get_by_role("link", name="Schedules").click()
+    button(page, "Pause nightly").click()
+    expect(page.get_by_role("row", name="nightly")).to_contain_text("paused")
+    check_accessibility(page)
+
+
+def test_a_viewer_can_change_nothing(system, visit):
+    """The buttons are disabled, and the gateway refuses if they are enabled anyway."""
+    waiting, failed = system.client.submit("checkout", "tea"), system.client.submit("reserve", "777")
+    for path, name in ((f"/runs/{waiting.id}", "Send signal"), (f"/runs/{failed.id}", "Retry"), ("/queues", "Pause mail")):
+        page = visit(path, "viewer")
+        page.get_by_text("viewer (read-only)").wait_for()
+        expect(button(page, name)).to_be_disabled()
+        button(page, name).evaluate("button => { button.disabled = false; button.click(); }")
+        page.get_by_text("that needs the permission").wait_for()
+    assert waiting.status()["phase"] == "waiting"
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_running_step_is_shown_and_cancelled(system, visit, durable):
+    run = system.client.options(durable=durable).run("tea", ["reserve", "export", "upload"])
+    page = visit(f"/runs/{run.id}")
+    page.get_by_text("the warehouse is offline").wait_for()
+    expect(page.get_by_role("row", name="3 of 8").locator("[data-label=attempt]")).to_have_text("2")
+    expect(page.get_by_role("row", name="upload")).to_contain_text("pending")
+    button(page, "Cancel").click()
+    button(page, "Cancel run").click()
+    expect(page.get_by_role("row", name="export")).to_contain_text("cancelled")
+
+
+def test_a_run_is_started_from_its_schema(visit):
+    page = visit("/operators")
+    button(page, "Start quote").click()
+    page.get_by_label("customer").fill(MARKUP)
+    page.get_by_label("cents").fill(str(2**53 + 1))
+    page.get_by_label("shipping").select_option(label="express")
+    page.get_by_label("items").fill("{")
+    expect(page.locator("textarea:invalid")).to_have_count(1)
+    page.get_by_label("items").fill('{"tea": 2}')
+    check_accessibility(page)
+    button(page, "Start run").click()
+    order = json.loads(page.locator("[data-key=output]").locator("pre, dd > .code").text_content())
+    assert list(order.values()) == [MARKUP, 2**53 + 1, {"tea": 2}, "express", False, None]
+
+
+def test_the_one_failure_in_a_large_flow_is_a_click_away(system, visit):
+    run = system.client.submit("restock", CHILDREN)
+    page = visit(f"/runs/{run.id}")
+    button(page, "Next").click()
+    page.get_by_role("row", name="51 reserve 50").wait_for()
+    button(page, f"done {CHILDREN - 1:,}").wait_for(timeout=100_000)
+    expect(page.locator("tbody tr")).to_have_count(50)
+    button(page, "failed 1").click()
+    expect(page.get_by_role("row", name="778 reserve")).to_contain_text("sold out")
+    assert "phase=failed" in page.url
