@@ -53,6 +53,10 @@ class Activity:
     """What has finished lately. `now` is in seconds on a steady clock."""
 
     def __init__(self, now: float) -> None:
+        self.reset(now)
+
+    def reset(self, now: float) -> None:
+        """Begin counting now. A standby does so, since it cannot tell what the leader has finished."""
         self._began = now
         self._runs: dict[int, Tally] = {}
         self._steps: dict[int, dict[tuple[str, str], Tally]] = {}
@@ -63,7 +67,9 @@ class Activity:
         for step in run.steps:
             self.on_step(step.operator, run.code, step.ms, False, now)
         if phase == FAILED and run.failed_at is not None:
-            self.on_step(run.chain[run.failed_at].operator, run.code, min(run.ms, 1000 * (now - run.progress)), True, now)
+            self.on_step(
+                run.chain[run.failed_at].operator, run.code, min(run.ms, 1000 * (now - run.progress)), True, now
+            )
         if run.parent is None:
             self.on_run(phase, run.ms, now)
 

@@ -15,7 +15,7 @@ from dida.wire.deployments import DEPLOYMENT, Inspect
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
-from dida.wire.runs import Cancel, Changes, ClientId, Drain, ListOperators, ListRuns, ListWorkers, Result, Run
+from dida.wire.runs import Cancel, Changes, ClientId, Drain, ListOperators, ListRuns, ListWorkers, Result, Run, Stats
 
 HOP_TIMEOUT = 5.0
 """Time-out for a worker to acknowledge a request, in seconds."""
@@ -330,6 +330,8 @@ class Holding(Request, frozen=True):
     steps: tuple[tuple[Name, Seconds, bool], ...] = ()
     progress: tuple[tuple[Name, Position, int | float, int | float | None], ...] = ()
     """What operators have reported: run, position, done, total."""
+    retries: tuple[tuple[Name, Position, Counter, str], ...] = ()
+    """Steps that are being retried: run, position, attempt, and why the previous one failed."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -372,6 +374,7 @@ SCHEDULER = (
     Result,
     ListRuns,
     Changes,
+    Stats,
     Cancel,
     *DURABLE,
     *DEPLOYMENT,

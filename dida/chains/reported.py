@@ -29,6 +29,10 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
             for id, position, done, total in it.progress:
                 if id in runs:
                     runs[id].reported = position, done, total
+            for id, position, attempt, error in it.retries:
+                if id in runs and (run := runs[id]).retried != (position, attempt, error):
+                    run.retried = position, attempt, error
+                    runs.changed.note(run.parent.run if run.parent else id)
             return Ok(tuple(held[0] for held in it.steps if not runs.on_holding(it.worker, *held, now)))
         case Returned():
             runs.on_returned(it.run, it.position, it.round, now, it.epoch)

@@ -94,6 +94,8 @@ class RunRecord:
     """The step that was waiting for a thread when its worker last reported."""
     reported: tuple[int, float, float | None] | None = None
     """The progress that an operator has last reported: position, done, total."""
+    retried: tuple[int, int, str] | None = None
+    """The retry that a worker has last reported: position, attempt, and the previous attempt's error."""
     client: str = ""
     """The session of its client, if that has named it."""
     client_id: str = ""
@@ -263,6 +265,8 @@ def _told(step: Step) -> dict[str, object]:
 def _named(run: RunRecord) -> dict[str, object]:
     """What its client has named, and what only some runs have."""
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
+    if run.retried and run.state == GOING_ON and run.retried[0] not in run.confirmed:
+        names["last_error"] = run.retried[2]
     return {**{member: name for member, name in names.items() if name}, **run.more}
 
 
@@ -324,6 +328,23 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
             members["printed"] = printed
         if detail and run.traceback:
             members["traceback"] = run.traceback
+    return members
+
+
+def in_progress(run: RunRecord, now: float) -> dict[str, object]:
+    """Return the details of an unfinished run. `current` is there while a worker has a step of it."""
+    members = {"state": GOING_ON, **outcome(run, detail=True)}
+    if (step := run.current) is not None and step.worker and not run.waits and run.phase in ("queued", "running"):
+        reported = run.retried[1] if run.retried and run.retried[0] == step.position else 0
+        members["current"] = {
+            "position": step.position,
+            "operator": step.operator,
+            "worker": step.worker,
+            "attempt": max(step.attempt, reported),
+            "ms": round(max(0.0, now - run.progress) * 1000, 3),
+        }
+    if not run.more and (run.waits or run.unsent or run.phase == "queued"):
+        members["waiting_for"] = "a worker" if run.waits or run.unsent else "a free thread"
     return members
 
 

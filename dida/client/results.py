@@ -109,6 +109,8 @@ class ScheduleInfo(_Members):
     paused: bool
     next: list[str]
     last_run: str | None
+    last_phase: Phase | None
+    last_start: float | None
     skipped: int
     problem: str | None
 

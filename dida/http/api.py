@@ -22,7 +22,7 @@ from dida.client.calls import with_options
 from dida.client.conversation import DURABLE_OPTIONS, Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
-from dida.http import conditions, deployments, durable
+from dida.http import conditions, dashboard, deployments, durable
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, prefix_of, problem_response
 from dida.http.idempotency import KEY_HEADER, commit_once, issued_id, key_of
@@ -357,6 +357,7 @@ ROUTES = (
     ),
     Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still running"}),
     *durable.ROUTES,
+    *dashboard.ROUTES,
     *deployments.ROUTES,
     Route(
         "GET",

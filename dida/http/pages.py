@@ -40,13 +40,9 @@ def _file(name: str, depth: int = 0) -> tuple[bytes, dict[str, str]] | None:
     return text, headers
 
 
-def page(path: str, known: str | None) -> Response | None:
-    """Return a file for a path; None if there is none. `known` is the ETag that the browser has."""
+def page(path: str) -> Response | None:
+    """Return the file for a path; None if there is none."""
     first, _, rest = path.removeprefix("/").partition("/")
-    found = _file(rest) if first == "page" else _file("index.html", min(MAX_DEPTH, path.count("/") - 1)) if first in PAGES else None
-    if found is None:
-        return None
-    text, headers = found
-    if known == headers["ETag"]:
-        return Response(304, None, {name: value for name, value in headers.items() if name != "Content-Length"})
-    return Response(200, text, dict(headers))
+    depth = min(MAX_DEPTH, path.count("/") - 1)
+    found = _file(rest) if first == "page" else _file("index.html", depth) if first in PAGES else None
+    return None if found is None else Response(200, found[0], dict(found[1]))

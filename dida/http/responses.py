@@ -61,6 +61,7 @@ class _RunLabels:
     flow: bool | None
     parent: str | None
     signals: list[AwaitedSignal] | None
+    last_error: str | None
     failed_compensations: list[str] | None
 
 
@@ -73,6 +74,16 @@ class Progress:
     total: float | None
 
 
+class CurrentStep:
+    """The step that a worker has. `ms` is the time since it became due, over all attempts."""
+
+    position: int
+    operator: str
+    worker: str
+    attempt: int
+    ms: float
+
+
 class Run(RunStatus, _RunLabels, _Warned):
     """A run as it is now. `position`, `operator` and `worker` identify a failed step."""
 
@@ -81,6 +92,7 @@ class Run(RunStatus, _RunLabels, _Warned):
     ms: float
     rounds: int
     start: float | None
+    current: CurrentStep | None
     remaining: list[str] | None
     values: list[list[str]] | None  # type: ignore[assignment]
     lost: dict[str, int] | None
@@ -240,6 +252,33 @@ class TargetGroup:
     labels: dict[str, str]
 
 
+class Caller:
+    """`name` is empty without a token."""
+
+    name: str
+    permissions: list[Literal["admin", "runner", "viewer"]]
+
+
+class Figures:
+    """Finished runs or steps. `rate` is per second."""
+
+    count: int
+    failed: int
+    rate: float
+    p50_ms: float | None
+    p99_ms: float | None
+
+
+class Statistics:
+    """`runs` has a point every `interval` seconds, oldest first. The others cover the last `window` seconds."""
+
+    interval: float
+    runs: list[Figures]
+    window: float
+    operators: dict[str, Figures]
+    deployments: dict[str, Figures]
+
+
 class Readiness:
     ready: bool
 
@@ -277,6 +316,8 @@ RESPONSES: dict[str, Any] = {
     "POST /v1/lines": RelayedLine,
     "GET /v1/workers": WorkerList,
     "GET /v1/operators": OperatorList,
+    "GET /v1/me": Caller,
+    "GET /v1/stats": Statistics,
     "GET /sd": list[TargetGroup],
     "GET /readyz": Readiness,
 }

@@ -368,7 +368,7 @@ class _Api(Resource):
             return Response(200, {**self._status(), "requests": self._requests})
         if refusal := self._guard.refusal(request, method):
             return refusal
-        if method in ("GET", "HEAD") and (found_page := page(raw, request.getHeader("if-none-match"))) is not None:
+        if method in ("GET", "HEAD") and (found_page := page(raw)) is not None:
             return found_page
         caller = self._guard.caller(request)
         if raw == "/metrics" and method in ("GET", "HEAD"):

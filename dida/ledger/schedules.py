@@ -115,12 +115,15 @@ class Schedules:
         times = [schedule.next] if schedule.next and not problem else []
         while 0 < len(times) < 3:
             times.append(calendar.following(spec, times[-1]))
+        last = self._jobs.all.get(schedule.last_run)
         names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", "queue")
         return {name: getattr(spec, name) for name in names} | {
             "input": spec.input[:200],
             "paused": schedule.next is None,
             "next": [calendar.shown(time, spec.timezone) for time in times],
             "last_run": schedule.last_run or None,
+            "last_phase": last.phase if last else None,
+            "last_start": last.start if last else None,
             "skipped": schedule.skipped,
             "problem": problem,
         }

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import dropwhile, islice
 
+from msgspec.structs import replace
+
 from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
 from dida.chains.run_record import Lineage, RunRecord
@@ -65,6 +67,10 @@ class Views:
             unsaved=unsaved,
             reported=(position, *child.reported[1:]) if child and child.reported else None,
         )
+        if child is not None and position < len(run.chain):
+            run.progress = child.progress
+            run.retried = (position, *child.retried[1:]) if child.retried else None
+            run.chain[position] = replace(run.chain[position], attempt=child.chain[0].attempt)
         more = {"queue_key": job.queue_key, "priority": job.priority, "schedule": job.schedule}
         more |= {"phase": RUNNING if unsaved else job.phase, "waiting_for": self._obstacle(job, child)}
         history = self._ledger.jobs.histories.get(job.id)

@@ -12,6 +12,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 
 from dida import errors
+from dida.chains.activity import Activity
 from dida.chains.messages import CancelStep, ReportTo
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
@@ -55,6 +56,7 @@ class Durable:
     _turns: TurnSender
     _on_end: Callable[[RunRecord], None] | None
     _drop: Callable[[RunRecord], None]
+    _activity: Activity
     _ledger: Ledger | None = None
     _children: Children | None = None
     _held: dict[Deferred[Reply], Request] = Factory(dict)
@@ -183,10 +185,23 @@ class Durable:
             runs.done += change.phase == DONE
             runs.failed += change.phase != DONE
             runs.durations[DONE if change.phase == DONE else FAILED].add(max(0.0, job.ended - (job.began or job.ended)))
+            self._count(change)
             if self._ledger and job.phase in ENDED and (self._on_end or self._results.waiting(job.id)):
                 self._results.on_end(run := Views(self._ledger, runs).of(job))
                 if self._on_end is not None:
                     self._on_end(run)
+
+    def _count(self, end: Changed) -> None:
+        """Count an ended run and its flows. Its other steps were counted as children."""
+        job, code, now = end.job, end.job.code or "", self._reactor.seconds()
+        ms = 1000 * (job.ended - (job.began or job.ended))
+        self._activity.on_run(end.phase, ms, now)
+        if self._ledger and job.id in self._ledger.jobs.histories:
+            for step in job.steps:
+                if self._runs.catalog.is_flow(step.operator, code):
+                    self._activity.on_step(step.operator, code, step.ms, False, now)
+            if end.phase == FAILED and self._runs.catalog.is_flow(job.operator, code):
+                self._activity.on_step(job.operator, code, ms, True, now)
 
     def on_child_end(self, run: RunRecord) -> None:
         """Record the outcome of a durable run's step."""

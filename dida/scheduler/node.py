@@ -19,6 +19,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from dida.addresses import Address, NodeAddress, StorageAddress, node_id
+from dida.chains.activity import Activity
 from dida.chains.messages import (
     SCHEDULER,
     AddStorage,
@@ -125,7 +126,8 @@ class SchedulerNode(ClientVerbs):
         self._storage: tuple[str, ...] = ()
         self._storage_changed()
         deadlines = Deadlines(reactor)
-        self.results = Results(deadlines, runs.shown)
+        self.results = Results(deadlines, runs.shown, self._now)
+        self._activity = Activity(self._now())
         self._watching = Watching(runs, self._now)
         self._dispatch = Dispatch(reactor, runs, self.workers, self._request, self._tell)
         self._journals = Journals(self.storage_client)
@@ -143,6 +145,7 @@ class SchedulerNode(ClientVerbs):
             TurnSender(deadlines, self.election, self.workers),
             on_end,
             self._drop,
+            self._activity,
         )
         self._router = Router(reactor, deadlines, self.election, runs, self.workers, self._request, self._drop)
         self._admission = Admission(
@@ -332,6 +335,8 @@ class SchedulerNode(ClientVerbs):
 
     def _tell(self, run: RunRecord | None) -> None:
         """Reply to the clients that wait for a run that has ended, when that is on disk."""
+        if run is not None:
+            self._activity.on_end(run, self._now())
         if run is not None and run.parent is not None:
             self.durable.on_child_end(run)
         elif run is not None and self._keeping is not None:
@@ -419,6 +424,8 @@ class SchedulerNode(ClientVerbs):
             self._warn()
             self._presence.tick(now)
             self._router.tick(now)
+            if self.election.standby:
+                self._activity.reset(now)
             self.durable.tick()
             self._deploying.tick(now)
             self._begin_waiting(now)

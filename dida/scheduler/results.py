@@ -7,7 +7,7 @@ from collections.abc import Callable
 from twisted.internet.defer import Deferred
 
 from dida import errors
-from dida.chains.run_record import RunRecord, outcome
+from dida.chains.run_record import RunRecord, in_progress, outcome
 from dida.errors import DidaError
 from dida.protocols.deadlines import Deadline, Deadlines
 from dida.protocols.lines import Answer
@@ -18,9 +18,15 @@ from dida.wire.runs import DONE, GOING_ON
 class Results:
     """The clients that wait for the results of a scheduler's runs, each with its deadline."""
 
-    def __init__(self, deadlines: Deadlines, find: Callable[[str], RunRecord | None] = lambda id: None) -> None:
+    def __init__(
+        self,
+        deadlines: Deadlines,
+        find: Callable[[str], RunRecord | None] = lambda id: None,
+        now: Callable[[], float] = lambda: 0.0,
+    ) -> None:
         """`find` returns a run as it is now: that of a durable run is a snapshot."""
         self._find = find
+        self._now = now
         self._deadlines = deadlines
         self._waiting: dict[str, dict[Deferred[Reply], Deadline]] = {}
 
@@ -34,12 +40,12 @@ class Results:
         if run.state != GOING_ON and not run.unsaved:
             return _result(run, detail)
         if not seconds:
-            raise _still_going_on(run, detail)
+            raise _still_going_on(run, detail, self._now())
         waiting = self._waiting.setdefault(run.id, {})
 
         def too_late() -> None:
             del waiting[answer]
-            answer.errback(_still_going_on(self._find(run.id) or run, detail))
+            answer.errback(_still_going_on(self._find(run.id) or run, detail, self._now()))
 
         def cancelled(answer: Deferred[Reply]) -> None:
             if answer in waiting:
@@ -70,15 +76,13 @@ class Results:
         return answers
 
 
-def _still_going_on(run: RunRecord, detail: bool) -> DidaError:
+def _still_going_on(run: RunRecord, detail: bool, now: float) -> DidaError:
     step = run.current
     at = f", at {step.operator} at position {step.position}" if step is not None else ""
     at += f" on {step.worker}" if step is not None and step.worker else ""  # unknown after a restart
     at += f", waiting for {run.more['waiting_for']}" if "waiting_for" in run.more else ""
     text = f"run {run.id} is still running{at}: ask again, or use a longer timeout"
-    return DidaError(
-        errors.TIMED_OUT, text, object={"state": GOING_ON, "phase": run.phase, **outcome(run)} if detail else None
-    )
+    return DidaError(errors.TIMED_OUT, text, object=in_progress(run, now) if detail else None)
 
 
 def _result(run: RunRecord, detail: bool = False) -> Reply:

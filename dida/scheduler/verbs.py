@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from dida import errors
+from dida.chains.activity import Activity
 from dida.chains.messages import (
     CancelStep,
 )
@@ -29,7 +30,7 @@ from dida.scheduler.workers import Workers
 from dida.wire.deployments import LOOPBACK_ONLY
 from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.messages import Ok, Reply, Request
-from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run
+from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
 
 if TYPE_CHECKING:
     from dida.scheduler.keeping import Keeping
@@ -49,6 +50,7 @@ class ClientVerbs(NodeCommands, ABC):
     _deploying: Deploying
     _keeping: Keeping | None
     _router: Router
+    _activity: Activity
     _watching: Watching
 
     @abstractmethod
@@ -196,6 +198,9 @@ class ClientVerbs(NodeCommands, ABC):
 
     def cmd_changes(self, request: Changes) -> Answer:
         return self._router.route(request, self._watching.watch)
+
+    def cmd_stats(self, request: Stats) -> Answer:
+        return self._router.route(request, lambda request: Ok((), self._activity.report(self._now())))
 
     def cmd_workers(self, request: ListWorkers) -> Answer:
         loads = self.runs.policy.loads

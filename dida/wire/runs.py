@@ -131,6 +131,12 @@ class Changes(Request, frozen=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 500
 
 
+class Stats(Request, frozen=True):
+    usage: ClassVar[str] = "stats"
+    about: ClassVar[str] = "recent throughput, errors and latency of runs, operators and deployments"
+    permission: ClassVar[Permission] = Permission.VIEWER
+
+
 class Cancel(Request, frozen=True):
     usage: ClassVar[str] = "cancel RUN"
     about: ClassVar[str] = "cancel a run; its writes remain"

@@ -143,7 +143,11 @@ def test_queues_and_schedules_are_paused(system, visit):
 def test_a_viewer_can_change_nothing(system, visit):
     """The buttons are disabled, and the gateway refuses if they are enabled anyway."""
     waiting, failed = system.client.submit("checkout", "tea"), system.client.submit("reserve", "777")
-    for path, name in ((f"/runs/{waiting.id}", "Send signal"), (f"/runs/{failed.id}", "Retry"), ("/queues", "Pause mail")):
+    for path, name in (
+        (f"/runs/{waiting.id}", "Send signal"),
+        (f"/runs/{failed.id}", "Retry"),
+        ("/queues", "Pause mail"),
+    ):
         page = visit(path, "viewer")
         page.get_by_text("viewer (read-only)").wait_for()
         expect(button(page, name)).to_be_disabled()

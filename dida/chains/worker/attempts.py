@@ -10,6 +10,7 @@ from dida import errors
 from dida.chains.journal import History, Hole, resume
 from dida.chains.messages import HOP_TIMEOUT, Execute, Permit
 from dida.chains.records import versions_after
+from dida.chains.texts import bounded
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import (
     Ask,
@@ -30,6 +31,8 @@ from dida.wire.messages import Ok
 
 SETTLE_SECONDS = 15.0
 """The least time for finding out whether an atomic step has committed."""
+MAX_ERROR = 200
+"""The most characters of an error that the scheduler shows during a retry."""
 PERMIT_TRIES = 600
 """How often a worker asks for a permit, a second apart, while no scheduler leads."""
 
@@ -95,6 +98,7 @@ class Attempts:
                 raise failed
             tries += 1
             self._worker.counts["retried"] += 1
+            self._budget.retry = self.request.assignment.attempt + 1, bounded(str(failed), MAX_ERROR)
             yield Pause(pause)
             if self._budget.stopping:
                 raise failed

@@ -31,6 +31,8 @@ class Budget:
         """True once the step was asked to end: it gets no further attempt."""
         self.link: StepLink | None = None
         """Of the running attempt, with the progress that it has reported."""
+        self.retry: tuple[int, str] | None = None
+        """After a failed attempt: the number of the next one, and the error."""
         self._left = request.left
         self._since = now
 

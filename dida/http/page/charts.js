@@ -21,7 +21,9 @@ function chart(title, interval, format, series) {
   const last = series[0].values.length - 1;
   const peak = Math.max(...series.flatMap((each) => each.values));
   const top = peak ? [1, 2, 4, 6, 10].map((factor) => factor * 10 ** Math.floor(Math.log10(peak))).find((each) => each >= peak) : 2;
-  const line = (values) => values.map((y, x) => (y === null ? "" : `${x && values[x - 1] !== null ? "L" : "M"}${x} ${100 - (100 * y) / top}h0.001`)).join("");
+  const isolated = (values, x) => (values[x - 1] ?? values[x + 1] ?? null) === null;
+  const line = (values) => values.map((y, x) => (y === null ? ""
+    : `${x && values[x - 1] !== null ? "L" : "M"}${x} ${100 - (100 * y) / top}${isolated(values, x) ? `h${-last / 100}` : ""}`)).join("");
   const reading = ({ name, values }, x) => `${name} ${values[x] === null ? "–" : format(values[x])}`;
   const span = took(1000 * interval * (last + 1));
   const labels = (className, texts) => h("div", { className, "aria-hidden": "true" }, texts.map((text) => h("span", {}, text)));

@@ -30,5 +30,8 @@ export function time(seconds) {
 
 export const phaseOf = (run) => run.phase ?? (run.state === "going on" ? "running" : run.state);
 
+/** What a run is waiting for, with deadlines in local time. */
+export const awaited = (run) => run.waiting_for.replace(/until (\S+\+00:00)/g, (all, iso) => (Date.parse(iso) ? `until ${time(Date.parse(iso) / 1000)}` : all));
+
 /** Why a run has failed or is not moving; empty if all is well. */
-export const cause = (run) => run.reason || (run.last_error && `retrying: ${run.last_error}`) || (run.waiting_for && `waiting for ${run.waiting_for}`) || "";
+export const cause = (run) => run.reason || (run.last_error && `retrying: ${run.last_error}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";

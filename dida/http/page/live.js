@@ -34,7 +34,7 @@ export default function live(main, { signal }) {
     if (data.done < ends.at(-1)?.[1]) ends.length = 0; // another scheduler counts from the beginning
     ends.push([Date.now() / 1000, data.done, data.failed]);
     while (ends[0][0] < ends.at(-1)[0] - WINDOW) ends.shift();
-    for (const run of data.runs) runs.set(run.run, run);
+    for (const run of data.runs) runs.set(run.run, run.flow ? { ...run, steps: [] } : run); // a flow occupies no worker
     failed = [...data.runs.filter((run) => phaseOf(run) === "failed"), ...failed.filter((run) => !data.runs.some((each) => each.run === run.run))].slice(0, FAILURES);
     for (const [id, run] of runs) if (lastActive(run) < clock() - WINDOW - 5) runs.delete(id);
   }, signal);

@@ -23,5 +23,7 @@ function row(queue) {
 
 async function purge({ name, queued }) {
   if (!(await confirmed(`Purge ${name}?`, `This cancels all runs that have not started, currently ${count(queued)}.`, "Purge"))) return "";
-  return `Cancelled ${plural((await post(path`v1/queues/${name}/purge`)).purged, "run")}.`;
+  let total = 0;
+  for (let reply = { more: true }; reply.more; total += reply.purged) reply = await post(path`v1/queues/${name}/purge`);
+  return `Cancelled ${plural(total, "run")}.`;
 }

@@ -6,6 +6,7 @@ import { count, plural } from "./format.js";
 import { code, navigate } from "./ui.js";
 
 const CONCURRENCY = 4;
+const MANY = 10;
 
 export const canCancel = (run) => run.state === "going on";
 export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent);
@@ -30,7 +31,14 @@ function report(verb, runs, refused) {
   return text;
 }
 
-export const cancelRuns = async (runs) => report("Cancelled", runs, await applyToAll(runs, "cancel"));
+const cancelRuns = async (runs) => report("Cancelled", runs, await applyToAll(runs, "cancel"));
+
+/** Ask first about a large selection, and about flows, whose compensations cannot be taken back. */
+export async function cancelSelection(runs) {
+  const risky = runs.length > MANY || runs.some((run) => run.flow);
+  if (risky && !(await confirmed(`Cancel ${plural(runs.length, "run")}?`, "What they have written stays. Flows run their compensations.", "Cancel runs"))) return "";
+  return cancelRuns(runs);
+}
 
 const suggestsFresh = (text) => text?.includes("--fresh");
 const confirmFresh = (runs) => confirmed(`Retry ${plural(runs.length, "run")} afresh?`,

@@ -2,7 +2,7 @@
 import { button, performing } from "./actions.js";
 import { get, path } from "./api.js";
 import { h } from "./dom.js";
-import { age, phaseOf, time, took } from "./format.js";
+import { age, awaited, phaseOf, time, took } from "./format.js";
 import { polled } from "./poll.js";
 import { signalForms, toolbar } from "./run-actions.js";
 import runRecords from "./run-records.js";
@@ -30,7 +30,7 @@ function explanation(run) {
       run.state === "failed" && run.parent && h("p", {}, "This is a call of a flow. To run it again, retry ", link(path`runs/${run.parent}`, "the flow"), "."),
       run.failed_compensations && h("p", {}, "Retry runs the failed compensations again: ", run.failed_compensations.map((id) => [runLink(id), " "]))),
     run.last_error && message("error", "warning", h("p", {}, "Retrying. The last attempt ", h("bdi", {}, run.last_error))),
-    run.waiting_for && run.phase !== "parked" && message("wait", "warning", h("p", {}, "Waiting for ", h("bdi", {}, run.waiting_for)), signalForms(run)),
+    run.waiting_for && run.phase !== "parked" && message("wait", "warning", h("p", {}, "Waiting for ", h("bdi", {}, awaited(run))), signalForms(run)),
   ];
 }
 

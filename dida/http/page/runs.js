@@ -4,7 +4,7 @@ import { get, listRuns, now, path } from "./api.js";
 import { h, render } from "./dom.js";
 import { cause, count, phaseOf } from "./format.js";
 import { polled } from "./poll.js";
-import { canCancel, canRetry, cancelRuns, retryRuns } from "./run-actions.js";
+import { canCancel, canRetry, cancelSelection, retryRuns } from "./run-actions.js";
 import { runRows, selectable } from "./run-rows.js";
 import { watch } from "./stream.js";
 import { problem, remember } from "./ui.js";
@@ -63,7 +63,7 @@ export default function runs(main, { query, signal }) {
   const total = h("p", { className: "quiet", role: "status" });
   const behind = h("p", { className: "quiet", hidden: true }, "Catching up: some runs may be missing.");
   const more = button("", () => { rows.element.scrollTop = 0; arrange(); }, { hidden: true });
-  const bulk = [["Retry", canRetry, retryRuns], ["Cancel", canCancel, cancelRuns]].map(([verb, applies, apply]) => {
+  const bulk = [["Retry", canRetry, retryRuns], ["Cancel", canCancel, cancelSelection]].map(([verb, applies, apply]) => {
     const targets = () => [...chosen].map((id) => known.get(id)).filter((run) => run && applies(run));
     const perform = () => { const found = targets(); choose(found, false); return apply(found); };
     return { verb, targets, element: action(`${verb} chosen runs`, "runner", perform, { disabled: true }) };

@@ -25,7 +25,7 @@ INTERVAL = 0.25
 """Seconds between two snapshots."""
 STALL = 3.0
 """Seconds by which a snapshot must be late for a hint in the log."""
-ENTRY_BYTES = 500
+ENTRY_BYTES = 2000
 """The most that one step adds to a line."""
 
 _log = Logger()
@@ -90,7 +90,7 @@ class HeldSteps:
         self._plan()
         held: dict[str, list[tuple[Budget, Execute]]] = {}
         for budget, request in self._steps.items():
-            if budget.changed or (budget.link and budget.link.progress):
+            if budget.changed or budget.retry or (budget.link and budget.link.progress):
                 held.setdefault(self._leader.scheduler_of(request), []).append((budget, request))
         for url, steps in held.items():
             to = Address.parse(url)
@@ -99,12 +99,14 @@ class HeldSteps:
                 self._pool.send(to.host, to.port, message, HOP_TIMEOUT, self._answered)
 
     def _snapshot(self, steps: list[tuple[Budget, Execute]]) -> Holding:
-        times, progress = [], []
+        times, progress, retries = [], [], []
         for budget, request in steps:
             times.append((request.meta.run, round(max(budget.allowance, budget.left(self._looked)), 3), budget.queued))
             if budget.link and budget.link.progress:
                 progress.append((request.meta.run, request.next, *budget.link.progress))
-        return Holding(self._me, tuple(times), tuple(progress))
+            if budget.retry:
+                retries.append((request.meta.run, request.next, *budget.retry))
+        return Holding(self._me, tuple(times), tuple(progress), tuple(retries))
 
     def _answered(self, reply: Reply | DidaError) -> None:
         for run in reply.words if isinstance(reply, Ok) else ():
