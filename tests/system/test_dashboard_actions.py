@@ -116,7 +116,7 @@ def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
     page.get_by_label("Choose all").check()
     button(page, "Retry chosen runs (2)").click()
     page.get_by_text("Retried 2 runs.").wait_for()
-    page.get_by_label("State").select_option("done")
+    page.get_by_role("combobox", name="State", exact=True).select_option("done")
     page.get_by_text("3 of ").wait_for()
     page.get_by_role("link", name="Operators").click()
     expect(page.get_by_role("row", name="upload")).to_contain_text("3 (50%)")
@@ -179,8 +179,9 @@ def test_a_run_is_started_from_its_schema(visit):
     page.get_by_label("items").fill('{"tea": 2}')
     check_accessibility(page)
     button(page, "Start run").click()
-    order = json.loads(page.locator("[data-key=output]").locator("pre, dd > .code").text_content())
-    assert list(order.values()) == [MARKUP, 2**53 + 1, {"tea": 2}, "express", False, None]
+    expect(page.locator("[data-key=state]")).to_contain_text("done")
+    order = json.loads(page.locator("[data-key=input] dd").text_content())
+    assert order == {"customer": MARKUP, "cents": 2**53 + 1, "items": {"tea": 2}, "shipping": "express"}
 
 
 def test_the_one_failure_in_a_large_flow_is_a_click_away(system, visit):
