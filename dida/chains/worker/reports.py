@@ -146,4 +146,7 @@ def _most_carried(request: Execute) -> int:
 
 def _most_bytes(chain: tuple[Assignment, ...]) -> int:
     """Return an upper limit for the length of the line of a chain."""
-    return sum(len(each.output) + 400 + 200 * len(each.records) for each in chain) * 8
+    size = 0
+    for each in chain:
+        size += len(each.output) + 400 + 200 * len(each.records)
+    return 8 * size

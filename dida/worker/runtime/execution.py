@@ -13,12 +13,11 @@ import inspect
 import os
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
-from contextvars import copy_context
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from attrs import evolve, frozen
-from twisted.internet.defer import Deferred, DeferredSemaphore, maybeDeferred
+from twisted.internet.defer import Deferred, DeferredSemaphore
 from twisted.python.failure import Failure
 
 from dida.chains.journal import History
@@ -412,8 +411,7 @@ class Operators:
     ) -> Deferred[Any]:
         printing = printed.enter()  # a coroutine goes on in the context in which it began
         try:
-            with storage.beginning():
-                work: Deferred[Any] = copy_context().run(maybeDeferred, call)  # what it sets there is its own
+            work = storage.begin(call)
         finally:
             printed.leave(printing)
         if work.called and not isinstance(work.result, Deferred):

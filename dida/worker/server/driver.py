@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from dida.chains.messages import HOP_TIMEOUT, Execute, Failed, Returned, Superseded
+from dida.chains.messages import HOP_TIMEOUT, Completed, Ended, Execute, Failed, Returned, Superseded
 from dida.chains.worker.effects import (
     Ask,
     Attempt,
@@ -74,6 +74,8 @@ class StepDriver:
     def report(self, report: Report) -> None:
         """Queue a report for its scheduler, and log it if it is bad news."""
         match report.message:
+            case Completed() | Ended():
+                pass
             case Failed(run=run, reason=reason):
                 _log.warn("run {run}: {reason}", run=run, reason=reason)
             case Returned(run=run, reason=reason, position=at):
@@ -99,6 +101,7 @@ class StepTask:
         driver = self._driver
         if self not in driver.tasks:
             return
+        self._waiting = None
         given = given.value if isinstance(given, Failure) else given
         try:
             effect = self._work.throw(given) if isinstance(given, BaseException) else self._work.send(given)
@@ -132,11 +135,11 @@ class StepTask:
         match effect:
             case Attempt():
                 return Deferred.fromCoroutine(self._attempt(effect))
-            case Offer(to, request) if to.worker != driver.state.id:
-                driver.pool.send(to.host, to.port, request, HOP_TIMEOUT, self.resume)
-            case Offer(_, request):
+            case Offer() if effect.to.worker != driver.state.id:  # positional patterns are slow
+                driver.pool.send(effect.to.host, effect.to.port, effect.request, HOP_TIMEOUT, self.resume)
+            case Offer():
                 try:
-                    return succeed(driver.accept(request))
+                    return succeed(driver.accept(effect.request))
                 except DidaError as problem:
                     return succeed(Error(problem.code, problem.words))
             case Ask(message, seconds):

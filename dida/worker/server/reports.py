@@ -8,6 +8,7 @@ with the same URL does not know the earlier runs, so a report about an unknown r
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from itertools import count, islice
@@ -100,7 +101,7 @@ class ReportQueue:
         self._numbers = count()
         self._waiting: dict[Report, None] = {}
         self._schedulers: dict[Address, _Scheduler] = {}
-        self._outcomes: dict[str, tuple[Address, Report]] = {}
+        self._outcomes: OrderedDict[str, tuple[Address, Report]] = OrderedDict()
         """By run."""
         self._bytes = 0
 
@@ -144,7 +145,9 @@ class ReportQueue:
 
     def redirect(self, address_of: Callable[[Execute], Address]) -> None:
         """Move reports and kept outcomes to the scheduler that now has their runs."""
-        self._outcomes = {run: (address_of(each.request), each) for run, (_, each) in self._outcomes.items()}
+        self._outcomes = OrderedDict(
+            (run, (address_of(each.request), each)) for run, (_, each) in self._outcomes.items()
+        )
         for report in list(self._waiting):
             if (to := address_of(report.request)) != report.to.address:
                 self._drop(report)
@@ -184,7 +187,7 @@ class ReportQueue:
         self._outcomes[run] = (to, report)
         self._bytes += report.bytes
         while len(self._outcomes) > self.max_outcomes or self._bytes > MAX_BYTES:
-            _, oldest = self._outcomes.pop(next(iter(self._outcomes)))
+            _, (_, oldest) = self._outcomes.popitem(last=False)
             self._bytes -= oldest.bytes
 
     def _send_waiting(self, scheduler: _Scheduler) -> None:
@@ -203,8 +206,8 @@ class ReportQueue:
         return min(max(0.0, now - report.at), MAX_AGO)
 
     def _dated(self, report: Report) -> Request:
-        ago = self._ago(report)
-        return report.message if ago <= AT_THE_MOMENT else aged(report.message, ago)
+        fresh = self._reactor.seconds() - report.at <= AT_THE_MOMENT
+        return report.message if fresh else aged(report.message, self._ago(report))
 
     def _ask(self, report: Report, message: Request, take: Taker) -> None:
         to = report.to.address
@@ -243,7 +246,7 @@ class ReportQueue:
             if scheduler.sending is not None:
                 scheduler.sending.cancel()
                 scheduler.sending = None
-        if scheduler.sending is None:
+        if scheduler.sending is None and scheduler.unsent:
             self._send(scheduler)
         waited = self._waiting.pop(report, report) is None
         self._forget(report)
