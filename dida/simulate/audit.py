@@ -135,7 +135,9 @@ class Audit:
             self._last_slow_start = now
         others = [each for each in self.jobs.values() if each.queue == job.queue and each is not job]
         if job.queue == NARROW.name:
-            chains = sum(each.phase == RUNNING and not each.flow for each in others)  # a waiting flow frees its slot
+            # A waiting flow frees its slot, perhaps within the batch in which it started.
+            earlier = [each for each in others if job.operator not in FLOWS or each.began <= job.began]
+            chains = sum(each.phase == RUNNING and not each.flow for each in earlier)
             assert chains < CONCURRENCY, f"{job.id} exceeds the concurrency"
             others = [each for each in others if each.queue_key == job.queue_key]
             assert all(each.phase in (QUEUED, *ENDED) for each in others), f"{job.id} exceeds the limit of its key"
