@@ -28,13 +28,18 @@ class Codec:
         self._decoder = msgspec.json.Decoder(annotation, dec_hook=_validate_model)
         self._text = isinstance(msgspec.inspect.type_info(annotation), msgspec.inspect.StrType)
         self.schema = _schema(annotation)
+        described = repr(msgspec.inspect.type_info(annotation))
+        self._defaults = "DataclassType(" in described and "required=False" in described
 
     def decode(self, text: str, what: str) -> Any:
         """Return the value of a text. Raises InvalidValue, which names `what` and the field."""
         if self._type is str:
             return text
         try:
-            return msgspec.convert(text, self._type) if self._text else self._decoder.decode(text)
+            value = msgspec.convert(text, self._type) if self._text else self._decoder.decode(text)
+            if self._defaults:
+                _set_defaults(value)
+            return value
         except (msgspec.DecodeError, RecursionError) as problem:
             with suppress(msgspec.ValidationError):  # a date, a UUID or an enum member needs no quotes
                 return msgspec.convert(text, self._type, dec_hook=_validate_model)
@@ -82,6 +87,26 @@ def to_json(value: Any, what: str) -> str:
         return text
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as problem:
         raise InvalidValue(f"cannot encode {what}: {problem}") from None
+
+
+def _set_defaults(value: Any) -> None:
+    """msgspec leaves a dataclass's defaults on its class when it decodes, and then omits them when it encodes."""
+    members: Iterable[Any] = ()
+    if isinstance(value, dict | list | tuple | set | frozenset):
+        members = value.values() if isinstance(value, dict) else value
+    elif isinstance(value, msgspec.Struct):
+        members = msgspec.structs.astuple(value)
+    elif hasattr(value, "__dataclass_fields__"):
+        from dataclasses import fields  # loaded already; the CLI starts without it
+
+        named = {each.name: getattr(value, each.name) for each in fields(value) if hasattr(value, each.name)}
+        getattr(value, "__dict__", {}).update(named)
+        members = named.values()
+    elif hasattr(value, "__attrs_attrs__"):
+        members = [getattr(value, each.name, None) for each in value.__attrs_attrs__]
+    for member in members:
+        if type(member) not in EXACT:
+            _set_defaults(member)
 
 
 def _settle(value: Any, data: Any) -> bool:

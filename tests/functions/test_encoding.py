@@ -101,3 +101,14 @@ def test_nested_sets_are_sorted_and_dictionaries_keep_their_order():
 def test_a_value_that_json_would_lose_is_refused(value):
     with pytest.raises(InvalidValue, match="cannot encode it"):
         codec(Any).encode(value, "it")
+
+
+def test_a_decoded_dataclass_keeps_its_defaults_when_it_is_encoded_again():
+    @dataclass(frozen=True)
+    class Line:
+        item: str
+        count: int = 1
+
+    lines = codec(dict[str, list[Line]])
+    decoded = lines.decode('{"a": [{"item": "tea"}]}', "input")
+    assert lines.encode(decoded, "result") == '{"a":[{"item":"tea","count":1}]}'
