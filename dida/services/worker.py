@@ -23,6 +23,7 @@ from dida.services.node import (
 )
 from dida.services.ports import fail
 from dida.services.stock import stock_folder
+from dida.services.traces import node_provider
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.runtime.confined import check
 from dida.worker.runtime.execution import DEFAULT_TIMEOUT, Operators
@@ -128,6 +129,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         known_values=KnownValues(int(options["known-value"]), int(options["known-run"])),
         bounds=Bounds(options["operator-memory"] or half_of_memory(), sandbox),
         engines=engines.connected(reactor, me, options.engines),
+        tracer_provider=node_provider(me.id, reactor),
     )
     node = WorkerNode(
         reactor,

@@ -17,6 +17,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from attrs import evolve, frozen
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredSemaphore
 from twisted.python.failure import Failure
 
@@ -35,6 +36,7 @@ from dida.functions.link import StepLink
 from dida.functions.needs import Needs
 from dida.interfaces import ENGINES
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
+from dida.protocols.tracing import activate, step_traceparent
 from dida.wire import grammar
 from dida.worker.code.loading import BrokenFile, FolderMissing, OperatorFolder
 from dida.worker.runtime.forks import Forks
@@ -153,10 +155,12 @@ class Operators:
         known_values: KnownValues = KNOWN_VALUES,
         bounds: Bounds | None = None,
         engines: EngineSteps | None = None,
+        tracer_provider: Any = None,
     ) -> None:
         """`known_values` limits what travels with a run, `bounds` what operators in separate processes may take."""
         self._bounds = bounds or Bounds()
         self.engines = engines
+        self._tracer_provider = tracer_provider
         self.known_values = known_values
         self.folder = folder
         self.lack = lack
@@ -308,14 +312,19 @@ class Operators:
         if loop is not None:
             shown = AsyncioStorage(self._reactor, storage, loop)
 
+        if self._tracer_provider is not None:
+            request = _in_own_span(request, self._tracer_provider)
+
         def call() -> Any:
+            if request.meta.traceparent:
+                activate(request.meta.traceparent, lambda: self._tracer_provider)
             operator = instantiate(kind, shown, link)
             return operator.process_record(request.step_meta(), request.input, request.previous_output)
 
         def call_in_thread() -> Any:
             printing = printed.enter()
             try:
-                return call()
+                return copy_context().run(call) if request.meta.traceparent else call()
             finally:
                 printed.leave(printing)
 
@@ -506,6 +515,14 @@ class Operators:
         why = own if limit == policy.timeout else "the run's deadline"
         rest = "" if not thread else "; its thread can't be stopped and keeps running"
         return f"did not return within {limit:.1f} s, {why}{rest}"
+
+
+def _in_own_span(request: Execute, provider: Any) -> Execute:
+    """Return the request with the `traceparent` of its step in place of the client's."""
+    (run, position), parent = request.place, request.parent
+    root, began = (parent.root or run, parent.began) if parent else (run, 0.0)
+    traceparent = step_traceparent(provider, request.meta.traceparent, root, (run, began, position))
+    return replace(request, meta=replace(request.meta, traceparent=traceparent))
 
 
 def _output_in(outcome: Mapping[str, Any]) -> str:
