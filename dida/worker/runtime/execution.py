@@ -13,6 +13,7 @@ import inspect
 import os
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import copy_context
 from random import Random
 from typing import TYPE_CHECKING, Any
 
