@@ -1,9 +1,7 @@
 # For a system with TLS. Run `dida ca issue viewer prometheus`, and copy the three files below to tls/ beside this one.
-global:
-  scrape_interval: 15s
-  evaluation_interval: 15s
 scrape_configs:
   - job_name: dida
+    scrape_interval: 15s
     scheme: https
     tls_config: &tls
       ca_file: tls/ca.pem

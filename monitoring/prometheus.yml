@@ -1,8 +1,6 @@
-global:
-  scrape_interval: 15s
-  evaluation_interval: 15s
 scrape_configs:
   - job_name: dida
+    scrape_interval: 15s
     http_sd_configs:
       - url: http://localhost:8080/sd
         refresh_interval: 15s

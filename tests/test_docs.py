@@ -474,7 +474,7 @@ def test_watching_a_system(place: Place) -> None:
     place.ports["8080"] = gateway
     shutil.copytree(ROOT / "monitoring", place.folder / "monitoring")
     config = place.folder / "monitoring" / "prometheus.yml"
-    config.write_text("global: {scrape_interval: 1s, scrape_timeout: 1s}\n" + place.here(config.read_text()))
+    config.write_text(place.here(config.read_text()).replace("15s", "1s"))
     watcher = None
     try:
         place.shell(node.replace("9101", str(metrics)))

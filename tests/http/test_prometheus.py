@@ -15,7 +15,7 @@ import pytest
 from tests.support.programs import needs, private_network, running
 from tools.harness.nodes import ROOT, environment, until
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(240), needs("prometheus")]
+pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(300), needs("prometheus")]
 
 
 def query(expression):
@@ -56,4 +56,4 @@ def test_prometheus_fills_every_panel_and_notices_a_dead_node(tmp_path, flag, co
         os.kill(nodes["w1"]["pid"], signal.SIGSTOP)  # a killed node would be restarted
         stack.callback(os.kill, nodes["w1"]["pid"], signal.SIGCONT)
         until("discovery drops both workers", lambda: not query('up{role="worker"}'), 90)
-        assert [each["node"] for each in until("an alert", lambda: query('ALERTS{alertname="NodeGone"}'))] == ["w1"]
+        assert [each["node"] for each in until("an alert", lambda: query('ALERTS{alertname="NodeGone"}'), 70)] == ["w1"]
