@@ -213,7 +213,7 @@ class Client(QueuesAndSchedules, CodeDeployment):
         """Start a run without waiting for it.
 
         `key` is an idempotency key: repeating it returns the same run. `deadline` limits the run in seconds,
-        queueing included; the default is the scheduler's.
+        not counting time in a durable queue; the default is the scheduler's.
         """
         return Run(self._talk, self._drive, self._drive(self._talk.run(input, operators, key, application, deadline)))
 

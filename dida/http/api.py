@@ -59,7 +59,7 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
     """Seconds for the run to be accepted."""
     run_deadline: Annotated[float, Meta(ge=0.001, le=MAX_DEADLINE)] | None = None
-    """Seconds for the whole run, queueing included."""
+    """Seconds for the whole run, not counting time in a durable queue."""
     durable: bool = False
     queue: ClientId | None = None
     queue_key: ClientId | None = None
