@@ -2,12 +2,13 @@
 
 Each client counts its operations in a record, so a lost or doubled one shows at once. s3 and w2 are never killed, so
 that a leak in them shows. Retention is shortened, but nodes also remember a fixed number of ids of ended runs, which
-ten minutes do not reach. So sizes still rise slowly: the rise is printed, and only a steep one fails.
+this load would take an hour to reach. So those tables are filled first.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import sys
 import tempfile
 import time
@@ -22,6 +23,7 @@ from threading import Event
 
 import dida
 from benchmarks.nodes import resident
+from dida.replication.executed import REMEMBERED
 from tools.bank import ACCOUNTS, TRANSFER, transfer
 from tools.harness import secured
 from tools.harness.systems import DurableSystem, despite_outages
@@ -37,6 +39,11 @@ OPERATORS = """
 @dida.operator
 def echo(text: str) -> str:
     return text
+
+@dida.operator(loop="twisted")
+async def touch(ctx: dida.AsyncContext, key: str) -> None:
+    if key:
+        await ctx.storage.write(key, "")
 
 @dida.operator
 def up(ctx: dida.Context, key: str) -> int:
@@ -91,6 +98,20 @@ def client(system: DurableSystem, work: Callable[[dida.Client, str, int], int], 
             found = work(d, counter, count)
             assert found == count, f"{counter} is {found} after {count} operations"
     return count
+
+
+async def _flood(system: DurableSystem, key: str, runs: int) -> int:
+    async with await dida.aio.connect(*system.urls("scheduler").values()) as d:
+        return sum([not outcome.reason async for outcome in d.map([key] * runs, ["touch"], at_once=90)])
+
+
+def warm_up(system: DurableSystem, runs: int) -> None:
+    """Send so many short runs through each scheduler. Those of the first also leave their ids in the storage."""
+    for key in ("warm", ""):
+        with system.connect() as d:
+            despite_outages(partial(d.set_queue, "limited"))  # so that one leads
+        done = asyncio.run(_flood(system, key, runs))
+        sys.stdout.write(f"warmed up with {done} runs; killed {system.crash('leader')}\n")
 
 
 def sample(system: DurableSystem) -> dict[str, float]:
@@ -149,6 +170,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=JUDGED_FROM)
     parser.add_argument("--kill-every", type=float, default=30)
+    parser.add_argument("--warm-up", type=int, default=REMEMBERED, help="runs for each scheduler")
     options = parser.parse_args()
     if secured.SECURED:
         secured.begin()
@@ -156,6 +178,7 @@ def main() -> None:
         (operators := Path(name, "operators")).mkdir()
         (operators / "mixed.py").write_text(TRANSFER + OPERATORS)
         with DurableSystem(Path(name), scheduler="--keep-runs=100", storage="--session-ttl=120") as system:
+            warm_up(system, options.warm_up)
             samples = play(system, options.seconds, options.kill_every)
     if options.seconds >= JUDGED_FROM and (names := growing(samples)):
         sys.exit(f"growing steeply: {', '.join(names)}")
