@@ -12,7 +12,7 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 import msgspec
 
 from dida.chains.records import MAX_OUTPUT
-from dida.errors import InvalidValue
+from dida.errors import BadRequest, InvalidValue
 from dida.flows.errors import Restart, StepFailed
 from dida.flows.replay import MAX_OPEN, Replay, Task
 from dida.functions.context import EPOCH
@@ -21,9 +21,11 @@ from dida.functions.encoding import codec, encode, type_name
 from dida.records import MAX_OPERATORS, is_class_name
 from dida.wire.flows import CallOptions, Command
 from dida.wire.runs import MAX_DELAY
+from dida.wire.settings import parse_duration
 
 T = TypeVar("T")
 Target = Callable[..., Any] | str
+Duration = float | timedelta | str
 
 
 class FlowOptions(TypedDict, total=False):
@@ -33,8 +35,8 @@ class FlowOptions(TypedDict, total=False):
     queue: str | None
     queue_key: str | None
     priority: int
-    delay: float | timedelta
-    deadline: float | timedelta | None
+    delay: Duration
+    deadline: Duration | None
     application: str
 
 
@@ -58,7 +60,7 @@ class Flow:
         """
         undo = options.pop("undo", self._undo)
         given = msgspec.to_builtins(self._options or {}) | options
-        plain = {name: each.total_seconds() if isinstance(each, timedelta) else each for name, each in given.items()}
+        plain = {name: _number(each, name) if name in ("delay", "deadline") else each for name, each in given.items()}
         try:
             checked = msgspec.convert({name: each for name, each in plain.items() if each is not None}, CallOptions)
         except msgspec.ValidationError as problem:
@@ -143,15 +145,15 @@ class Flow:
             raise winner.error
         return winner.value
 
-    async def sleep(self, seconds: float | timedelta) -> None:
+    async def sleep(self, seconds: Duration) -> None:
         """Wait without holding a thread. The timer survives crashes."""
         await self._replay.outcome(Command("wait", seconds=_seconds(seconds)))
 
     @overload
-    async def signal(self, name: str, type: type[T], timeout: float | timedelta | None = None) -> T: ...
+    async def signal(self, name: str, type: type[T], timeout: Duration | None = None) -> T: ...
     @overload
-    async def signal(self, name: str, type: Any = Any, timeout: float | timedelta | None = None) -> Any: ...
-    async def signal(self, name: str, type: Any = Any, timeout: float | timedelta | None = None) -> Any:
+    async def signal(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Any: ...
+    async def signal(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Any:
         """Return the next signal of that name, even one sent earlier. Signals of another type are rejected.
 
         :raises TimeoutError: if none arrives within ``timeout``.
@@ -191,8 +193,17 @@ def _fitting(input: str) -> str:
     return input
 
 
-def _seconds(given: float | timedelta) -> float:
-    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+def _number(given: Duration, name: str) -> float:
+    if isinstance(given, str):
+        try:
+            return parse_duration(given, name)
+        except BadRequest as problem:
+            raise InvalidValue(problem.words[0]) from None
+    return given.total_seconds() if isinstance(given, timedelta) else given
+
+
+def _seconds(given: Duration) -> float:
+    seconds = _number(given, "duration")
     if not (isinstance(seconds, int | float) and seconds <= MAX_DELAY):
         raise InvalidValue(f"expected seconds or a timedelta of at most ten years, not {given!r}")
     return max(0.0, float(seconds))

@@ -116,3 +116,17 @@ def test_a_parked_flow_holds_no_slot(dida_client):
     dida_client.set_queue("q", concurrency=1)
     assert dida_client.options(queue="q").submit(fickle).status()["phase"] == "parked"
     assert dida_client.options(queue="q").call(do, "next") == "next"
+
+
+def test_durations_are_written_as_on_a_client(d):
+    @dida.flow
+    async def slow(flow, pause: str) -> float:
+        start = flow.now()
+        await flow.sleep(pause)
+        await flow.options(delay="10m", deadline="1m").call(do, "a")
+        with pytest.raises(TimeoutError):
+            await flow.signal("never", timeout="30s")
+        return (flow.now() - start).total_seconds()
+
+    assert d.call(slow, "1h") == pytest.approx(4230, abs=1)
+    assert "as in 10m" in reason(d.submit(slow, "soon"))
