@@ -22,6 +22,7 @@ from dida.client.calls import with_options
 from dida.client.conversation import DURABLE_OPTIONS, Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
+from dida.functions.encoding import encode
 from dida.http import conditions, dashboard, deployments, durable
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, prefix_of, problem_response
@@ -53,7 +54,7 @@ class Query(Struct, forbid_unknown_fields=True):
 class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     """The body that starts a run: either `operators` or `application`."""
 
-    input: Text
+    input: Text | dict[str, Any] | list[Any]
     operators: Operators | UnsetType = UNSET
     application: Annotated[str, Meta(min_length=1, max_length=200)] | UnsetType = UNSET
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
@@ -130,7 +131,7 @@ def start_run(request: Exchange) -> Call[Response]:
         trace = ""  # as the standard wants it: who is served does not depend on it
     options: Any = {name: value for name in DURABLE_OPTIONS if (value := getattr(body, name))}
     talk = with_options(request.talk, options) if options else request.talk
-    new = talk.request(body.input, operators, key, application, deadline=body.run_deadline)
+    new = talk.request(encode(body.input, "the input"), operators, key, application, deadline=body.run_deadline)
     run = yield from request.talk.start(
         msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     )

@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from dida.client import calls
 from dida.client.conversation import Call
 from dida.errors import FORBIDDEN, Forbidden
+from dida.functions.encoding import encode
 from dida.http.exchange import Exchange, Response, Route, problem_response
 from dida.http.idempotency import KEY_HEADER, key_of
 from dida.http.relay import NEEDS_TOKEN
@@ -32,7 +33,7 @@ class ScheduleSettings(Struct, forbid_unknown_fields=True):
     """A schedule has either `cron` or `every`, which is in seconds or a text like `10m`."""
 
     operators: Operators
-    input: str = ""
+    input: str | dict[str, Any] | list[Any] = ""
     cron: ClientId | None = None
     timezone: ClientId = "UTC"
     every: Delay | str | None = None
@@ -41,6 +42,9 @@ class ScheduleSettings(Struct, forbid_unknown_fields=True):
     queue: ClientId = ""
     priority: Priority = 0
     run_deadline: Deadline | None = None
+
+    def __post_init__(self) -> None:
+        self.input = encode(self.input, "the input")
 
 
 class RetryOptions(Struct, forbid_unknown_fields=True):

@@ -309,3 +309,13 @@ def test_transactions(whole, port):
         assert ask(port, "POST", path, bad)[0] == 400
     status, refused, _ = ask(port, "POST", path, body)
     assert (status, refused["code"], refused["stale"]) == (409, "no", {"tx1": first["versions"]["tx1"]})
+
+
+@pytest.mark.parametrize(("given", "text"), [({"a": 1}, '{"a":1}'), ([1, "b"], '[1,"b"]')])
+def test_an_input_may_be_an_object_or_an_array(port, given, text):
+    status, _, headers = ask(port, "POST", "/v1/runs", {"input": given, "operators": ["Fails"]})
+    assert status == 201
+    assert ask(port, "GET", headers["Location"] + "?wait=10")[1]["input"] == text
+    assert ask(port, "PUT", "/v1/schedules/json", {"input": given, "operators": ["Fails"], "every": "1d"})[0] == 200
+    assert ask(port, "GET", "/v1/schedules")[1]["schedules"][0]["input"] == text
+    ask(port, "DELETE", "/v1/schedules/json")
