@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dida.cli.output import FORMS, warn
-from dida.cli.state import CONFIG, FOLDER, read_state, running_pid
+from dida.cli.state import FOLDER, read_state, running_pid
+from dida.client.project import CONFIG, load
 from dida.errors import DidaError, TimedOut, Unavailable
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def urls_of(given: str | None) -> list[str]:
         return sorted(state.urls, key=lambda url: url not in own)
     profile = PROFILE.expanduser()
     if profile.is_file():
-        from dida.cli.config import Profile, load
+        from dida.cli.config import Profile
 
         if url := load(profile, Profile).url:
             if root is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -10,11 +11,10 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.output import emit, warn
-from dida.cli.state import CONFIG
+from dida.client.project import CONFIG, project_around
 from dida.errors import UserError
 
 if TYPE_CHECKING:
-    from dida.cli.declared import Declared
     from dida.client.results import DeploymentInfo
 
 
@@ -29,14 +29,16 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
 
     Runs that have started keep their version. The queues and schedules in dida.toml are applied too.
     """
+    from dida.client.declared import Declared
+
     if (folder is not None) + listing + rollback + clear != 1:
         raise UserError("give exactly one of FOLDER, --list, --rollback and --clear")
-    declared = _declared(folder) if folder else None
+    declared = Declared(project_around(folder)) if folder else None
     with system(url) as d:
         if listing:
             _show(d.deployments(), form)
             return
-        now = d.deploy(folder) if folder else d.rollback() if rollback else d.clear_deployment()
+        now = d.deploy(_code_in(folder)) if folder else d.rollback() if rollback else d.clear_deployment()
         text = (
             f"{'rolled back to' if rollback else 'deployed'} {now.version} ({now.files} file{'s' * (now.files != 1)})"
         )
@@ -47,13 +49,13 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
             click.echo(line, err=form != "table")
 
 
-def _declared(folder: Path) -> Declared | None:
-    """Return what the folder's project declares, or else the project around the working directory."""
-    from dida.cli.config import Project, load
-    from dida.cli.declared import Declared
+def _code_in(folder: Path) -> Path:
+    """Return a project's operators directory, so that its data and keys are not shipped; any other folder as it is."""
 
-    places = (each / CONFIG for start in (folder.resolve(), Path.cwd()) for each in (start, *start.parents))
-    return next((Declared(load(path, Project)) for path in places if path.is_file()), None)
+    if not os.path.isfile(folder / CONFIG):
+        return folder
+    code = folder / (project_around(folder).operators or "operators")
+    return code if code.is_dir() else folder
 
 
 def _show(found: list[DeploymentInfo], form: str) -> None:

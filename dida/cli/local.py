@@ -21,11 +21,12 @@ import click
 from msgspec import json, structs
 
 import dida
-from dida.cli.config import Project, load, node_options
+from dida.cli.config import node_options
 from dida.cli.down import DISCARDED, STOP_TIMEOUT
 from dida.cli.inputs import read_input
 from dida.cli.output import warn
-from dida.cli.state import CONFIG, FOLDER, LAST_DATA, STATE, STOP_ERRORS, SystemState, claim, read_state
+from dida.cli.state import FOLDER, LAST_DATA, STATE, STOP_ERRORS, SystemState, claim, read_state
+from dida.client.project import CONFIG, Project, load
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import DidaError, UserError
 from dida.security.files import write
@@ -89,7 +90,7 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
 
     State and logs are kept in .dida.
     """
-    from dida.cli.declared import Declared
+    from dida.client.declared import Declared
 
     project = _settings(flags, memory)
     declared = Declared(project)
@@ -237,7 +238,8 @@ def _go_on_in_background(folder: Path) -> None:
         if ended:
             break
         sleep(0.05)  # a file can't be awaited
-    for line in log.read_text().replace("Ctrl-C stops the system.", "dida down stops the system.").splitlines():
+    text = log.read_text().replace("Next, in another terminal in this folder:", "Next:")
+    for line in text.replace("Ctrl-C stops the system.", "dida down stops the system.").splitlines():
         click.echo(line, err=line.startswith("dida: "))
     sys.exit(os.waitstatus_to_exitcode(status))
 

@@ -60,6 +60,19 @@ class _Main(click.Group):
                 return command
         return None
 
+    def resolve_command(self, context: click.Context, words: list[str]) -> Any:
+        """Suggest the nearest name for an unknown command."""
+        if (
+            words[0] not in (names := self.list_commands(context))
+            and words[0].isalpha()
+            and not context.resilient_parsing
+        ):
+            from difflib import get_close_matches
+
+            if near := get_close_matches(words[0], names, n=1, cutoff=0.7):
+                context.fail(f"No such command {words[0]!r}. Did you mean {near[0]!r}?")
+        return super().resolve_command(context, words)
+
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by section, each with its whole summary."""
         width = max(map(len, self.list_commands(context)))

@@ -29,6 +29,7 @@ WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
+INPUT_FIRST = "the input comes first ('' for none), then the operators"
 PHASES = ("queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled")
 
 
@@ -69,8 +70,10 @@ with_deadline = click.option(
 def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], str]:
     """Return the operators of a run, and its application's name."""
     if (app is None) == (not operators):
-        raise click.UsageError("expected either operators or --app FILE")
+        raise click.UsageError("expected either operators or --app FILE" + ("" if operators else f"; {INPUT_FIRST}"))
     if app is None:
+        if operators[-1].startswith(("{", "[")):
+            raise click.UsageError(f"expected an operator's name, not JSON; {INPUT_FIRST}")
         return operators, ""
     from dida.console.application import Application
     from dida.puppetmaster.files import find_file

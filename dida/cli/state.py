@@ -10,7 +10,6 @@ from msgspec import Struct, json
 
 from dida.errors import UserError
 
-CONFIG = "dida.toml"
 FOLDER = ".dida"
 STATE = "system.json"
 LAST_DATA = "last-data"

@@ -2,8 +2,9 @@
 
 import pytest
 
-from dida.cli.config import Project, load, node_options
-from dida.cli.declared import Declared
+from dida.cli.config import node_options
+from dida.client.declared import Declared
+from dida.client.project import Project, load
 from dida.errors import UserError
 
 

@@ -203,3 +203,24 @@ def test_run_waits_as_long_as_the_run_takes(url, monkeypatch):
     monkeypatch.setattr("dida.cli.runs.WAIT_INTERVAL", 0.1)
     assert run(url, "run", "0.6", "Sleeps") == (0, "0.6\n")
     assert run(url, "run", "5", "Sleeps", "--timeout", "0.1")[0] == 4
+
+
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [
+        (["run", "Sleeps"], "the input comes first"),
+        (["run", "Sleeps", '{"a": 1}'], "the input comes first"),
+        (["queues"], "Did you mean 'queue'?"),
+    ],
+)
+def test_a_mistyped_command_gets_a_hint(url, words, hint):
+    done = CliRunner().invoke(main, [*words, "--url", url])
+    assert done.exit_code == 2
+    assert hint in done.output
+
+
+def test_deploying_a_project_ships_only_its_operators(url, tmp_path):
+    assert CliRunner().invoke(main, ["init", str(tmp_path)]).exit_code == 0
+    done = CliRunner().invoke(main, ["deploy", str(tmp_path), "--url", url])
+    CliRunner().invoke(main, ["deploy", "--clear", "--url", url])
+    assert "(1 file)" in done.output

@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from dida.cli.config import Project, known_settings
-from dida.cli.state import CONFIG
+from dida.client.project import CONFIG, Project, known_settings
 from dida.errors import BadRequest, UserError
 from dida.functions.encoding import encode
 from dida.ledger import calendar

@@ -1,0 +1,77 @@
+"""Finds and reads a project's `dida.toml`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dida.errors import UserError, shown
+from dida.text import decode_text
+
+S = TypeVar("S", bound=Struct)
+Count = Annotated[int, Meta(ge=1, le=99)]
+NonEmpty = Annotated[str, Meta(min_length=1)]
+
+CONFIG = "dida.toml"
+
+
+class Project(Struct, frozen=True, rename="kebab"):
+    """The settings in `dida.toml`: the flags of `dida up`, and a table of node options per role."""
+
+    data: NonEmpty | None = None
+    storage_nodes: Count = 3
+    worker_nodes: Count = 2
+    scheduler_nodes: Annotated[int, Meta(ge=1, le=9)] = 1
+    operators: NonEmpty | None = None
+    ports: Annotated[int, Meta(ge=1024, le=65_000)] | None = None
+    http: Annotated[int, Meta(ge=1, le=65_535)] | None = None
+    tls: bool = False
+    storage: dict[str, Any] = {}
+    worker: dict[str, Any] = {}
+    scheduler: dict[str, Any] = {}
+    gateway: dict[str, Any] = {}
+    queues: dict[str, Any] = {}
+    schedules: dict[str, Any] = {}
+
+
+def load(path: Path, kind: type[S]) -> S:
+    """Read a TOML file; a missing file gives the defaults. Raises UserError for an unknown or invalid setting."""
+    import tomllib  # most commands need only the name of the file
+
+    try:
+        table = tomllib.loads(decode_text(path.read_bytes(), str(path)))
+        return msgspec.convert(known_settings(table, kind.__struct_encode_fields__, str(path)), kind)
+    except FileNotFoundError:
+        return kind()
+    except tomllib.TOMLDecodeError as problem:
+        raise UserError(f"{path} can't be read: {problem}") from None
+    except msgspec.ValidationError as problem:
+        what, _, name = str(problem).replace("`", "").replace(" | null", "").partition(" - at $.")
+        raise UserError(f"{path}: invalid {name}: {what.lower().replace('object', 'table')}") from None
+
+
+def known_settings(table: Mapping[str, Any], names: Collection[str], where: str) -> dict[str, Any]:
+    """Check a table's keys against `names`, reading underscores as hyphens."""
+    settings = {}
+    for key, value in table.items():
+        name = key.replace("_", "-")
+        if name not in names:
+            from difflib import get_close_matches
+
+            near = get_close_matches(name.lower(), names, n=1)
+            hint = f"did you mean {near[0]}?" if near else f"expected one of {', '.join(sorted(names))}"
+            raise UserError(f"{where}: unknown setting {shown(key)}: {hint}")
+        if name in settings:
+            raise UserError(f"{where}: {name} is set twice: remove one")
+        settings[name] = value
+    return settings
+
+
+def project_around(folder: Path) -> Project:
+    """Return the settings of the folder's project, or else of the project around the working directory."""
+    places = (each / CONFIG for start in (folder.resolve(), Path.cwd()) for each in (start, *start.parents))
+    return next((load(path, Project) for path in places if path.is_file()), Project())
