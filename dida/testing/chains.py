@@ -52,7 +52,7 @@ START = 1_767_225_600.0
 Operator = Callable[..., Any] | str
 Operators = Sequence[Operator] | Operator
 """Decorated functions, operator classes, or names of operators in the operators folder."""
-Records = MemoryStorage | Mapping[str, str] | None
+Records = MemoryStorage | Mapping[str, object] | None
 """A storage, or the records of a new one."""
 Meanwhile = Callable[[MemoryStorage], object] | None
 """What other clients do between the crash and the next execution."""
@@ -140,7 +140,7 @@ async def execute_chain(
 def every_crash(
     operators: Operators,
     input: object = "",
-    records: Mapping[str, str] | None = None,
+    records: Mapping[str, object] | None = None,
     folder: str = "operators",
     meanwhile: Meanwhile = None,
     zombie: bool = False,

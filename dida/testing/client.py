@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from datetime import timedelta
+from pathlib import Path
 from threading import RLock
 from typing import Any
 
@@ -14,7 +15,9 @@ from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.chains.texts import raised
 from dida.client.conversation import Ask, Call, Conversation
+from dida.client.declared import Declared
 from dida.client.outcomes import Outcome, Started
+from dida.client.project import Project, project_around
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.definition import name_of
@@ -32,8 +35,13 @@ from dida.worker.runtime.execution import DEFAULT_TIMEOUT, policy_of
 
 
 def local_client(folder: str = "operators") -> LocalClient:
-    """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`."""
-    return LocalClient(LocalSystem(folder))
+    """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`.
+
+    It has the queues of the nearest `dida.toml`, but not its schedules, which would fire whenever a test skips time.
+    """
+    client = LocalClient(LocalSystem(folder))
+    Declared(Project(queues=project_around(Path(folder)).queues)).apply(client)
+    return client
 
 
 class LocalClient(Client):

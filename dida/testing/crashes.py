@@ -17,7 +17,7 @@ Signals = Mapping[str, object] | Sequence[tuple[str, object]]
 def every_crash(
     operators: Operators,
     input: object = "",
-    records: Mapping[str, str] | None = None,
+    records: Mapping[str, object] | None = None,
     folder: str = "operators",
     meanwhile: Meanwhile = None,
     zombie: bool = False,
@@ -48,7 +48,7 @@ def every_crash(
             system = client.system
             system.durable.crashes = crashes
             for key, value in (records or {}).items():
-                system.storage.write(key, value)
+                system.storage.write(key, encode(value, f"the value for {key!r}"))
             run = client.run(encode(input, "the input"), chain)
             for name, given in signals.items() if isinstance(signals, Mapping) else signals:
                 if run.status()["state"] == GOING_ON:

@@ -27,6 +27,7 @@ from dida.client.operations import (
 from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds
 from dida.client.storage_client import StorageClient
+from dida.functions.encoding import encode
 from dida.functions.storage import Storage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
@@ -68,11 +69,11 @@ class View(Storage):
 class MemoryStorage(View):
     """A storage with the newest `max_versions` of each record; `records` are written first."""
 
-    def __init__(self, records: Mapping[str, str] | None = None, max_versions: int = 10) -> None:
+    def __init__(self, records: Mapping[str, object] | None = None, max_versions: int = 10) -> None:
         super().__init__(_Node(max_versions), CausalContext(), RequestIds("memory"))
         self._runs = 0
         for key, value in (records or {}).items():
-            self.write(key, value)
+            self.write(key, encode(value, f"the value for {key!r}"))
 
     @property
     def records(self) -> dict[str, list[tuple[Version, str]]]:
