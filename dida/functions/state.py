@@ -52,8 +52,8 @@ class AsyncState:
     async def get(self, key: str, type: Any = ..., default: Any = ...) -> Any: ...
     async def get(self, key: str, type: Any = Any, default: Any = REQUIRED) -> Any:
         """See `State.get`."""
-        text = await self._value(key, default)
-        return default if text is None else codec(type).decode(text, f"value of {key!r}")
+        decoder, text = codec(type), await self._value(key, default)
+        return default if text is None else decoder.decode(text, f"value of {key!r}")
 
     async def set(self, key: str, value: object) -> None:
         """See `State.set`."""
