@@ -157,3 +157,12 @@ def test_a_full_storage_holds_flows_back_until_there_is_room(dida_client):
     dida_client.system.durable.ledger.storage = {}
     dida_client.advance(1)
     assert run.value() == "a"
+
+
+def test_a_forgotten_await_is_refused_with_its_line(dida_client):
+    @dida.flow
+    async def careless(f):
+        f.options(undo=undo).call(do, "a")
+
+    with pytest.raises(dida.errors.UserError, match=f"line {careless.__code__.co_firstlineno + 2} .* put await"):
+        dida_client.call(careless)
