@@ -164,5 +164,5 @@ def test_a_forgotten_await_is_refused_with_its_line(dida_client):
     async def careless(f):
         f.options(undo=undo).call(do, "a")
 
-    with pytest.raises(dida.errors.UserError, match=f"line {careless.__code__.co_firstlineno + 2} .* put await"):
+    with pytest.raises(dida.errors.BadRequest, match=f"line {careless.__code__.co_firstlineno + 2} .* put await"):
         dida_client.call(careless)
