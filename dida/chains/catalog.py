@@ -99,6 +99,12 @@ class Catalog:
             return name in found.flows if found and name in found.operators else None
         return max((name in known.flows for known in self._lists.values() if name in known.operators), default=None)
 
+    def has_flow(self, names: Collection[str], code: str) -> bool:
+        """Return True if one of the operators is a flow. Every run asks this, so the common answer is cheap."""
+        if code:
+            return any(self.is_flow(name, code) for name in names)
+        return any(not known.flows.isdisjoint(names) for known in self._lists.values() if known.flows)
+
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         """Return the workers that have a flow."""
         if code:  # if it lacks the flow, the worker's reply parks the run

@@ -82,8 +82,8 @@ class Durable:
     def submit(self, request: Run) -> Deferred[Reply] | None:
         """Accept a run if it is durable, else return None. Raises DidaError."""
         jobs = self._ledger.jobs if self._ledger else None
-        flows = (self._runs.catalog.is_flow(name, jobs.code if jobs else "") for name in set(request.operator))
-        if not (request.durable or (jobs and request.id in jobs.retention.runs) or any(flows)):
+        flow = self._runs.catalog.has_flow(request.operator, jobs.code if jobs else "")
+        if not (request.durable or (jobs and request.id in jobs.retention.runs) or flow):
             return None
         if covers(self._election.ledger().after, request.after):
             return self.answer(request)
