@@ -103,6 +103,8 @@ class StorageClient(AsyncListableStorage):
         self.seen = CausalContext(on_gone=on_gone)
         self.ids = RequestIds(session or uuid.uuid4().hex[:16])
         self._on_change = on_change
+        self._stopped = False
+        self._pauses: set[Deferred[Any]] = set()
         self._learnt: tuple[int, tuple[str, ...]] | None = None
         self._links: dict[StorageAddress, ReconnectingClient] = {}
         self._watching: dict[int, Deferred[None]] = {}
@@ -267,7 +269,7 @@ class StorageClient(AsyncListableStorage):
         try:
             while True:
                 if isinstance(step, Pause):
-                    await deferLater(self.reactor, step.seconds)
+                    await self._pause(step.seconds)
                 else:
                     if came is None:
                         asked: Deferred[Reply | DidaError] = Deferred()
@@ -283,9 +285,23 @@ class StorageClient(AsyncListableStorage):
                         if not sent and (lack := lack_of_descriptors()):
                             raise Lacking(lack)
                         operation.on_no_reply(step.member, came, self.reactor.seconds(), sent)
-                step, came = operation.next(self.reactor.seconds()), None
+                step, came = operation.next(operation.ends if self._stopped else self.reactor.seconds()), None
         finally:
             operation.close()
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait between two rounds of an operation, but not beyond `stop`."""
+        if self._stopped:
+            return
+        pause: Deferred[None] = deferLater(self.reactor, seconds)
+        self._pauses.add(pause)
+        try:
+            await pause
+        except CancelledError:
+            if not self._stopped:
+                raise
+        finally:
+            self._pauses.remove(pause)
 
     # --- the storage nodes ----------------------------------------------------------------------
 
@@ -312,17 +328,21 @@ class StorageClient(AsyncListableStorage):
 
     def start(self) -> None:
         """Begin to watch the view of every known group."""
+        self._stopped = False
         for group in range(len(self.replicas.groups)):
             if group not in self._watching:
                 self._watching[group] = Deferred.fromCoroutine(self._watch(group))
                 self._watching[group].addErrback(_watch_ended)
 
     def stop(self) -> None:
-        """Close all connections; operations in flight end within their deadlines."""
+        """Close all connections; operations in flight are not retried."""
+        self._stopped = True
+        for pause in list(self._pauses):
+            pause.cancel()
         for watching in self._watching.values():
             watching.cancel()
         self._watching.clear()
-        for link in self._links.values():
+        for link in list(self._links.values()):
             link.stop()
 
     def _changed(self, change: Callable[[], None]) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 import pytest_twisted
 from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThread
 
 from dida.addresses import StorageAddress
@@ -366,3 +367,13 @@ async def test_what_is_lost_is_dropped_before_anything_hears_of_it(
     with pytest.raises(Unavailable):
         await storage_client.drop_lost(0.1)
     assert storage_client.after == {"9:9": 7}
+
+
+@pytest_twisted.ensureDeferred
+async def test_stopping_ends_the_retries():
+    storage = StorageClient(reactor, [StorageAddress(1, "s1", refused())], deadline=3600)
+    writing = storage.write("k", "v")
+    await deferLater(reactor, 0.05)
+    storage.stop()
+    with pytest.raises(DidaError, match="unavailable"):
+        await writing.addTimeout(5, reactor)
