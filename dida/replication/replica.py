@@ -367,7 +367,8 @@ class Replica:
             self.commit.tick_stopped(now)
         self._check_concerns(now)
         self._take_back(now)
-        self._say_due(now)
+        if not self.ended:  # else this turn would drop them; the last sync releases them
+            self._say_due(now)
         if warns(self.state):
             self.state.memory_short_until = now + SHORTAGE
         if text := self._gauge.look(self.state):

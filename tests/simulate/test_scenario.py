@@ -124,3 +124,7 @@ def test_a_broken_patch_is_not_a_finding():
     """An exception from a patch proves nothing about the simulator's checkers."""
     with pytest.raises(BrokenPatch, match="TypeError"):
         seeds_needed(Bug("outdated signature", ((ReplicaState, "tick", lambda self: None),)), 2)
+
+
+def test_a_node_that_is_leaving_answers_what_waited_for_its_disk():
+    assert Simulation(701386).run() == []
