@@ -54,7 +54,7 @@ class Query(Struct, forbid_unknown_fields=True):
 class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     """The body that starts a run: either `operators` or `application`."""
 
-    input: Text | dict[str, Any] | list[Any]
+    input: Text | dict[str, Any] | Annotated[list[Any], Meta(extra_json_schema={"items": {}})]
     operators: Operators | UnsetType = UNSET
     application: Annotated[str, Meta(min_length=1, max_length=200)] | UnsetType = UNSET
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0

@@ -33,7 +33,7 @@ class ScheduleSettings(Struct, forbid_unknown_fields=True):
     """A schedule has either `cron` or `every`, which is in seconds or a text like `10m`."""
 
     operators: Operators
-    input: str | dict[str, Any] | list[Any] = ""
+    input: str | dict[str, Any] | Annotated[list[Any], Meta(extra_json_schema={"items": {}})] = ""
     cron: ClientId | None = None
     timezone: ClientId = "UTC"
     every: Delay | str | None = None
