@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
 from heapq import merge
 from itertools import dropwhile
@@ -42,7 +43,7 @@ class RunIndex:
         self.max_looked = max_looked
         self._all: dict[str, RunRecord] = {}
         self._going_on: dict[str, RunRecord] = {}
-        self._ended: dict[str, RunRecord] = {}
+        self._ended: OrderedDict[str, RunRecord] = OrderedDict()
         self.durable: DurableRuns | None = None
         self.children: dict[str, RunRecord] = {}
         """The open runs that execute steps of durable ones. Clients do not see them, and they take no room."""
@@ -162,6 +163,9 @@ class RunIndex:
             del self._all[run.id]
             return
         self._ended[run.id] = run
+        if run.adopted:  # workers report old outcomes to a new scheduler
+            first = next(iter(self._ended.values()))
+            self._ended.move_to_end(run.id, last=run.start + run.ms / 1000 >= first.start + first.ms / 1000)
         self._bytes += run.bytes
 
     def listing(self, request: ListRuns, first: RunRecord | None) -> dict[str, object]:
