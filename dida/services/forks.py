@@ -11,6 +11,7 @@ import os
 import signal
 import stat
 from collections.abc import Callable, Iterable
+from threading import local
 from typing import Any
 
 Identity = tuple[int, int]
@@ -44,7 +45,17 @@ def leave_nothing_to_children(reactor: Any, others: Callable[[], Iterable[int]],
                 os.dup2(nothing, number, inheritable=False)
         in_child()
 
+    # A SIGTERM that the node's handler took in a new child would be lost, and `Pool.terminate` would wait for ever.
+    thread = local()
+
+    def block() -> None:
+        thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, thread.mask)
+
     os.register_at_fork(after_in_child=after_fork)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
 
 
 def _open_now() -> dict[int, Identity]:
