@@ -172,6 +172,20 @@ async def test_what_a_run_has_written_is_copied_at_once(stage: Stage, monkeypatc
 
 
 @pytest_twisted.ensureDeferred
+async def test_copying_adds_nothing_to_what_a_run_has_seen(stage, monkeypatch):
+    """The replica that confirms a write may have newer updates that no other has; the outcome does not depend on them."""
+
+    async def secure(self, seen, key, by, seconds):
+        seen.on_reply({"after": {"9:other": 3}})
+
+    monkeypatch.setattr(StorageClient, "secure", secure)
+    write(stage, "self.storage.write('a', '1')\nreturn 'out'")
+    ended = await stage.outcome(stage.request("Op@w1"))
+    assert ended.after
+    assert "9:other" not in ended.after
+
+
+@pytest_twisted.ensureDeferred
 async def test_a_worker_hands_on_to_itself(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next step of the same worker needs no line."""
     pool = stage.workers["w1"]._pool

@@ -181,7 +181,7 @@ class StepTask:
         return outcome
 
     async def _secure(self, effect: Secure) -> None:
-        seen = CausalContext(effect.request.meta.after, effect.request.meta.versions)
+        seen = CausalContext(dict(effect.request.meta.after), {})  # a copy: replies name updates that are not secured
         copies = (self._driver.storage.secure(seen, key, by, effect.seconds) for by, key in effect.written.items())
         try:
             await gatherResults([Deferred.fromCoroutine(each) for each in copies], consumeErrors=True)
