@@ -1,6 +1,7 @@
 # What a person should look at. The names are documented in docs/reference/metrics.md.
 groups:
   - name: dida
+    interval: 15s
     rules:
       # Discovery drops a dead node, so this looks back a week. It matches by node, because a restart may change the
       # port, and leaves out workers that were drained since they last started.
@@ -36,7 +37,7 @@ groups:
         expr: dida_ready == 0
         for: 2m
         annotations:
-          summary: "{{ $labels.node }} runs but does not serve: a storage node lacks the majority of its group, a scheduler its workers"
+          summary: "{{ $labels.node }} is running but not ready: a storage node needs a quorum, and a scheduler its workers"
       - alert: RunsFail
         expr: sum(rate(dida_runs_total{outcome="failed"}[5m])) / sum(rate(dida_runs_total[5m])) > 0.05
         for: 5m
@@ -50,7 +51,7 @@ groups:
       - alert: ViewsChange
         expr: increase(dida_view_changes_total[15m]) > 5
         annotations:
-          summary: "{{ $labels.node }} has had {{ $value | humanize }} views in 15 minutes: nodes are taken for dead, see the machines' load"
+          summary: "{{ $labels.node }} has had {{ $value | humanize }} views in 15 minutes: nodes are being evicted, so check the machines' load"
       - alert: MemoryFull
         expr: dida_memory_used_bytes / dida_memory_limit_bytes > 0.9
         for: 5m

@@ -30,7 +30,7 @@ tests:
         exp_alerts:
           - exp_labels: {node: s3}
             exp_annotations:
-              summary: "s3 runs but does not serve: a storage node lacks the majority of its group, a scheduler its workers"
+              summary: "s3 is running but not ready: a storage node needs a quorum, and a scheduler its workers"
       - eval_time: 15m
         alertname: RunsFail
         exp_alerts:
@@ -45,7 +45,7 @@ tests:
         exp_alerts:
           - exp_labels: {node: s1}
             exp_annotations:
-              summary: "s1 has had 15 views in 15 minutes: nodes are taken for dead, see the machines' load"
+              summary: "s1 has had 15 views in 15 minutes: nodes are being evicted, so check the machines' load"
       - eval_time: 10m
         alertname: MemoryFull
         exp_alerts:
