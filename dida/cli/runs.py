@@ -13,7 +13,7 @@ import click
 from dida.cli.connection import F, asks, system
 from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
-from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError, NoSuchRun
+from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError, LineTooLong, NoSuchRun
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -202,6 +202,7 @@ def map_(
 
     Outputs are printed in input order. Failures and a summary go to standard error.
     """
+    from dida.client.outcomes import Outcome
     from dida.console.data_files import parse_inputs
     from dida.console.tables import counted, printable
     from dida.protocols.clock import monotonic
@@ -216,15 +217,11 @@ def map_(
         d = connected.options(wait_parked=False, **options)
         try:
             if detach or options["delay"] or options["queue_key"]:  # all are queued now, and in input order
-                started = []
-                for line, input in lines:
-                    started.append(d.run(input, chain, None, application, deadline))
-                    if detach:
-                        number = line
-                        follow(started[-1], detach, None, form)
+                queued = _queue(lines, input_name(inputs), lambda text: d.run(text, chain, None, application, deadline))
                 if detach:
+                    _print_ids(lines, queued, inputs, form)
                     return
-                outcomes: Iterator[Outcome] = map(_wait, started)
+                outcomes: Iterator[Outcome] = (run if isinstance(run, Outcome) else _wait(run) for run in list(queued))
             else:
                 outcomes = d.map([input for _, input in lines], chain, at_once, application, deadline)
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
@@ -249,6 +246,37 @@ def map_(
         warn(f"{inputs} line {number} ({input[:40]}): {reason}", "  ")
     if len(failed) > MAX_SHOWN:
         click.echo(f"  {len(failed) - MAX_SHOWN} more failed", err=True)
+    if failed:
+        sys.exit(FAILED)
+
+
+def _queue(lines: Sequence[tuple[int, str]], source: str, start: Callable[[str], Run]) -> Iterator[Run | Outcome]:
+    """Start a run for each line, and yield it. A line that is too long gives a failed outcome."""
+    from dida.client.outcomes import Outcome
+
+    for number, input in lines:
+        try:
+            yield start(input)
+        except LineTooLong as problem:
+            yield Outcome("", "failed", "", str(problem), {})
+        except DidaError:
+            if number != lines[0][0]:
+                warn(f"stopped at line {number} of {source}; the lines before it are queued and will run")
+            raise
+
+
+def _print_ids(lines: Sequence[tuple[int, str]], queued: Iterator[Run | Outcome], source: str, form: str) -> None:
+    """Print a line for each input: the id of its run, or why it has none. Exit if one has none."""
+    from dida.client.outcomes import Outcome
+
+    failed = False
+    for (number, _), run in zip(lines, queued, strict=True):
+        if isinstance(run, Outcome):
+            failed, text = True, f"failed: {run.reason}"
+            emit(form, {"line": number, **run.shown}, lambda page: [text], [""])  # noqa: B023
+            warn(f"{source} line {number} was not queued: {run.reason}")
+        else:
+            follow(run, True, None, form)
     if failed:
         sys.exit(FAILED)
 

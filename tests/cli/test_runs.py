@@ -187,10 +187,31 @@ def test_map_with_limited_address_space(url):
     assert (done.returncode, done.stdout) == (0, b"0\n" * 200), done.stderr
 
 
-def test_map_reports_every_line_around_one_that_is_too_long(url):
-    done = CliRunner().invoke(main, ["map", "-", "Sleeps", "--url", url], "0\n" + "0" * 3_000_000 + "\n" + "0\n" * 120)
-    assert (done.exit_code, done.stdout.splitlines().count("0")) == (1, 121)
-    assert "line 2 " in done.stderr and "line-too-long" in done.stderr
+@pytest.mark.parametrize("options", [[], ["--delay", "0.01s"], ["--detach"]])
+def test_map_reports_every_line_around_one_that_is_too_long(url, options):
+    lines = "0\n" + "0" * 3_000_000 + "\n" + "0\n" * 120
+    done = CliRunner().invoke(main, ["map", "-", "Sleeps", "--url", url, *options], lines)
+    first, second, *rest = done.stdout.splitlines()
+    outputs = [first, *rest]
+    if "--detach" in options:
+        with dida.connect(url) as d:
+            outputs = [d.find(id).result().output for id in outputs]
+    assert (done.exit_code, outputs) == (1, ["0"] * 121)
+    assert second.startswith("failed: line-too-long") and "line 2 " in done.stderr
+
+
+def test_map_names_the_line_at_which_queueing_stopped(url, monkeypatch):
+    """The lines before it will run, so repeating the whole command would run them twice."""
+    start = dida.Client.run
+
+    def run_unless_full(self, input, *rest):
+        if input == "0.01":
+            raise dida.errors.Unavailable("the backlog is full")
+        return start(self, input, *rest)
+
+    monkeypatch.setattr(dida.Client, "run", run_unless_full)
+    status, text = run(url, "map", "-", "Sleeps", "--delay", "0.01s", input="0\n0\n0.01\n0\n")
+    assert status == 3 and "stopped at line 3 " in text and "the backlog is full" in text
 
 
 @pytest.mark.parametrize("command", ["run", "map"])
