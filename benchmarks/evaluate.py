@@ -1,4 +1,4 @@
-"""`make evaluate`: the report's three experiments, and what lies behind them; a table, plots, a page, the raw data.
+"""`make evaluate`: three experiments, and what lies behind them; a table, plots, a page, the raw data.
 
 Scripts are played in turns (A B A B …), so that a busy minute of the machine hits all of them alike. Where a run's
 time goes is recorded by the operators of benchmarks/timed, which write down what each storage call took, and by the
@@ -34,7 +34,7 @@ REPORT = {
     "worst_case": 1249.0,
     "best_case": 2216.0,
 }
-"""The report's figures, in ms."""
+"""The reference times of the five scripts, in ms. They were not measured on this machine."""
 
 
 def main(words: Sequence[str]) -> int:

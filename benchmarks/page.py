@@ -15,7 +15,7 @@ from benchmarks.dimensions import MEASURES, PARTS, POLICIES, REPLICAS
 WIDTHS = (46, 12, 22, 14)
 COLOURS = ("#4477aa", "#66ccee", "#ccbb44", "#ee6677", "#bbbbbb")
 CAPTIONS = {
-    "experiments": "The three experiments beside the report's figures (bars: medians; lines: least and most).",
+    "experiments": "The three experiments beside the reference times (bars: medians; lines: minimum and maximum).",
     "where": "Where the time of a run goes: the second run of the baseline, by step and by what it waited for.",
     "replication": "What replication costs: the baseline over 1, 2, 4 and 8 storage nodes.",
     "crashes": "A storage node is killed at each step of a commit: milliseconds from its death, and to the answer.",
@@ -25,9 +25,9 @@ CAPTIONS = {
 
 
 def table(found: dict[str, Any]) -> str:
-    """The experiments beside the report, and the ratios that count."""
+    """The experiments beside the reference times, and the ratios that count."""
     experiments, given = found["experiments"], found["report"]
-    lines = [_columns("experiment", "median ms", "least … most", "report ms")]
+    lines = [_columns("experiment", "median ms", "min … max", "reference ms")]
     names = {
         "baseline": "baseline, 4 storage nodes, waits included",
         "baseline_1": "baseline, 1 storage node",
@@ -134,7 +134,7 @@ def _experiments(figure: Any, found: dict[str, Any]) -> None:
     below = [spread["median"] - spread["least"] for spread in spreads]
     above = [spread["most"] - spread["median"] for spread in spreads]
     axes.bar([p - 0.2 for p in places], medians, 0.4, yerr=[below, above], capsize=4, label="DIDA", color=COLOURS[0])
-    axes.bar([p + 0.2 for p in places], list(found["report"].values()), 0.4, label="the report", color=COLOURS[4])
+    axes.bar([p + 0.2 for p in places], list(found["report"].values()), 0.4, label="reference", color=COLOURS[4])
     axes.set_xticks(list(places), [name.replace("_", " ") for name in names])
     axes.set_ylabel("ms")
     axes.legend()

@@ -215,7 +215,7 @@ async def _connect(address: Address, access: Access) -> _Connection:
 async def connect(
     *urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
 ) -> Client:
-    """Connect to a system; the URL of any of its nodes is enough. `deadline`: time-out for one call, in seconds.
+    """Connect to a system; the URL of any of its nodes is enough. `deadline`: timeout for one call, in seconds.
 
     `tls` and `token` as for `dida.connect`. Raises unavailable if no node replies.
     """

@@ -81,19 +81,19 @@ class Run(Generic[R]):
 
     @property
     def id(self) -> str:
-        """The run's id, for `Client.find`, and for people."""
+        """The run's id, which `Client.find` accepts."""
         return self._started.id
 
     def outcome(self, timeout: float | None = 60.0) -> Awaitable[Outcome]:
-        """Wait for the end, whichever it is; timed-out after `timeout` seconds (None: never)."""
+        """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit)."""
         return self._drive(self._talk.result(self._started, timeout))
 
     def result(self, timeout: float | None = 60.0) -> Awaitable[Outcome]:
-        """Wait for the end; raise RunFailed if the run has failed, timed-out after `timeout` seconds (None: never)."""
+        """Wait for the run to succeed. Raises `RunFailed`, or `TimedOut` after `timeout` seconds (None: no limit)."""
         return self._drive(self._talk.success(self._started, timeout))
 
     def value(self, timeout: float | None = None) -> Awaitable[R]:
-        """Wait for the end and return the typed result. Raises `RunFailed`, or timed-out after `timeout` seconds."""
+        """Wait for the end and return the typed result. Raises `RunFailed`, or `TimedOut` after `timeout` seconds."""
         value: Awaitable[R] = self._drive(calls.value(self._talk, self._started, timeout))
         return value
 
@@ -188,7 +188,7 @@ class Client(QueuesAndSchedules, CodeDeployment):
         application: str = "",
         deadline: float | None = None,
     ) -> Awaitable[Run]:
-        """Start a run. `key`: the same one starts nothing again, and gives the same run.
+        """Start a run. `key` is an idempotency key: repeating it returns the same run.
 
         `deadline`: seconds in which the run must end, waiting included; by default the scheduler's applies.
         """
@@ -208,7 +208,7 @@ class Client(QueuesAndSchedules, CodeDeployment):
     ) -> AsyncIterator[Outcome]:
         """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
 
-        Failed ones, too: they have a `reason`. `application` is a name by which `runs` finds them.
+        A failed run's outcome has a `reason`. `application` labels the runs, so that `runs` can filter by it.
         """
         waiting: deque[Any] = deque()
         runs = Map(self._talk, operators, application, deadline)

@@ -113,7 +113,7 @@ class Client(BlockingStorage, ListableStorage):
 
 
 def connect(*urls: str, deadline: float = DEFAULT_DEADLINE) -> Client:
-    """Connect to the storage. `urls` are URLs, or R=ID@URL; `deadline` is the time-out for one call, in seconds."""
+    """Connect to the storage. `urls` are URLs, or R=ID@URL; `deadline` is the timeout for one call, in seconds."""
     from twisted.python.threadable import isInIOThread
 
     if not urls:

@@ -78,7 +78,7 @@ _T = TypeVar("_T")
 
 @implementer(IStorage)
 class StorageClient(AsyncListableStorage):
-    """The storage as one client sees it. `deadline`: time-out for one operation, in seconds.
+    """The storage as one client sees it. `deadline`: timeout for one operation, in seconds.
 
     It connects on first use. `start` also begins to watch the nodes, `stop` closes all connections. From then on the
     reactor uses a steady clock (`dida.protocols.clock.steady`): a change of the time of day moves no deadline.

@@ -121,7 +121,7 @@ class Run(Generic[R]):
         return self._drive(self._talk.success(self._started, timeout))
 
     def value(self, timeout: float | None = None) -> R:
-        """Wait for the end and return the typed result. Raises `RunFailed`, or timed-out after `timeout` seconds."""
+        """Wait for the end and return the typed result. Raises `RunFailed`, or `TimedOut` after `timeout` seconds."""
         value: R = self._drive(calls.value(self._talk, self._started, timeout))
         return value
 

@@ -105,7 +105,7 @@ class Connections(Driver):
 
 
 async def connect_system(reactor: Any, *urls: str, deadline: float = DEFAULT_DEADLINE) -> Client:
-    """Connect to a system; the URL of any of its nodes is enough. `deadline`: time-out for one call, in seconds.
+    """Connect to a system; the URL of any of its nodes is enough. `deadline`: timeout for one call, in seconds.
 
     Raises unavailable if no node replies.
     """

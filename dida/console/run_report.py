@@ -45,7 +45,7 @@ class Outcome:
 def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDTH) -> list[str]:
     """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended."""
     ended = state != "going on"
-    label = outcome.phase if outcome.queue else state
+    label = outcome.phase if outcome.queue else state if ended else "running"
     lines = [f"run      {short_id(outcome.run)}  {label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
     lines += _paragraph("input", outcome.input, width)
     if outcome.queue:

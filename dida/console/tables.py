@@ -194,7 +194,7 @@ def runs_table(runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, pal
     rows = [["run", "state", "ms", "input", "operators"]]
     for run in runs:
         ms = "" if run["state"] == "going on" else f"{run['ms']:.{0 if run['ms'] >= 100 else 1}f}"
-        state = run["phase" if run.get("durable") else "state"]
+        state = run["phase"] if run.get("durable") else run["state"].replace("going on", "running")
         rows.append([short_id(run["run"]), state, ms, run["input"], " ".join(run["operators"])])
     for member in ("queue", "waiting_for"):
         cells = [run.get(member, "") for run in runs]
@@ -340,7 +340,7 @@ def _brief(value: object) -> str:
 def progress_line(starting: Sequence[str], runs: int, wait: float | None, seconds: float, width: int | None) -> str:
     """What is being waited for, in one line; nothing: empty. `wait` are the seconds left of a wait."""
     parts = [f"waiting for {' '.join(starting)}"] if starting else []
-    parts += [f"{counted(runs, 'run')} going on"] if runs else []
+    parts += [f"{counted(runs, 'run')} in progress"] if runs else []
     parts += [f"wait, {wait:.1f} s left"] if wait is not None else []
     if not parts:
         return ""

@@ -75,7 +75,7 @@ def test_what_was_printed() -> None:
 def test_a_run_that_goes_on() -> None:
     """What it has done so far; it has neither a time nor an output yet."""
     assert run_report("going on", "", Outcome(run="r3-x", input="23"), 80) == [
-        "run      r3-x  going on",
+        "run      r3-x  running",
         "  input     23",
         "  no step has ended yet",
     ]

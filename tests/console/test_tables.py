@@ -115,8 +115,8 @@ def test_runs() -> None:
         {"run": "r1", "state": "failed", "ms": 123.4, "input": "x" * 50, "operators": ["A"]},
     ]
     lines = runs_table(runs, 60)
-    assert lines[0] == "  run  state      ms  input                           opera…"
-    assert lines[1] == "  r2   going on       1                               A B"
+    assert lines[0] == "  run  state     ms  input                           operat…"
+    assert lines[1] == "  r2   running       1                               A B"
     assert lines[2].split()[:3] == ["r1", "failed", "123"]
     assert max(map(len, lines)) <= 60
     assert "\x1b[31m" in runs_table(runs, 60, Style(True))[2]
@@ -207,6 +207,7 @@ def test_progress() -> None:
     """What is being waited for, in one line that is never wider than the terminal; nothing when there is nothing."""
     assert progress_line([], 0, None, 0.0, 80) == ""
     assert (
-        progress_line(["s1", "w1"], 1, 0.25, 0.0, 80) == "|        waiting for s1 w1, 1 run going on, wait, 0.2 s left"
+        progress_line(["s1", "w1"], 1, 0.25, 0.0, 80)
+        == "|        waiting for s1 w1, 1 run in progress, wait, 0.2 s left"
     )
     assert len(progress_line([f"s{number}" for number in range(99)], 0, None, 0.3, 60)) == 59

@@ -75,7 +75,7 @@ class Draining:
         if not self.begun:
             self.begun = True
             self._late = self._reactor.callLater(request.within, self._end)
-            _log.info("drained: {count} operators in hand", count=self._in_hand())
+            _log.info("drained: {count} active steps", count=self._in_hand())
             for scheduler in self._schedulers:
                 self._take_leave(scheduler)
 
