@@ -173,7 +173,7 @@ async def test_what_a_run_has_written_is_copied_at_once(stage: Stage, monkeypatc
 
 @pytest_twisted.ensureDeferred
 async def test_copying_adds_nothing_to_what_a_run_has_seen(stage, monkeypatch):
-    """The replica that confirms a write may have newer updates that no other has; the outcome does not depend on them."""
+    """The replica that confirms a write may have newer updates that no other has: the outcome leaves them out."""
 
     async def secure(self, seen, key, by, seconds):
         seen.on_reply({"after": {"9:other": 3}})
