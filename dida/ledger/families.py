@@ -94,10 +94,9 @@ class Families(Jobs):
         if not debts:
             del self.debts[owner.id]
         queue = debt.queue if debt.queue in self.backlogs else DEFAULT_QUEUE
-        self._adopt(
-            owner,
-            Job(debt.id, debt.input, (debt.operator,), queue=queue, priority=owner.priority, undoing=True, serial=True),
-        )
+        job = Job(debt.id, debt.input, (debt.operator,), queue=queue, priority=owner.priority)
+        job.undoing, job.serial, job.owner = True, True, owner.id
+        self._adopt(owner, job)
 
     def _disown(self, parent: Job, id: str) -> None:
         """Cancel a call whose result nobody wants, and undo it at once if it succeeds or has succeeded."""
@@ -209,7 +208,7 @@ class Families(Jobs):
             raise BadRequest(f"run {job.id} was compensated, and has no failed compensation to retry: start a new run")
         for each in failed:
             self._mark_unpaid(each, False)
-            each.parent = job.id
+            each.parent = each.owner = job.id
             self._requeue(each, fresh)
         self._revive(job)
         self._wind_up(job, job.phase)

@@ -19,7 +19,7 @@ _Entry = tuple[int, int, int, Job]
 
 
 def _key(job: Job) -> tuple[bool, str]:
-    return job.serial, (job.schedule or job.parent) if job.serial else job.queue_key
+    return job.serial, (job.schedule or job.owner) if job.serial else job.queue_key
 
 
 class Backlog:

@@ -58,7 +58,7 @@ class Job(Row, eq=False):
     """Seconds from `began`."""
     schedule: str = ""
     serial: bool = False
-    """True if it waits for the earlier runs of its schedule, or the earlier compensations of its parent."""
+    """True if it waits for the earlier runs of its schedule, or the earlier compensations of its `owner`."""
     phase: str = QUEUED
     began: float = 0.0
     """When it left its queue."""
@@ -89,6 +89,8 @@ class Job(Row, eq=False):
     """True if a success is to be undone at once."""
     undoing: bool = False
     """True if it is a compensation."""
+    owner: str = ""
+    """The run that has started this compensation. Unlike `parent`, it does not change while the job is open."""
     outcome: str = ""
     """The phase in which it ends after compensating."""
     compensated: bool = False

@@ -173,3 +173,27 @@ def test_a_loser_may_clean_up(d):
 
     d.call(race)
     assert log(d) == ["unlock"]
+
+
+def test_compensations_in_progress_all_run_when_their_flow_returns_to_its_parent(d):
+    @dida.flow
+    async def slow_undo(flow, what: str):
+        await flow.sleep(10)
+        await flow.call(undo, what)
+
+    @dida.flow
+    async def race(flow):
+        async def loser():
+            await flow.options(undo=slow_undo).map(do, "abc", concurrency=1)
+            await flow.signal("never")
+
+        await flow.first(loser(), flow.sleep(1))
+        await flow.sleep(1)
+
+    @dida.flow
+    async def parent(flow):
+        await flow.call(race)
+        raise dida.NonRetryable("no")
+
+    reason(d.submit(parent))
+    assert log(d) == ["a", "b", "c", "-c", "-b", "-a"]
