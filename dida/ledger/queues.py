@@ -36,6 +36,8 @@ class Backlog:
         self._keys: Counter[tuple[bool, str]] = Counter()
         self._ready: list[_Entry] = []
         self._blocked: dict[tuple[bool, str], list[_Entry]] = {}
+        self._cancelled = 0
+        """An upper limit for the entries of those two whose runs are no longer queued."""
         self._tickets = count(1)
         self._last_start = now
         """A new leader assumes that its predecessor has just used the rate."""
@@ -48,6 +50,7 @@ class Backlog:
     def reorder(self) -> None:
         """Look at all queued runs afresh, after a change of the settings."""
         self._blocked.clear()
+        self._cancelled = 0
         self._ready = sorted((-job.priority, job.number, ticket, job) for job, ticket in self.queued.items() if ticket)
 
     def hold(self, job: Job) -> None:
@@ -58,7 +61,7 @@ class Backlog:
 
     def remove(self, job: Job) -> None:
         """Forget a run that has ended."""
-        self.queued.pop(job, None)
+        self._cancelled += bool(self.queued.pop(job, 0))
         self.running.discard(job)
         key = _key(job)
         if job in self.started:
@@ -67,7 +70,7 @@ class Backlog:
             if not self._keys[key]:
                 del self._keys[key]
             self._unblock(key)
-        if len(self._ready) > 100 + 2 * len(self.queued):
+        if self._cancelled > 100 + len(self.queued):
             self.reorder()
 
     def _unblock(self, key: tuple[bool, str]) -> None:

@@ -107,3 +107,18 @@ def test_a_refused_run_leaves_nothing_behind():
     assert it.advance() == [first]
     it.finish(first)
     assert [it.submit(id="key")] == it.advance()
+
+
+def test_cancelled_runs_do_not_pile_up_behind_a_busy_key():
+    it = with_queue(per_key=1)
+    holder = it.submit(queue="q", queue_key="k")
+    for _ in range(10):
+        for _ in range(100):
+            it.submit(queue="q", queue_key="k")
+        it.advance()
+        it.answer(ChangeQueue("purge", "q"))
+    last = it.submit(queue="q", queue_key="k")
+    assert it.advance() == []
+    assert sum(map(len, it.jobs.backlogs["q"]._blocked.values())) < 200
+    it.finish(holder)
+    assert it.advance() == [last]
