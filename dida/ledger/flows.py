@@ -51,6 +51,8 @@ class Session(Struct, gc=False):
     turns: int = 0
     events: int = 0
     commands: int = 0
+    unfinished: dict[int, Command] = {}
+    """The open calls that it has replayed, by number. After a retry, their runs have ended."""
 
 
 class Flows(Families):
@@ -98,9 +100,6 @@ class Flows(Families):
         if not job.flow:
             self._start(job)
         self._timers.update(self._timers_of(job))
-        for number, call in () if inherited else list(self.histories[job.id].open.items()):  # after a retry
-            if call.run:
-                self._call_again(job, number, call.run)
         self.review(job)
 
     def _start(self, job: Job, input: str | None = None) -> None:
@@ -179,26 +178,13 @@ class Flows(Families):
         until = 0.0 if it.seconds is None else now + it.seconds
         history.append(Issued(it.kind, now, it.name, value, spare.id if spare else run, it.target, until))
         if spare and spare.kind == "failure":
-            self._call_again(job, number, spare.id)
+            self.call_again(job, number, it)
         elif spare:
             self._record(job, Event("result", now, number, spare.value))
         elif it.kind == "call":
-            self._call(
-                job,
-                Job(
-                    run,
-                    it.value,
-                    tuple(it.name.split()),
-                    command=number,
-                    undo=it.undo,
-                    application=options.application,
-                    queue=options.queue or DEFAULT_QUEUE,
-                    queue_key=options.queue_key,
-                    deadline=options.deadline,
-                    priority=job.priority if options.priority is None else options.priority,
-                    not_before=now + options.delay if options.delay else 0.0,
-                ),
-            )
+            child = Job(run, it.value, tuple(it.name.split()), not_before=now + options.delay if options.delay else 0.0)
+            _configure(child, job, number, it)
+            self._call(job, child)
         elif it.kind == "owe":
             self._owe(job, run, Debt(run, it.name, it.value, options.queue))
         elif it.kind == "undo":
@@ -226,14 +212,19 @@ class Flows(Families):
             return f"the backlog is full ({self.open} runs): start fewer calls at once"
         return "" if child.queue in self.backlogs else NO_QUEUE.format(child.queue)
 
-    def _call_again(self, job: Job, number: int, id: str) -> None:
-        child = self.all.get(id)
+    def call_again(self, job: Job, number: int, command: Command) -> None:
+        """Retry the run of an open call if that has ended, with the options that the code gives it now."""
+        call = self.histories[job.id].open.get(number)
+        if call is None or ((child := self.all.get(call.run)) and child.phase not in ENDED):
+            return
+        if child is not None:
+            _configure(child, job, number, command)
         if child is None or self._refusal(job, child):
             why = self._refusal(job, child) if child else "its run is no longer kept: start a new run"
-            self._record(job, Event("error", self._time(), number, why, "BadRequest", id))
-        elif child.phase in ENDED:
+            self._record(job, Event("error", self._time(), number, why, "BadRequest", call.run))
+        else:
             self._requeue(child, job.fresh)
-            child.code, child.command = job.code, number
+            child.code = job.code
 
     def _adopt(self, parent: Job, child: Job) -> None:
         super()._adopt(parent, child)
@@ -286,7 +277,7 @@ class Flows(Families):
     def park(self, job: Job, why: str) -> None:
         """Give a flow no turns until it is retried. Its children, timers and signals go on."""
         if job.cancelling:
-            self._end(job, CANCELLED)
+            self._force_cancellation(job)
             return
         job.failure = Failure(f"{job.operator} {why}")
         self.runnable.pop(job, None)
@@ -310,12 +301,20 @@ class Flows(Families):
         if job.flow and job.cancelling and job.phase in ACTIVE and not self._is_immune(job):
             asked = max((each.time for each in self.histories[job.id].events if each.kind == "cancel"), default=0.0)
             if self._time() >= asked + FORCE_AFTER:
-                self._end(job, CANCELLED)
+                self._force_cancellation(job)
                 return True
         for child in list(self.children.get(job.id, ())) if job.phase == COMPENSATING else ():
             if not self._is_immune(child):
                 self.cancel(child)
         return super().cancel(job)
+
+    def _force_cancellation(self, job: Job) -> None:
+        """End a flow without its code. If that has not seen the cancellation, a retry must not deliver it."""
+        history = self.histories[job.id]
+        for number in range(history.seen, len(history.events)):
+            if history.events[number].kind == "cancel":
+                job.rewind = number, len(history.commands)
+        self._end(job, CANCELLED)
 
     def _end(self, job: Job, phase: str) -> None:
         if job.flow:
@@ -381,3 +380,11 @@ class Flows(Families):
             job.generation, job.fresh = job.generation + 1, fresh
         job.rewind, job.unwanted = None, False
         super()._requeue(job, fresh)
+
+
+def _configure(child: Job, parent: Job, number: int, call: Command) -> None:
+    options = call.options or CallOptions()
+    child.command, child.undo, child.deadline = number, call.undo, options.deadline
+    child.queue, child.queue_key = options.queue or DEFAULT_QUEUE, options.queue_key
+    child.priority = parent.priority if options.priority is None else options.priority
+    child.application = options.application or parent.application

@@ -116,6 +116,8 @@ class Turns:
                 flows.apply(job, command, session.worker)
             elif differs := difference(history.commands[session.commands], command):
                 self._diverged(job, session, differs)
+            elif command.kind == "call" and session.commands in history.open:
+                session.unfinished[session.commands] = command
             if flows.sessions.get(job) is not session:
                 return
             session.commands += 1
@@ -123,6 +125,9 @@ class Turns:
             return
         if session.commands >= len(history.commands):
             history.mark_seen(max(history.seen, session.events))
+            unfinished, session.unfinished = session.unfinished, {}
+            for number, call in unfinished.items():  # only now is it certain that the code still makes these calls
+                flows.call_again(job, number, call)
             if job.fresh:
                 job.fresh = False
                 flows.table.put(job)

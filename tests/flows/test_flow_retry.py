@@ -1,7 +1,7 @@
 import pytest
 
 import dida
-from tests.support.flows import append, do, log, reason
+from tests.support.flows import append, do, log, reason, undo
 
 
 @dida.flow
@@ -117,3 +117,52 @@ def test_calls_that_failed_after_the_cause_resume_their_journals_too(d):
 
     d.submit(both).retry().value()
     assert log(d) == ["a", "b"]
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+def test_a_retry_does_not_repeat_a_call_that_the_code_no_longer_makes(d, fresh):
+    name = "old"
+
+    @dida.flow
+    async def changing(flow):
+        await flow.call(do, name)
+
+    d.state.set("broken", ["old"])
+    run, name = d.submit(changing), "new"
+    d.state.delete("broken")
+    assert run.retry(fresh).status()["phase"] == ("done" if fresh else "parked")
+    assert log(d) == ["new"] * fresh
+
+
+def test_a_retried_call_gets_the_options_of_the_current_code(d):
+    options = {"queue": "typo"}
+
+    @dida.flow
+    async def queued(flow):
+        await flow.options(**options).map(do, "ab")
+        await flow.signal("end")
+
+    run = d.submit(queued)
+    assert "there is no queue typo" in reason(run)
+    d.set_queue("q")
+    options = {"queue": "q", "undo": undo}
+    assert run.retry().status()["phase"] == "waiting"
+    run.cancel()
+    assert log(d) == ["a", "b", "-b", "-a"]
+
+
+def test_a_retry_forgets_a_cancellation_that_the_code_never_saw(d):
+    name = "old"
+
+    @dida.flow
+    async def changing(flow) -> int:
+        await flow.call(do, name)
+        return await flow.signal("n", int)
+
+    run, name = d.submit(changing), "new"
+    d.system.durable.crash()
+    run.cancel()
+    assert run.status()["phase"] == "cancelled"
+    name = "old"
+    run.retry().signal("n", 1)
+    assert (run.value(), log(d)) == (1, ["old"])
