@@ -10,6 +10,7 @@ from dida.ledger import calendar
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER
 from dida.ledger.rows import DEFAULT_QUEUE, Job, Schedule
+from dida.records import is_class_name
 from dida.wire.durable import ChangeSchedule
 
 MAX_SCHEDULES = 1000
@@ -47,6 +48,9 @@ class Schedules:
     def _set(self, old: Schedule | None, spec: ChangeSchedule, now: float) -> Schedule:
         if bool(spec.cron) == bool(spec.every) or not spec.operators:
             raise BadRequest("a schedule needs operators, and either cron or every")
+        for name in spec.operators:
+            if not is_class_name(name):
+                raise BadRequest(f"{name!r} is not the name of an operator: see dida operators")
         if old is None and len(self._all) >= MAX_SCHEDULES:
             raise BadRequest(f"there are {MAX_SCHEDULES} schedules already: delete one")
         self._jobs.backlog(spec.queue or DEFAULT_QUEUE)

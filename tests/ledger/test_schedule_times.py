@@ -138,3 +138,8 @@ def test_an_invalid_change_leaves_the_schedule_as_it_was(spec):
     with pytest.raises(BadRequest):
         it.answer(ChangeSchedule("set", "s", operators=("a",), **spec))
     assert times(it, 60) == [START + 60]
+
+
+def test_a_name_that_no_operator_can_have_is_refused():
+    with pytest.raises(BadRequest, match="'jobs/nightly' is not the name of an operator"):
+        StoredLedger().answer(ChangeSchedule("set", "s", operators=("a", "jobs/nightly"), every=1))
