@@ -13,7 +13,7 @@ import msgspec
 
 from dida.chains.records import MAX_OUTPUT
 from dida.errors import BadRequest, InvalidValue
-from dida.flows.errors import Restart, StepFailed
+from dida.flows.errors import Restart, StepFailed, is_foreign
 from dida.flows.replay import MAX_OPEN, Replay, Task
 from dida.functions.context import EPOCH
 from dida.functions.definition import Definition, encode_call, name_of
@@ -127,7 +127,8 @@ class Flow:
 
     async def _all(self, calls: Iterable[Awaitable[Any]], limit: int, tolerant: bool) -> list[Any]:
         def fails(task: Task) -> bool:
-            return task.error is not None and not (tolerant and isinstance(task.error, Exception))
+            error = task.error
+            return error is not None and not (tolerant and isinstance(error, Exception) and not is_foreign(error))
 
         tasks, failed = await self._replay.fan_out(calls, limit, fails)
         if failed is not None and failed.error is not None:

@@ -14,7 +14,7 @@ from dida.chains.texts import output_of
 from dida.errors import NonRetryable, UserError
 from dida.flows.api import Flow
 from dida.flows.replay import Replay
-from dida.functions.definition import Definition, F, FunctionOperator
+from dida.functions.definition import Definition, F, FunctionOperator, Stop
 from dida.functions.signature import Signature
 
 
@@ -61,7 +61,11 @@ class FlowDefinition(Definition):
         """Return a new execution, which begins at its start event."""
 
         async def main(replay: Replay) -> str:
-            value = await self.signature.call(input, Flow(replay, self))
+            try:
+                value = await self.signature.call(input, Flow(replay, self))
+            except Stop as end:
+                output_of(end.output)
+                raise
             return output_of(self.signature.result.encode(value, "result"))
 
         return Replay(run, inspect.unwrap(self.function).__code__.co_filename, main)

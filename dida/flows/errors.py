@@ -54,13 +54,21 @@ def foreign(where: str) -> Command:
     return Command("raise", value=f"awaited something that cannot be replayed{where}: {_INSTEAD}")
 
 
+def is_foreign(problem: BaseException) -> bool:
+    """Return True for the error of an awaitable that has found no event loop."""
+    if not isinstance(problem, RuntimeError):
+        return False
+    frames = [frame for frame, _ in traceback.walk_tb(problem.__traceback__)]
+    package = frames[-1].f_globals.get("__name__", "").partition(".")[0] if frames else ""
+    return package in _LOOP_PACKAGES or "event loop" in raised(problem).text
+
+
 def failure(problem: BaseException, file: str) -> Command:
     """Return the end of a flow that has raised."""
     frames = list(traceback.walk_tb(problem.__traceback__))
-    package = frames[-1][0].f_globals.get("__name__", "").partition(".")[0] if frames else ""
-    described = raised(problem)
-    if isinstance(problem, RuntimeError) and (package in _LOOP_PACKAGES or "event loop" in described.text):
+    if is_foreign(problem):
         return foreign(place(frames, file))
+    described = raised(problem)
     cause = problem.__cause__ or problem.__context__
     rewind = getattr(problem, "rewind", None) or getattr(cause, "rewind", None)
     if isinstance(problem, asyncio.CancelledError):

@@ -166,3 +166,20 @@ def test_a_forgotten_await_is_refused_with_its_line(dida_client):
 
     with pytest.raises(dida.errors.BadRequest, match=f"line {careless.__code__.co_firstlineno + 2} .* put await"):
         dida_client.call(careless)
+
+
+def test_a_foreign_awaitable_is_not_returned_as_a_failure(dida_client):
+    @dida.flow
+    async def wrong(flow):
+        await flow.gather(asyncio.sleep(1), flow.sleep(1), return_exceptions=True)
+
+    assert f"line {wrong.__code__.co_firstlineno + 2}: use flow.sleep" in reason(dida_client.submit(wrong))
+
+
+@pytest.mark.parametrize(("value", "why"), [("x" * 600_000, "600000 bytes"), ("\udc80", "UTF-8")], ids=["long", "text"])
+def test_the_value_of_stop_is_checked_like_a_result(dida_client, value, why):
+    @dida.flow
+    async def early(flow):
+        raise dida.Stop(value)
+
+    assert why in reason(dida_client.submit(early))
