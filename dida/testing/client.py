@@ -159,7 +159,8 @@ class LocalSystem(Driver):
             return Ok((known,), {"repeated": True})
         for name in it.operator:
             self.catalog.kind(name)
-        if it.durable or any(map(self.catalog.is_flow, it.operator)):
+        known_durable = it.id in self.durable.ledger.jobs.retention.runs
+        if it.durable or known_durable or any(map(self.catalog.is_flow, it.operator)):
             return self._settled(self.durable.ledger.answer(it))
         now = self.durable.now()
         run = self._runs.on_run(it.input, it.operator, it.after, WORKERS, now, it.id or "", it.application)

@@ -158,7 +158,8 @@ class LocalLedger:
 
     def wait(self, run: str) -> None:
         """Skip from timer to timer until a run has ended, or time cannot help it."""
-        job = self.ledger.find(run)
+        if job := self.ledger.find(run):
+            self.settle()  # the storage's calls take time too
         for _ in range(MAX_TIMERS):
             job = job and self.ledger.find(job.id)
             if job is None or job.phase in (*ENDED, PARKED) or (pause := self.ledger.jobs.tick()) == NEVER:

@@ -1,0 +1,21 @@
+"""`dida_client` treats durable runs as a scheduler does."""
+
+import dida
+from tests.support.flows import do, log
+
+
+def test_the_key_of_a_durable_run_holds_for_a_plain_one(dida_client):
+    for durable in (True, False):
+        dida_client.options(key="k", durable=durable).call(do, "a")
+    assert log(dida_client) == ["a"]
+
+
+def test_a_timer_that_came_due_between_two_calls_wakes_its_flow(dida_client):
+    @dida.flow
+    async def nap(flow) -> str:
+        await flow.sleep(0.001)
+        return "awake"
+
+    run = dida_client.submit(nap)
+    dida_client.system.storage.node.tick(0.01)  # as the backoff of a transaction does
+    assert run.value() == "awake"
