@@ -17,7 +17,7 @@ from dida.chains.messages import CancelStep, ReportTo
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.client.operations import epoch_of
-from dida.errors import BadRequest, DidaError, UnknownOutcome
+from dida.errors import BadRequest, DidaError, LostUpdate, UnknownOutcome
 from dida.ledger.children import Children
 from dida.ledger.effects import Changed, Interrupt, Launch, Release
 from dida.ledger.leadership import POLL
@@ -33,7 +33,7 @@ from dida.scheduler.results import Results
 from dida.scheduler.routing import repeatable
 from dida.scheduler.turns import TurnSender
 from dida.scheduler.workers import Workers
-from dida.timestamps import covers
+from dida.timestamps import Timestamp, covers
 from dida.wire.durable import ListQueues, Retry, Signal
 from dida.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request
 from dida.wire.runs import GOING_ON, Run
@@ -87,9 +87,11 @@ class Durable:
             return None
         if covers(self._election.ledger().after, request.after):
             return self.answer(request)
-        # Every later batch will depend on this timestamp, so a wrong one would stop them all.
-        checked = Deferred.fromCoroutine(self._election.storage.confirm(request.after, request.deadline / 2))
-        return checked.addCallback(lambda _: self.answer(request))
+        return self._confirm(request.after, request).addCallback(lambda _: self.answer(request))
+
+    def _confirm(self, after: Timestamp, request: Request) -> Deferred[None]:
+        """Check a client's timestamp. Every later batch will depend on it, so a wrong one would stop them all."""
+        return Deferred.fromCoroutine(self._election.storage.confirm(after, request.deadline / 2))
 
     def answer(self, request: Request) -> Deferred[Reply]:
         """Apply a request to the ledger, and reply once that is committed. Raises DidaError."""
@@ -106,6 +108,13 @@ class Durable:
 
     def retry(self, run: RunRecord, request: Retry) -> Deferred[Reply]:
         """Retry a durable or a plain run."""
+        if covers(self._election.ledger().after, run.after):
+            return self._retry(run, request)
+        checked = self._confirm(run.after, request)
+        checked.addErrback(lambda failure: failure.trap(LostUpdate))  # the ledger recovers from that by itself
+        return checked.addCallback(lambda _: self._retry(run, request))
+
+    def _retry(self, run: RunRecord, request: Retry) -> Deferred[Reply]:
         ledger = self._election.ledger()
         if run.id in ledger.jobs.all:
             return self.answer(request)
