@@ -70,14 +70,16 @@ class Raised:
     """An exception of an operator."""
 
     kind: str
-    """The class's name; empty for a DidaError, whose text says all."""
+    """The class's name."""
     text: str
     trace: str
+    coded: bool = False
+    """True for a DidaError, whose text says all."""
 
     @property
     def reason(self) -> str:
         """The exception in one line, to be read after the operator's name."""
-        if not self.kind:
+        if self.coded:
             return f"failed: {self.text}"
         return f"raised {self.kind}: {self.text}" if self.text else f"raised {self.kind}"
 
@@ -105,5 +107,5 @@ def raised(problem: BaseException) -> Raised:
         ).rstrip()
     except BaseException:  # noqa: BLE001 - likewise
         trace = f"{type(problem).__name__} (without traceback)"
-    kind = "" if isinstance(problem, DidaError) else type(problem).__name__
-    return Raised(bounded(kind, MAX_TEXT), bounded(text, MAX_TEXT), bounded(trace, MAX_TRACE))
+    kind = bounded(type(problem).__name__, MAX_TEXT)
+    return Raised(kind, bounded(text, MAX_TEXT), bounded(trace, MAX_TRACE), isinstance(problem, DidaError))

@@ -184,7 +184,7 @@ class LocalSystem(Driver):
             runs.on_printed(run.id, at.next, "", error.trace)
             reason = f"{at.assignment.operator} at position {at.place[1]} on w1 {error.reason}"
             runs.on_failed(run.id, reason, now, at.next, at.chain[: at.next], at.meta.after)
-            run.error, run.untouched = (error.kind, error.text) if error.kind else None, local.untouched
+            run.error, run.untouched = (error.kind, error.text), local.untouched
         else:
             run.stopped = local.stopped
             runs.on_ended(run.id, done.chain, done.meta.after, now, epoch=done.epoch)

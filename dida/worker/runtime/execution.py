@@ -639,6 +639,6 @@ def _end(result: Any) -> tuple[Any, BaseException | None]:
 def _has_raised(problem: Raised, final: bool, hint: str = "") -> StepFailed:
     failed = StepFailed(problem.reason + hint)
     failed.final = final
-    failed.error = (problem.kind, problem.text) if problem.kind else None
-    failed.trace = problem.trace if problem.kind else ""
+    failed.error = problem.kind, problem.text
+    failed.trace = "" if problem.coded else problem.trace
     return failed
