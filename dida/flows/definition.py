@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
-import re
-import textwrap
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, overload
@@ -13,6 +10,7 @@ from typing import Any, overload
 from dida.chains.texts import output_of
 from dida.errors import NonRetryable, UserError
 from dida.flows.api import Flow
+from dida.flows.awaits import forgotten_await
 from dida.flows.replay import Replay
 from dida.functions.definition import Definition, F, FunctionOperator, Stop
 from dida.functions.signature import Signature
@@ -50,7 +48,7 @@ class FlowDefinition(Definition):
 
     @cached_property
     def kind(self) -> type[Any]:
-        if line := _forgotten_await(self.function):
+        if line := forgotten_await(self.function):
             raise UserError(f"line {line} of the flow {self.name} would do nothing: put await before the call")
         return type(self.name, (_NotAStep,), {"signature": self.signature, "definition": self})
 
@@ -69,19 +67,6 @@ class FlowDefinition(Definition):
             return output_of(self.signature.result.encode(value, "result"))
 
         return Replay(run, inspect.unwrap(self.function).__code__.co_filename, main)
-
-
-def _forgotten_await(function: Callable[..., Any]) -> int | None:
-    """Return the line of a statement that makes one of the flow's calls and discards it."""
-    try:
-        lines, first = inspect.getsourcelines(function)
-        tree = ast.parse(textwrap.dedent("".join(lines)))
-    except (OSError, SyntaxError, SystemError):  # Python 3.11 raises the last if two threads parse at once
-        return None
-    name = next(iter(inspect.signature(function).parameters))
-    awaited = re.compile(rf"{name}(\.options\(.*\))?\.(call|run|map|gather|first|sleep|signal)")
-    calls = (each.value for each in ast.walk(tree) if isinstance(each, ast.Expr) and isinstance(each.value, ast.Call))
-    return next((first + call.lineno - 1 for call in calls if awaited.fullmatch(ast.unparse(call.func))), None)
 
 
 class _NotAStep(FunctionOperator):

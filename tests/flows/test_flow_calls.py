@@ -183,3 +183,52 @@ def test_the_value_of_stop_is_checked_like_a_result(dida_client, value, why):
         raise dida.Stop(value)
 
     assert why in reason(dida_client.submit(early))
+
+
+async def branches(f):
+    return "yes" if f.signal("approved", bool) else "no"
+
+
+async def negates(f):
+    approved = f.signal("approved", bool)
+    return not approved
+
+
+async def compares(f):
+    return f.call(do, "a") == "a"
+
+
+async def discards(f):
+    _payment: str = f.call(do, "a")
+
+
+@pytest.mark.parametrize("careless", [branches, negates, compares, discards])
+def test_a_call_is_not_taken_for_its_value(dida_client, careless):
+    with pytest.raises(dida.errors.BadRequest, match=f"line {careless.__code__.co_firstlineno + 1} .* put await"):
+        dida_client.call(dida.flow(careless))
+
+
+def test_a_call_may_be_awaited_later(dida_client):
+    @dida.flow
+    async def later(f, both: bool):
+        first = f.call(echo, "a")
+        second = f.call(echo, "b") if both else None
+        third = both and f.call(echo, "c")
+        return [await first, *(await f.gather(second, third) if second else [])]
+
+    assert dida_client.call(later, True) == ["a", "b", "c"]
+
+
+def test_an_error_of_the_storage_keeps_its_type(dida_client):
+    @dida.operator
+    def look(ctx: dida.Context):
+        return ctx.state.get("missing")
+
+    @dida.flow
+    async def catching(flow):
+        try:
+            await flow.call(look)
+        except dida.StepFailed as failed:
+            return [failed.type_name, failed.message]
+
+    assert dida_client.call(catching) == ["NoSuchRecord", "no-such-record: missing"]

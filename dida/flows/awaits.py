@@ -1,0 +1,44 @@
+"""Finds a forgotten `await` in a flow's source. Such a call never starts, and as a condition it is always true."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import textwrap
+from collections.abc import Callable
+from typing import Any
+
+
+def forgotten_await(function: Callable[..., Any]) -> int | None:
+    """Return the line of one of the flow's calls that is certainly never awaited."""
+    try:
+        lines, first = inspect.getsourcelines(function)
+        tree = ast.parse(textwrap.dedent("".join(lines)))
+    except (OSError, SyntaxError, SystemError):  # Python 3.11 raises the last if two threads parse at once
+        return None
+    name = next(iter(inspect.signature(function).parameters))
+    awaited = re.compile(rf"{name}(\.options\(.*\))?\.(call|run|map|gather|first|sleep|signal)")
+    parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
+    for call in (node for node in parents if isinstance(node, ast.Call)):
+        if awaited.fullmatch(ast.unparse(call.func)) and all(_is_dropped(use, parents) for use in _uses(call, parents)):
+            return first + call.lineno - 1
+    return None
+
+
+def _uses(call: ast.Call, parents: dict[ast.AST, ast.AST]) -> list[ast.AST]:
+    """Return the call, or where the variable is read that it is assigned to."""
+    match parents[call]:
+        case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
+            names = (node for node in parents if isinstance(node, ast.Name))
+            return [node for node in names if node.id == name and isinstance(node.ctx, ast.Load)]
+    return [call]
+
+
+def _is_dropped(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> bool:
+    """Return True if a value is only tested, compared, formatted or discarded."""
+    parent = parents[value]
+    if isinstance(parent, ast.BoolOp):
+        return _is_dropped(parent, parents)
+    is_condition = getattr(parent, "test", None) is value
+    return is_condition or isinstance(parent, ast.Expr | ast.UnaryOp | ast.Compare | ast.FormattedValue)
