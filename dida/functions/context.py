@@ -20,9 +20,9 @@ class BaseContext:
     """What `Context` and `AsyncContext` share."""
 
     def __init__(
-        self, run: str, position: int, input: str, storage: Any, link: StepLink, transaction: AsyncState | None = None
+        self, run: str, position: int, input: str, storage: Any, link: StepLink, state: AsyncState | None = None
     ) -> None:
-        self._transaction = transaction
+        self._state = state
         self.run = run
         """The run's id."""
         self.position = position
@@ -85,7 +85,7 @@ class Context(BaseContext):
     @property
     def state(self) -> State:
         """The records as typed values."""
-        return State(self._transaction or AsyncState(awaitable(self.storage.call)))
+        return State(self._state or AsyncState(awaitable(self.storage.call)))
 
 
 class AsyncContext(BaseContext):
@@ -96,4 +96,4 @@ class AsyncContext(BaseContext):
     @property
     def state(self) -> AsyncState:
         """The records as typed values."""
-        return self._transaction or AsyncState(self.storage.call)
+        return self._state or AsyncState(self.storage.call)

@@ -14,7 +14,7 @@ from dida.functions.encoding import Codec, codec, encode, to_json
 from dida.functions.link import StepLink
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Signature
-from dida.functions.state import awaitable, finish
+from dida.functions.state import AsyncState, awaitable, finish
 from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 from dida.records import is_class_name
@@ -158,13 +158,13 @@ class FunctionOperator:
         return self.signature.result.encode(call(None), "result")
 
     def _call(
-        self, context: type[Context | AsyncContext], meta: Any, input: str, previous: str, tx: AsyncTransaction | None
+        self, context: type[Context | AsyncContext], meta: Any, input: str, previous: str, state: AsyncState | None
     ) -> Any:
         text = previous if meta.position else input
         if not self.signature.has_context:
             return self.signature.call(text)
-        storage = self._storage if tx is None else _NoStorage()
-        return self.signature.call(text, context(meta.run, meta.position, input, storage, self.link, tx))
+        storage = _NoStorage() if self.atomic else self._storage
+        return self.signature.call(text, context(meta.run, meta.position, input, storage, self.link, state))
 
     async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
         async def body(tx: AsyncTransaction) -> tuple[str, bool]:
@@ -189,7 +189,14 @@ class _AsyncOperator(FunctionOperator):
         call = partial(self._call, AsyncContext, meta, input, previous_output)
         if self.atomic:
             return await self._atomically(self._storage.call, call)
-        return self.signature.result.encode(await call(None), "result")
+        state = AsyncState(self._storage.call)
+        try:
+            result = await call(state)
+        except Stop:
+            state.check_awaited()
+            raise
+        state.check_awaited()
+        return self.signature.result.encode(result, "result")
 
 
 class _NoStorage(Storage):

@@ -70,7 +70,9 @@ def codec(annotation: Any) -> Codec:
     try:
         return Codec(annotation)
     except (TypeError, NameError) as problem:
-        raise InvalidValue(f"unsupported type {type_name(annotation)}: {problem}") from None
+        is_value = isinstance(annotation, int | float)
+        hint = f"name a type such as int here, and pass a default as default={annotation}" if is_value else problem
+        raise InvalidValue(f"unsupported type {type_name(annotation)}: {hint}") from None
 
 
 def encode(value: Any, what: str) -> str:
@@ -177,6 +179,8 @@ def _is_model(kind: Any) -> bool:
 
 
 def _unsupported(kind: Any) -> str:
+    if hasattr(kind, "__await__"):
+        return f"{type_name(kind)} has no JSON form: put await before the call"
     return f"{type_name(kind)} has no JSON form: use a dataclass, an attrs class, a pydantic model or a built-in type"
 
 

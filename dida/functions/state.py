@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
 from copy import deepcopy
-from typing import Any, TypeVar, overload
+from functools import wraps
+from typing import Any, TypeVar, cast, overload
 
-from dida.errors import NO_SUCH_RECORD, DidaError, Unavailable
+from dida.errors import NO_SUCH_RECORD, DidaError, InvalidValue, Unavailable
 from dida.functions.encoding import codec, encode
 from dida.records import Record
 from dida.wire.messages import Create, Delete, Read, Replace, Request
 
 T = TypeVar("T")
 D = TypeVar("D")
+M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 REQUIRED: Any = ...
 """In place of a default: a missing record is an error."""
@@ -43,6 +45,30 @@ class AsyncState:
 
     def __init__(self, call: Callable[[Request], Awaitable[Any]]) -> None:
         self._call = call
+        self._unstarted: dict[object, tuple[str, str]] = {}
+
+    @staticmethod
+    def must_await(method: M) -> M:
+        """Mark a method that changes a record, for `check_awaited`."""
+
+        @wraps(method)
+        def noted(self: AsyncState, key: str, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+            async def change() -> Any:
+                del self._unstarted[token]
+                return await method(self, key, *args, **kwargs)
+
+            token = object()
+            self._unstarted[token] = method.__name__, key
+            return change()
+
+        return cast(M, noted)
+
+    def check_awaited(self) -> None:
+        """Raise InvalidValue if a change was never started, and so would be lost in silence."""
+        for method, key in self._unstarted.values():
+            raise InvalidValue(
+                f"{method}({key!r}, …) was not awaited, so it changed nothing: put await before the call"
+            )
 
     @overload
     async def get(self, key: str, type: type[T]) -> T: ...
@@ -55,15 +81,18 @@ class AsyncState:
         decoder, text = codec(type), await self._value(key, default)
         return default if text is None else decoder.decode(text, f"value of {key!r}")
 
+    @must_await
     async def set(self, key: str, value: object) -> None:
         """See `State.set`."""
         text = encode(value, f"the value for {key!r}")
         await self._change(key, None, lambda old: (text, None))
 
+    @must_await
     async def delete(self, key: str) -> bool:
         """See `State.delete`."""
         return await self._call(Delete(key)) is not None
 
+    @must_await
     async def update(self, key: str, type: type[T], fn: Callable[[T], T], default: T = REQUIRED) -> T:
         """See `State.update`."""
         annotation: Any = type

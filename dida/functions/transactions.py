@@ -54,9 +54,11 @@ class AsyncTransaction(AsyncState):
         self._snapshot = snapshot
         self._values: dict[str, str | None] = {}
 
+    @AsyncState.must_await
     async def set(self, key: str, value: object) -> None:
         self._write(key, encode(value, f"the value for {key!r}"))
 
+    @AsyncState.must_await
     async def delete(self, key: str) -> bool:
         existed = await self._value(key, None) is not None
         self._write(key, None)
@@ -112,6 +114,7 @@ async def transact(
         failure: BaseException | None = None
         try:
             result = await body(tx)
+            tx.check_awaited()
         except (Exception, _Discarded) as problem:
             if problem is tx.storage_error or type(problem).__name__ == "CancelledError":  # Twisted's is an Exception
                 raise  # stale reads did not cause it, so the body must not run again

@@ -191,3 +191,29 @@ def test_the_console_keeps_json_as_written():
     assert parse_command('commit {"writes": {"a": "x  # y"}} # why').transaction.writes == {"a": "x  # y"}
     with pytest.raises(dida.Error, match="invalid commit"):
         parse_command('commit {"writes": {"a": "x"}} more')
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize(("method", "more"), [("set", (1,)), ("delete", ()), ("update", (int, abs, 0))])
+def test_a_change_that_is_not_awaited_fails_its_step(dida_client, atomic, method, more):
+    @dida.operator(atomic=atomic)
+    async def careless(ctx: dida.AsyncContext) -> None:
+        await ctx.state.set("other", 1)
+        getattr(ctx.state, method)("k", *more).close()  # else Python warns as well
+
+    with pytest.raises(dida.RunFailed, match=rf"{method}\('k', …\) was not awaited"):
+        dida_client.call(careless)
+    assert dida_client.state.get("other", int, default=0) == (0 if atomic else 1)
+
+
+def test_a_missing_await_or_default_is_named(dida_client):
+    @dida.operator
+    async def careless(ctx: dida.AsyncContext):
+        work = ctx.state.get("k")
+        work.close()
+        return work
+
+    with pytest.raises(dida.RunFailed, match="put await before the call"):
+        dida_client.call(careless)
+    with pytest.raises(dida.errors.InvalidValue, match="pass a default as default=0"):
+        dida_client.state.get("k", 0)
