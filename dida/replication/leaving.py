@@ -194,7 +194,8 @@ class Leaving:
 
     def _what_ends(self) -> str:
         """Return what no other node has, as far as this one knows."""
-        records = len(self.state.store)
+        store = self.state.store
+        records = len(store) + store.ledger_rows - len(store.ledger_tombstones)
         stay = [m for m in self.context.others() if self.stays(m)]
         if not records:
             return "; it had no records"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dida.replication.config import Config
 from dida.replication.messages import Flush, Stop
 from dida.simulate.network import Cluster, Network
-from dida.wire.messages import Error, Ok, Read, Reply, UpdateIf, Write
+from dida.wire.messages import Error, LedgerCommit, Ok, Read, Reply, UpdateIf, Write
 from tests.support.simnet import Hand, Parted
 
 
@@ -120,6 +120,16 @@ def test_all_at_once(count: int, majority: bool) -> None:
     assert hand.run(1.0, lambda: len(hand.left) == count)
     assert not any(left.kept for left in hand.left.values())
     assert all("ends with it, unless another node has it: 1 record" in left.text for left in hand.left.values())
+
+
+def test_ledger_rows_count_as_records_that_end() -> None:
+    """A node that holds only durable runs or schedules does not claim that it had nothing to lose."""
+    hand = Hand(1)
+    hand.answer(1, LedgerCommit(writes={"schedule": "row", "run": "row"}))
+    hand.answer(1, LedgerCommit(writes={"run": None}))
+    hand.stop(1)
+    assert hand.run(2.0, lambda: 1 in hand.left)
+    assert hand.left[1].text.endswith("ends with it, unless another node has it: 1 record")
 
 
 def test_the_only_one() -> None:
