@@ -198,9 +198,10 @@ def _renderers(pid: int) -> list[int]:
 
 def _paced(system: Chains, port: int, seconds: float) -> Iterator[None]:
     """Start RATE runs a second, ten times a second some, while ten clients follow all that happens."""
-    end = time.monotonic() + seconds
+    end, rounds = time.monotonic() + seconds, 0
     with _following(port, 10):
-        while (now := time.monotonic()) < end:
+        while (now := time.monotonic()) < end or rounds < 2:  # each half needs a sample
+            rounds += 1
             system.at_once(RATE // 10, CHAIN)
             yield
             time.sleep(max(0.0, now + 0.1 - time.monotonic()))

@@ -51,9 +51,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Use two workers per core, because many tests mostly wait."""
+    """Use one worker more than there are cores: many tests wait, but each may start ten processes at once."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return min(2 * cores, MAX_WORKERS)
+    return min(cores + 1, MAX_WORKERS)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -178,7 +178,6 @@ def test_rows_are_chosen_by_name(tmp_path: Path, capsys: pytest.CaptureFixture[s
 
 @pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium (Debian: chromium)")
 @pytest.mark.system
-@pytest.mark.timeout(180)
 def test_open_pages_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rows for the gateway's pages, with few runs; what holds is that they show them."""
     monkeypatch.setattr(browser, "KEPT", 200)

@@ -418,7 +418,6 @@ def test_the_baseline(place: Place) -> None:
 
 
 @pytest.mark.system
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     "pages",
     [[(README, "## Use it")], [(FIRST_RUN, "# The first run"), (FIRST_OPERATOR, "# The first operator")]],
@@ -463,7 +462,6 @@ def test_the_system_by_hand(by_hand: Place, page: Path, heading: str) -> None:
         by_hand.run(block)
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="it takes Debian's prometheus")
 @pytest.mark.system
 def test_watching_a_system(place: Place) -> None:
@@ -526,7 +524,6 @@ def test_records_on_disk(place: Place) -> None:
         place.end()
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.system
 def test_the_command_line_and_http(place: Place) -> None:
     """All steps of the two guides, in one system, are as shown."""

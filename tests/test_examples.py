@@ -45,7 +45,7 @@ class Played:
 
     def output(self) -> str:
         """Wait for the end of the script, and return what was printed."""
-        status = self.process.wait(50)
+        status = self.process.wait(120)
         text = self._place.there(self._output.read_text())
         assert status == 0, text
         return text

@@ -20,7 +20,7 @@ def test_expected(): pytest.skip("it takes Linux 6.12")
 
 def python(*arguments, cwd=None):
     command = [sys.executable, *arguments]
-    return subprocess.run(command, cwd=cwd, env=environment(), capture_output=True, text=True, timeout=50).stdout
+    return subprocess.run(command, cwd=cwd, env=environment(), capture_output=True, text=True, timeout=120).stdout
 
 
 @pytest.mark.parametrize(

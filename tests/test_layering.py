@@ -108,11 +108,11 @@ def test_a_planted_import_is_found(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "dida", tmp_path / "dida", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     linter = [str(Path(sys.executable).with_name("lint-imports")), "--no-cache"]
-    kept = subprocess.run(linter, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    kept = subprocess.run(linter, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert kept.returncode == 0, kept.stdout
     with (tmp_path / "dida/wire/grammar.py").open("a") as module:
         module.write("\nfrom dida.protocols import lines\n")
-    broken = subprocess.run(linter, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    broken = subprocess.run(linter, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert broken.returncode == 1
     assert "dida.wire.grammar -> dida.protocols.lines" in broken.stdout
 

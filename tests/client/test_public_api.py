@@ -41,7 +41,7 @@ def test_a_refusal_is_not_a_lost_reply():
 @pytest.mark.system
 def test_the_exports_need_no_twisted():
     code = "import sys, dida.aio, dida.cli.main; from dida import *; assert 'twisted' not in sys.modules"
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
 
 
 @pytest.mark.system

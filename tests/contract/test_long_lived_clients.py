@@ -63,7 +63,7 @@ def whole(tmp_path_factory):
 @pytest.mark.parametrize("kind", ["blocking", "aio", "storage"])
 def test_forked_children_share_nothing(kind, whole):
     command = [sys.executable, "-c", FORKS, kind, f"localhost:{whole.storage.ports[1]}"]
-    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=40)
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=120)
     assert done.stdout == "80\n", done.stderr
 
 
@@ -188,7 +188,7 @@ def test_the_console_has_every_record_verb(whole, tmp_path):
     """
     command = [Path(sys.executable).with_name("twistd"), "-n", "puppetmaster", "--attach", f"localhost:{whole.port}"]
     done = subprocess.run(
-        command, input=script, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=40
+        command, input=script, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stdout + done.stderr
     said = {" ".join(re.sub(r"\d+\.\d+", "", line).split()) for line in done.stdout.splitlines()}

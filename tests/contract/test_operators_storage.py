@@ -436,7 +436,7 @@ def engines(way: str, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pyt
 
 @pytest.mark.parametrize(
     "way",
-    [*(way for way in WAYS if way != "ray"), pytest.param("ray", marks=[pytest.mark.long, pytest.mark.timeout(240)])],
+    [*(way for way in WAYS if way != "ray"), pytest.param("ray", marks=[pytest.mark.long])],
 )
 @pytest_twisted.ensureDeferred
 async def test_executed_by_a_worker(way: str, tmp_path: Path, engines: Engines) -> None:

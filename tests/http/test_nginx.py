@@ -90,7 +90,7 @@ def test_the_dashboard_stays_under_the_prefix(http):
     http.put("/dida/v1/records/stock%2Fpears", json={"value": "seventeen"})
     with playwright.sync_playwright() as driver:
         page = driver.chromium.launch(executable_path=shutil.which("chromium")).new_page()
-        page.set_default_timeout(15_000)
+        page.set_default_timeout(30_000)
         urls = []
         page.on("request", lambda request: urls.append(request.url))
         page.goto(f"{ORIGIN}/dida/")

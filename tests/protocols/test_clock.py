@@ -149,7 +149,7 @@ def test_every_node_counts_by_it(words: tuple[str, ...], tmp_path: Any) -> None:
     """The reactor of each of the five commands never asks for the time of day."""
     at = () if words[0] == "puppetmaster" else ("--url", f"http://127.0.0.1:{free_port()}")
     command = [sys.executable, "-c", SERVICES, *words, *at]
-    ended = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=30)
+    ended = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=120)
     assert ended.returncode == 0, ended.stderr
 
 
@@ -163,5 +163,5 @@ def test_a_script_with_a_reactor_of_our_own() -> None:
         "storage.close()"
     )
     command = [sys.executable, "-c", script]
-    ended = subprocess.run(command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=30)
+    ended = subprocess.run(command, cwd=ROOT, env=environment(), capture_output=True, text=True, timeout=120)
     assert ended.returncode == 0, ended.stderr

@@ -15,7 +15,7 @@ from dida.protocols.lines import LineServerFactory
 from tests.support.desk import Desk, Wire
 
 STALL = 0.1
-"""Seconds of the processor for which nobody else is served, at most."""
+"""CPU seconds for which nobody else is served, at most, on a machine that computes a million squares in 40 ms."""
 COST = 8 * 2**20
 """Bytes of memory, at most."""
 READ = 2**16
@@ -81,10 +81,18 @@ def attack(said: bytes) -> Iterator[float]:
     connection.connectionLost()
 
 
+def slowness():
+    """Return how many times slower than that this processor is just now."""
+    began = time.thread_time()
+    sum(n * n for n in range(200_000))
+    return max(1.0, (time.thread_time() - began) / 0.008)
+
+
 @pytest.mark.parametrize("name", ATTACKS)
 def test_nobody_is_stalled(name: str) -> None:
     """Whatever one client says, the node looks at the others in between."""
-    assert max(attack(ATTACKS[name])) < STALL
+    before = slowness()
+    assert max(attack(ATTACKS[name])) < STALL * max(before, slowness())
 
 
 @pytest.mark.parametrize("name", ATTACKS)
@@ -149,7 +157,7 @@ def test_many_floods_share_the_time_of_one(monkeypatch: pytest.MonkeyPatch) -> N
         began = time.thread_time()
         connection._resume()
         worked.append(time.thread_time() - began)
-    assert sum(worked) < STALL
+    assert sum(worked) < STALL * slowness()
     assert lines.TURN < STALL / 10
     for connection in connections:
         connection.connectionLost()

@@ -101,7 +101,6 @@ async def test_an_unknown_outcome_is_no_success(storage_client: StorageClient, c
 
 
 @pytest.mark.system
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("factor", "left"),
     [pytest.param(4, (4,), id="one group"), pytest.param(2, (1, 4), id="two groups", marks=pytest.mark.long)],

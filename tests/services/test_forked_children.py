@@ -18,4 +18,4 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), len(signal.pthread_sig
 
 @pytest.mark.system
 def test_a_child_can_be_terminated_before_it_has_reset_its_handlers():
-    assert subprocess.check_output([sys.executable, "-c", PROGRAM], text=True, timeout=30) == "-15 0\n"
+    assert subprocess.check_output([sys.executable, "-c", PROGRAM], text=True, timeout=120) == "-15 0\n"

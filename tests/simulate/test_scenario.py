@@ -45,7 +45,7 @@ def test_one_seed_one_trace() -> None:
     def printed(seed: int, hash_seed: str) -> str:
         words = [sys.executable, "-m", "dida.simulate", "--seed", str(seed), "--fingerprint"]
         there = {**environment(), "PYTHONHASHSEED": hash_seed}
-        done = subprocess.run(words, cwd=ROOT, env=there, capture_output=True, text=True, timeout=60, check=True)
+        done = subprocess.run(words, cwd=ROOT, env=there, capture_output=True, text=True, timeout=120, check=True)
         return done.stdout.split()[0]
 
     assert len({printed(3, "0"), printed(3, "1"), printed(3, "77")}) == 1

@@ -13,7 +13,7 @@ from tests.system.test_scripts import ONE_OF_EACH, Console, _listens, runs
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system]
 
 
 def test_kept_and_taken_up(tmp_path: Path) -> None:

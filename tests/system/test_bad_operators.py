@@ -14,7 +14,7 @@ from tools.harness.netcat import object_of
 from tools.harness.nodes import TWISTD, NodeProcess, environment, free_port, until
 from tools.harness.secured import SECURED
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system]
 
 DEADLINE = 20.0
 OPERATORS = """

@@ -11,7 +11,7 @@ from tests.support.bundles import release
 from tests.support.hosts import Hosts, Unmakeable
 from tools.harness.nodes import TWISTD, environment, until
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(170)]
+pytestmark = [pytest.mark.system, pytest.mark.long]
 LOAD = """
 import json, os, sys, dida
 with dida.connect("10.77.0.1:2000", "10.77.0.2:2000", deadline=30) as d:

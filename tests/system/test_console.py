@@ -11,7 +11,7 @@ import pytest
 from tests.support.terminals import Terminal
 from tools.harness.nodes import ROOT, TWISTD, free_port
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system]
 
 UP = "\x1b[A"
 Start = Callable[..., Terminal]

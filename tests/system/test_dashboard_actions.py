@@ -20,7 +20,6 @@ from tools.harness.secured import SECURED
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.timeout(120),
     pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)"),
     pytest.mark.skipif(SECURED, reason="these have their own certificates"),
 ]
@@ -52,7 +51,7 @@ def system(tmp_path_factory):
             client.set_queue("mail", concurrency=2)
             client.set_schedule("nightly", MARKUP, ["reserve"], cron="0 3 * * *")
             context = browser.new_context(base_url=state["http"], ignore_https_errors=True)
-            context.set_default_timeout(10_000)
+            context.set_default_timeout(30_000)
             yield SimpleNamespace(client=client, browser=context, tokens=secrets)
     finally:
         dida("down")

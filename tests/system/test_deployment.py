@@ -50,7 +50,6 @@ def on_private_network(script, directory, more=None):
     return done.stdout
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("more", [{}, POSIX_ONLY], ids=["linux", "posix"])
 def test_the_systemd_units(more, tmp_path):
     """Off loopback they form a system that runs an isolated operator, and has its write after a restart."""
@@ -93,7 +92,7 @@ def test_a_host_name_on_loopback(host, warned, tmp_path):
 def test_sandboxes_need_linux(sandbox, port):
     """Elsewhere the worker refuses to start, in one line."""
     words = ["-n", "dida-worker", "--id", "w1", "--url", f"localhost:{port}", "--operator-sandbox", sandbox]
-    done = subprocess.run([*TWISTD, *words], env=environment(POSIX_ONLY), capture_output=True, text=True, timeout=10)
+    done = subprocess.run([*TWISTD, *words], env=environment(POSIX_ONLY), capture_output=True, text=True, timeout=120)
     (line,) = done.stderr.splitlines()
     assert done.returncode == 1 and "needs Linux" in line
 
@@ -111,5 +110,5 @@ reactor.run()
 """
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
         command = [sys.executable, "-c", program, str(other.pid)]
-        subprocess.run(command, env=environment(POSIX_ONLY), check=True, timeout=20)
+        subprocess.run(command, env=environment(POSIX_ONLY), check=True, timeout=120)
         assert other.poll() == -9

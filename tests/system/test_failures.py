@@ -256,7 +256,6 @@ def test_partial_replication(start: Callable[..., StorageCluster]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_a_node_joins_where_many_records_are(start: Callable[..., StorageCluster]) -> None:
     """While a node that joins is given 600,000 records, nobody keeps a client waiting for long, or is suspected."""
     cluster = start(2)

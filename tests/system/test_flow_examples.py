@@ -12,7 +12,7 @@ from tools.harness.engines import DaskCluster
 from tools.harness.nodes import ROOT, free_port
 from tools.harness.secured import SECURED
 
-pytestmark = [pytest.mark.timeout(120), pytest.mark.skipif(SECURED, reason="the examples run without TLS")]
+pytestmark = [pytest.mark.skipif(SECURED, reason="the examples run without TLS")]
 
 EXAMPLES = [ROOT / "examples" / name for name in ("checkout", "files", "sync")]
 CODE, COMMANDS, TEST, _ = blocks(ROOT / "docs/tutorial/first-flow.md", "# The first flow")

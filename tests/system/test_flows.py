@@ -151,7 +151,6 @@ def shop(d, number):
     return order, run.status()
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("orders", "items", "nodes", "victims"),
     [

@@ -15,7 +15,7 @@ from tests.system.test_scripts import ADDED, FAILED, records, runs
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system]
 
 PCS = 10_000
 NODES = """\

@@ -172,7 +172,7 @@ run()
 def test_a_daemon_that_dies_while_it_starts(daemon: Daemon, wait: tuple[str, ...]) -> None:
     """The command ends, too, whether or not it is to wait for the node to be ready."""
     words = [sys.executable, "-c", DYING, *worker(free_port(), "w1", *wait)]
-    done = subprocess.run(words, cwd=daemon.folder, env=environment(), capture_output=True, text=True, timeout=20)
+    done = subprocess.run(words, cwd=daemon.folder, env=environment(), capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stderr) == (
         1,
         f"twistd dida-worker: w1 ended before it was ready; its log is {daemon.folder}/w1.log\n",

@@ -8,7 +8,7 @@ import pytest
 
 from tools.makespan import measured
 
-pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.long, pytest.mark.system]
 
 
 @pytest.mark.parametrize("steps", [1, 2, 4])

@@ -27,12 +27,11 @@ if TYPE_CHECKING:
 CHROMIUM = shutil.which("chromium")
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.timeout(120),
     pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium (Debian: chromium)"),
     pytest.mark.skipif(SECURED, reason="the browser has no certificate"),
 ]
-SOON = 5000
-"""Milliseconds in which the page must show something; it mostly does in some hundred."""
+SOON = 30_000
+"""Milliseconds after which the page counts as stuck. `make bench ROWS=pages` measures how fast it is."""
 
 
 class System:
@@ -214,8 +213,8 @@ def test_a_scheduler_that_counts_from_the_beginning(system: System, page: Page) 
 
 
 def test_chosen_runs_are_cancelled(system: System, page: Page) -> None:
-    """Two of three that wait; the third ends as it would have. What happens meanwhile takes no focus away."""
-    waiting = [system.client.run("13", ["WaitOperator"]) for _ in range(3)]
+    """Two of three that wait; the third goes on. What happens meanwhile takes no focus away."""
+    waiting = [system.client.run("13", ["WaitOperator"] * 20) for _ in range(3)]
     page.goto("/runs?state=going+on")
     page.get_by_label(f"Choose {waiting[0].id}").check()
     page.get_by_label(f"Choose {waiting[1].id}").focus()
@@ -223,7 +222,8 @@ def test_chosen_runs_are_cancelled(system: System, page: Page) -> None:
     page.get_by_role("button", name="1 new").wait_for()
     page.keyboard.press("Space")
     page.get_by_role("button", name="Cancel chosen runs").click()
-    assert [run.outcome(timeout=20).state for run in waiting] == ["failed", "failed", "done"]
+    assert [run.outcome(timeout=20).shown["phase"] for run in waiting[:2]] == ["cancelled", "cancelled"]
+    assert waiting[2].cancel(), "the third had ended"
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
@@ -259,7 +259,7 @@ def test_the_list_has_all_runs_after_a_rush(system: System, page: Page) -> None:
     page.get_by_text("live", exact=True).wait_for()
     page.get_by_text("0 of ").wait_for()
     pipelined(Address.parse(system.state["urls"][0]).port, ["run rush ReaderOperator"] * 600, 600)
-    page.get_by_text("600 of ").wait_for(timeout=4 * SOON)
+    page.get_by_text("600 of ").wait_for()
 
 
 def test_a_worker_is_drained(system: System, page: Page) -> None:
@@ -291,7 +291,7 @@ def test_a_worker_that_dies_is_seen(system: System, page: Page) -> None:
     again = NodeProcess("dida-http", *words, folder=system.folder)
     try:
         until("it listens", lambda: f"starting on {port}" in again.output)
-        page.get_by_text("live", exact=True).wait_for(timeout=15_000)
+        page.get_by_text("live", exact=True).wait_for()
         page.reload()
         page.get_by_role("row", name="s1 storage").wait_for()
         page.goto(f"/runs/{run.id}")

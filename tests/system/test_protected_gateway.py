@@ -144,7 +144,7 @@ def test_the_page_asks_for_a_token_once_and_an_admin_ends_a_node(system: System)
 
     with sync_playwright() as play, play.chromium.launch(executable_path=shutil.which("chromium")) as browser:
         page = browser.new_page(base_url=f"https://{system.gateway}", ignore_https_errors=True)
-        page.set_default_timeout(10_000)
+        page.set_default_timeout(30_000)
         page.goto("/records?prefix=nothing")
         page.get_by_role("textbox", name="Token").fill(system.admin)
         page.keyboard.press("Enter")

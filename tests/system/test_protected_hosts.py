@@ -13,7 +13,7 @@ import pytest
 from tests.support.hosts import Hosts, Unmakeable
 from tools.harness.nodes import ROOT, TWISTD, environment, until
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system, pytest.mark.long]
 GUIDE = ROOT / "docs" / "howto" / "protect-a-system.md"
 NAMES = ("anna", "ben", "carla")
 SCAN = """

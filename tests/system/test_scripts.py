@@ -15,7 +15,7 @@ from tests.support.terminals import Terminal
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until
 
-pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.system]
 
 SCRIPTS = ROOT / "pmscripts"
 TIMEOUT = 150.0

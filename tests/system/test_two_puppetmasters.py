@@ -14,7 +14,7 @@ from tests.system.test_scripts import Console, _listens
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.system]
 
 START = 40.0
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.wild import WILD
 from tests.system.test_scripts import ONE_OF_EACH, Console, console, runs  # noqa: F401 - a fixture
 
-pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.system]
 
 DONE = [["13", "three_increments", "4", "w1", "w1", "w1"]]
 

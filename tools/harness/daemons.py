@@ -20,7 +20,7 @@ class Daemon:
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Start a node, and return when the command does."""
         done = subprocess.run(
-            [*TWISTD, *words], cwd=self.folder, env=environment(), capture_output=True, text=True, timeout=50
+            [*TWISTD, *words], cwd=self.folder, env=environment(), capture_output=True, text=True, timeout=120
         )
         for path in self.folder.glob("*.pid"):
             text = path.read_text().strip()

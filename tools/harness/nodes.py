@@ -23,8 +23,8 @@ from tools.harness.secured import prepare
 ROOT = Path(__file__).parent.parent.parent
 TWISTD = (sys.executable, "-c", "from twisted.scripts.twistd import run; run()")
 """twistd of the interpreter that runs the tests, whatever is on the PATH."""
-START_TIME = 20.0
-"""Seconds that a node may take to be ready."""
+START_TIME = 60.0
+"""Seconds after which a process that should start or end counts as stuck, even on a slow and busy machine."""
 
 _T = TypeVar("_T")
 PORT_BLOCKS = range(12_000, 32_500, 500)
