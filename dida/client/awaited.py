@@ -200,7 +200,7 @@ class Client(QueuesAndSchedules, CodeDeployment):
 
     async def map(
         self,
-        inputs: Iterable[str],
+        inputs: Iterable[object],
         operators: Sequence[Operator],
         at_once: int = 50,
         application: str = "",
@@ -208,7 +208,8 @@ class Client(QueuesAndSchedules, CodeDeployment):
     ) -> AsyncIterator[Outcome]:
         """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
 
-        A failed run's outcome has a `reason`. `application` labels the runs, so that `runs` can filter by it.
+        An input that is not a `str` becomes JSON. A failed run's outcome has a `reason`. `application` labels the
+        runs, so that `runs` can filter by it.
         """
         waiting: deque[Any] = deque()
         runs = Map(self._talk, operators, application, deadline)

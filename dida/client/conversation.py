@@ -292,6 +292,10 @@ class Conversation:
             raise BadRequest(f"a run's deadline must be between 0.001 and {MAX_DEADLINE} seconds: {deadline!r}")
         if isinstance(operators, str):
             raise BadRequest(f'operators are a list of names, not a string: write ["{operators}"]')
+        if callable(operators):
+            raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
+        if not isinstance(input, str):
+            raise BadRequest(f"a run's input is a string, not {type(input).__name__}: use call or submit")
         id = key if key is not None else f"{self._ids.session}:{next(self._numbers)}"
         texts = plain(input, *self.names(operators))
         return Run(

@@ -8,7 +8,8 @@ from typing import TypeVar
 
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.outcomes import Outcome
-from dida.errors import DidaError, Unavailable, Untrusted
+from dida.errors import BadRequest, DidaError, Unavailable, Untrusted
+from dida.functions.encoding import encode
 from dida.records import Change
 from dida.timestamps import Timestamp
 
@@ -31,9 +32,11 @@ class Map:
         self._ran = False
 
     def submit(
-        self, inputs: Iterable[str], start: Callable[[Call[Mapped]], T], size: int, waiting: deque[T]
+        self, inputs: Iterable[object], start: Callable[[Call[Mapped]], T], size: int, waiting: deque[T]
     ) -> Iterator[T]:
         """Yield the started calls in input order, keeping up to `size` of them in `waiting`."""
+        if callable(inputs) and not hasattr(inputs, "__iter__"):
+            raise BadRequest("map takes the inputs first, then a list of operators: write map(inputs, [operator])")
         try:
             for index, input in enumerate(inputs):
                 waiting.append(start(self._run(input, index)))
@@ -46,12 +49,13 @@ class Map:
         while waiting:
             yield waiting.popleft()
 
-    def _run(self, input: str, index: int) -> Call[Mapped]:
+    def _run(self, input: object, index: int) -> Call[Mapped]:
         if self._problem:
             return None
         try:
             key = self._talk.options.get("key")
-            return (yield from self._talk.outcome(input, *self._options, None if key is None else f"{key}:{index}"))
+            text = input if isinstance(input, str) else encode(input, f"input {index}")
+            return (yield from self._talk.outcome(text, *self._options, None if key is None else f"{key}:{index}"))
         except DidaError as problem:
             self._problem = self._problem or problem
             return problem

@@ -219,7 +219,7 @@ class Client(QueuesAndSchedules, CodeDeployment):
 
     def map(
         self,
-        inputs: Iterable[str],
+        inputs: Iterable[object],
         operators: Sequence[Operator],
         at_once: int = 50,
         application: str = "",
@@ -227,7 +227,8 @@ class Client(QueuesAndSchedules, CodeDeployment):
     ) -> Iterator[Outcome]:
         """Run a chain on each input, at most `at_once` concurrently, and yield the outcomes in input order.
 
-        A failed run yields an outcome with a `reason`. `application` labels the runs in listings.
+        An input that is not a `str` becomes JSON. A failed run yields an outcome with a `reason`. `application`
+        labels the runs in listings.
         """
         from concurrent.futures import Future  # a tenth of the time that a short command takes
         from queue import Empty, SimpleQueue

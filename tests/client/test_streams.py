@@ -1,6 +1,7 @@
 """`map`, `watch` and run deadlines against scripted nodes, in virtual time."""
 
 import asyncio
+from dataclasses import make_dataclass
 
 import pytest
 
@@ -65,3 +66,44 @@ def test_an_ignored_deadline_is_a_warning():
     driver = Scripted(lambda run: Ok(("r1",), {"ignored": ["run_deadline"]}))
     with pytest.warns(UserWarning, match="too old"):
         driver(driver.talk.run("", ["A"], None, "", 5))
+
+
+def mail(to: str) -> None: ...
+
+
+def mapped(kind, inputs, operators):
+    driver = Scripted(lambda run: Ok(("done", run.input)))
+    if kind == "blocking":
+        return [each.output for each in sync.Client(driver.talk, drive=driver).map(inputs, operators)]
+    client = awaited.Client(driver.talk, lambda call: asyncio.create_task(driver.result(call)), None)
+
+    async def consume():
+        return [each.output async for each in client.map(inputs, operators)]
+
+    return asyncio.run(consume())
+
+
+@pytest.mark.parametrize("kind", ["blocking", "awaited"])
+def test_map_encodes_inputs_that_are_not_strings(kind):
+    order = make_dataclass("Order", ["size"])(2)
+    assert mapped(kind, ["a", 1, order], ["A"]) == ["a", "1", '{"size":2}']
+
+
+@pytest.mark.parametrize("kind", ["blocking", "awaited"])
+@pytest.mark.parametrize(
+    ("inputs", "operators", "message"),
+    [
+        (mail, ["a"], "map takes the inputs first"),
+        (["a"], mail, r"operators are a list: write \[mail\]"),
+        (["a", object()], ["A"], "input 1"),
+    ],
+)
+def test_map_explains_wrong_arguments(kind, inputs, operators, message):
+    with pytest.raises(errors.Error, match=message):
+        mapped(kind, inputs, operators)
+
+
+def test_run_explains_an_input_that_is_not_a_string():
+    driver = Scripted(None)
+    with pytest.raises(errors.BadRequest, match="a run's input is a string, not int: use call or submit"):
+        sync.Client(driver.talk, drive=driver).run(1, ["A"])
