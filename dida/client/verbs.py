@@ -9,7 +9,7 @@ from dida.errors import BadRequest
 from dida.functions.transactions import Backoff, StepCommit
 from dida.records import Committed, Record
 from dida.versions import Version
-from dida.wire.grammar import MAX_LINE, structure, unstructure
+from dida.wire.grammar import MAX_LINE, quote, structure, unstructure
 from dida.wire.messages import Commit, Create, Delete, Read, Replace, Request, UpdateIf, Write
 from dida.wire.texts import plain, plain_version
 
@@ -48,6 +48,8 @@ def arguments_of(
         return key, request.version, new
     if isinstance(request, Commit):
         values = [value for value in request.writes.values() if value is not None]
+        if isinstance(request, StepCommit):
+            values.append(quote(request.output))  # in its journal entry it is quoted twice
         plain(*request.checks, *request.writes, *values, max_line=max_line)
         checks = {str.__str__(key): plain_version(version) for key, version in request.checks.items()}
         writes = {str.__str__(key): value and str.__str__(value) for key, value in request.writes.items()}

@@ -22,7 +22,7 @@ def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
         if not text.isascii():
             _check(text)
         texts.append(text)
-        size += 2 * len(text)
+        size += 6 * len(text) + 2  # quoted, at most
     if size > max_line:
         size = ENVELOPE + sum(len(grammar.quote(text).encode()) for text in texts)
     if size > max_line:

@@ -120,3 +120,9 @@ def both_groups(ctx: dida.Context, keys: list[str]) -> list[int]:
     if ctx.attempt == 1:
         os._exit(1)
     return counts
+
+
+@dida.operator(atomic=True)
+def long_commit(ctx: dida.Context, at: str) -> str:
+    ctx.state.set(at, "x" * 950_000)
+    return "x" * 120_000

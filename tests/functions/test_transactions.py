@@ -217,3 +217,12 @@ def test_a_missing_await_or_default_is_named(dida_client):
         dida_client.call(careless)
     with pytest.raises(dida.errors.InvalidValue, match="pass a default as default=0"):
         dida_client.state.get("k", 0)
+
+
+def test_an_overlong_commit_is_refused_before_it_is_sent(d, at):
+    """A node would close the connection, which other calls share."""
+    assert "exceed the line length limit" in d.submit(bank.long_commit, at).outcome().reason
+    for character, count in (("語", 400_000), ("\x01", 200_000)):
+        with pytest.raises(dida.errors.LineTooLong, match="exceed the line length limit"):
+            d.storage.commit({}, {at: character * count})
+    assert d.state.get(at, default=None) is None
