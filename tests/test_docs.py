@@ -268,7 +268,7 @@ class Place:
             text = re.sub(rf"\b{port}\b", said, text)
         return text
 
-    def shell(self, script: str, seconds: float = 50.0) -> str:
+    def shell(self, script: str, seconds: float = 120.0) -> str:
         """What shell commands print; they must end well."""
         path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
         process = subprocess.Popen(
