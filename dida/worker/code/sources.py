@@ -2,7 +2,7 @@
 
 Nothing here executes a file. `Text` is one file as it was read; `neighbourly` turns its `import helper` into an import
 of the folder's own `helper.py`, and returns the modules of the folder that it may import, so that a change of one is
-noticed.
+noticed. It does the same for `operators.helper`, whatever the folder is called.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
+from pathlib import Path
 from threading import Lock
 from types import CodeType
 
@@ -25,6 +26,8 @@ MAX_FILE = 4 * 2**20
 """The most bytes of an operator file."""
 MAX_DEPTH = 20
 """The most levels of base classes that are followed."""
+PACKAGE = "operators"
+"""The name by which tests and clients import the folder, and which its own files may use, too."""
 
 AST_LOCK = Lock()
 """One thread at a time makes or compiles a syntax tree: Python 3.11 counts the depth of all of them together, and
@@ -250,6 +253,8 @@ def _base(base: ast.expr, file: Outline, modules: dict[Parts, Outline], depth: i
     parents = file.text.parents
     start = parents[: len(parents) - level + 1] if level else ()
     path = (*start, *filter(None, (*module.split("."), attribute)), *words)
+    if not level and path[0] == PACKAGE and not any(each[0] == PACKAGE for each in modules):
+        path = path[1:] or path
     for end in range(len(path) - 1, 0, -1):
         if path[:end] in modules:
             yield from _ancestry(path[-1], modules[path[:end]], modules, depth)
@@ -275,11 +280,23 @@ class _Neighbours(ast.NodeTransformer):
         self._parents = text.parents
         self._to_the_top = len(text.parents) + 1
         self._owns = owns
+        self._root = Path(text.path).parents[len(text.parents)]
 
     def visit_Import(self, node: ast.Import) -> list[ast.stmt]:
         statements: list[ast.stmt] = []
         for alias in node.names:
             top, _, rest = alias.name.partition(".")
+            if rest and self._is_in_package(alias.name):
+                package, _, last = rest.rpartition(".")
+                bound = ast.alias(last, alias.asname or top)
+                statements.append(ast.ImportFrom(package or None, [bound], self._to_the_top))
+                if alias.asname is None:  # no import statement binds the top package itself
+                    with AST_LOCK:
+                        binding = ast.parse(f"{top} = __import__('', globals(), level={self._to_the_top})").body[0]
+                    for each in ast.walk(binding):
+                        ast.copy_location(each, node)
+                    statements.append(binding)
+                continue
             if not self._is_own(top):
                 statements.append(ast.Import([alias]))
                 continue
@@ -296,11 +313,37 @@ class _Neighbours(ast.NodeTransformer):
                 self._note(statement)
         return statements
 
-    def visit_ImportFrom(self, node: ast.ImportFrom) -> ast.ImportFrom:
-        if not node.level and node.module and self._is_own(node.module.partition(".")[0]):
+    def visit_ImportFrom(self, node: ast.ImportFrom) -> ast.ImportFrom | list[ast.ImportFrom]:
+        if not node.level and node.module == PACKAGE and not self._has(PACKAGE):
+            return [ast.copy_location(self._from_package(alias), node) for alias in node.names]
+        if not node.level and node.module and self._is_in_package(node.module):
+            node.module, node.level = node.module.partition(".")[2], self._to_the_top
+        elif not node.level and node.module and self._is_own(node.module.partition(".")[0]):
             node.level = self._to_the_top
         self._note(node)
         return node
+
+    def _from_package(self, alias: ast.alias) -> ast.ImportFrom:
+        """Return the statement for `from operators import NAME`: a module, or a name in the top `__init__.py`."""
+        is_module = alias.name != "*" and self._is_in_package(f"{PACKAGE}.{alias.name}")
+        if self._has("__init__"):
+            top = Outline("", Text.read(str(self._root / "__init__.py"), ("__init__",), False))
+            _, origin, _ = top.imported.get(alias.name, (0, "", ""))
+            if not is_module or origin.rpartition(".")[2] == alias.name:  # `from .greet import greet` hides the module
+                self.needs.add(("__init__",))
+                return ast.ImportFrom("__init__", [alias], self._to_the_top)
+        return ast.ImportFrom(None, [alias], self._to_the_top) if is_module else ast.ImportFrom(PACKAGE, [alias], 0)
+
+    def _is_in_package(self, module: str) -> bool:
+        """Return True for `operators.X` if the folder has X and no `operators` of its own."""
+        top, *path = module.split(".")
+        if top != PACKAGE or self._has(PACKAGE):
+            return False
+        self.needs.update(tuple(path[:end]) for end in range(1, len(path) + 1))  # a missing one may be added
+        return self._has(path[0])
+
+    def _has(self, top: str) -> bool:
+        return os.path.isfile(self._root / f"{top}.py") or os.path.isdir(self._root / top)
 
     def _is_own(self, top: str) -> bool:
         if top in sys.stdlib_module_names:

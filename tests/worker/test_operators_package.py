@@ -1,0 +1,80 @@
+"""`operators.X` in an operator's file is the X of the same folder, whatever that folder is called."""
+
+import sys
+
+import pytest
+
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.code.unpacked import Unpacked
+from tests.worker.test_loading import importing, operator, output_of
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    return OperatorFolder(str(folder))
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    """Another version of the code is importable, as the working directory is under `dida up`."""
+    write(tmp_path / "project/operators", dict.fromkeys(("__init__.py", "cfg.py", "extra.py"), "x = 'project'"))
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.syspath_prepend(tmp_path / "project")
+    before = {name: sys.modules.pop(name) for name in list(sys.modules) if name.split(".")[0] == "operators"}
+    yield
+    for name in [name for name in sys.modules if name.split(".")[0] == "operators"]:
+        del sys.modules[name]
+    sys.modules.update(before)
+
+
+@pytest.mark.parametrize("file", ["ops.py", "sub/ops.py"])
+@pytest.mark.parametrize(
+    ("statement", "value"),
+    [
+        ("from operators.cfg import x", "x"),
+        ("from operators.json import x", "x"),
+        ("from operators.sub.deep import x", "x"),
+        ("from operators import cfg, json as own", "cfg.x"),
+        ("from operators import x", "x"),
+        ("from operators import price", "price()"),
+        ("import operators.cfg", "operators.cfg.x"),
+        ("import json, operators.sub.deep", "operators.sub.deep.x"),
+        ("import operators.cfg as c", "c.x"),
+        ("def lazily():\n    import operators.cfg\n    return operators.cfg.x", "lazily()"),
+    ],
+)
+def test_the_version_is_that_of_the_importing_file(tmp_path, file, statement, value):
+    """It is reloaded after an edit, and sent to an engine."""
+    files = dict.fromkeys(("json.py", "sub/deep.py"), "from operators.cfg import x")
+    files["price.py"] = "from operators.cfg import x\ndef price(): return x"
+    files["__init__.py"] = "from operators.cfg import x\nfrom .price import price"
+    folder = write(tmp_path / "v1", {**files, "cfg.py": "x = 'one'", file: importing(statement, value)})
+    assert output_of(folder.find("Hello")) == "one"
+    write(tmp_path / "v1", {"cfg.py": "x = 'other'"})
+    assert folder.known("Hello") is None
+    assert output_of(folder.find("Hello")) == "other"
+    with Unpacked().folder(folder.sources("Hello")) as sent:
+        assert output_of(OperatorFolder(sent).find("Hello")) == "other"
+
+
+def test_a_module_that_the_folder_lacks_is_imported_as_usual(tmp_path):
+    folder = write(tmp_path / "v1", {"ops.py": importing("from operators.extra import x", "x")})
+    assert output_of(folder.find("Hello")) == "project"
+    write(tmp_path / "v1", {"extra.py": "x = 'added'"})
+    assert output_of(folder.find("Hello")) == "added"
+
+
+def test_a_subdirectory_of_that_name_comes_first(tmp_path):
+    files = {"cfg.py": "x = 'top'", "operators/cfg.py": "x = 'inner'"}
+    folder = write(tmp_path / "v1", {**files, "ops.py": importing("from operators.cfg import x", "x")})
+    assert output_of(folder.find("Hello")) == "inner"
+
+
+def test_base_classes_are_followed(tmp_path):
+    base = operator("Base") + "    engine = 'dask'\nclass Model: ..."
+    ops = "from operators.base import Base, Model\nclass A(Base): ...\nclass B(Model): ..."
+    folder = write(tmp_path / "v1", {"base.py": base, "ops.py": ops})
+    assert folder.engines(folder.operators()) == {"A": "dask", "Base": "dask"}
+    assert "B" not in folder.operators()
