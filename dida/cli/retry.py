@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -60,11 +61,22 @@ def retry(
 def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[RunInfo]:
     from msgspec.structs import replace
 
+    @cache
+    def compensations(flow: str) -> list[str]:
+        try:
+            return list(d.find(flow).status().get("failed_compensations", ()))
+        except NoSuchRun:
+            return []
+
+    def can_be_retried(run: RunInfo) -> bool:
+        """A flow's call is retried through its flow, unless it is parked or a compensation."""
+        return "parent" not in run or run.phase == "parked" or run.run in compensations(run["parent"])
+
     page = d.runs(request := selection(**filters))
-    found = page.runs
+    found = list(filter(can_be_retried, page.runs))
     while page.next and (limit is None or len(found) < limit):
         page = d.runs(replace(request, from_=page.next))
-        found += page.runs
+        found += filter(can_be_retried, page.runs)
     return found[:limit]
 
 

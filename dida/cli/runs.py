@@ -27,6 +27,8 @@ STARTING = 10.0
 """Longest time for a run to be accepted, in seconds."""
 WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
+CANCEL_WAIT = 1.0
+"""Seconds that `cancel` waits, in all, for its runs to end."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
 INPUT_FIRST = "the input comes first ('' for none), then the operators"
@@ -51,7 +53,11 @@ with_waiting = _options(
     click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues"),
 )
 with_filters = _options(
-    click.option("--state", type=click.Choice(["going on", "done", "failed"]), help="filter by state"),
+    click.option(
+        "--state",
+        type=click.Choice(["running", "going on", "done", "failed"]),
+        help="filter by state; running and going on both mean not ended",
+    ),
     click.option("--phase", type=click.Choice(PHASES), help="filter by phase"),
     click.option("--queue", help="filter by queue"),
     click.option("--app", help="filter by application or schedule"),
@@ -306,14 +312,14 @@ def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
             yield outcome
 
 
-def selection(app: str | None, since: str | None, **filters: Any) -> ListRuns:
+def selection(app: str | None, since: str | None, state: str | None, **filters: Any) -> ListRuns:
     """Return the request for the runs that match the options of `with_filters`."""
     from dida.protocols.clock import time_of_day
     from dida.wire.runs import ListRuns
     from dida.wire.settings import build, parse_duration
 
     begun = None if since is None else max(0.0, time_of_day() - parse_duration(since, "--since"))
-    return build(ListRuns, application=app, since=begun, **filters)
+    return build(ListRuns, application=app, since=begun, state="going on" if state == "running" else state, **filters)
 
 
 @click.command()
@@ -376,11 +382,29 @@ def _whole(d: Client, run: str) -> str:
         return str(problem.object.get("run", run))
 
 
+def _cancellation(run: Run, wait: float) -> str:
+    """Return how far an accepted cancellation has come after at most `wait` seconds."""
+    from dida.console.tables import printable
+
+    try:
+        run.outcome(wait)
+    except DidaError as problem:
+        if problem.code != NO_SUCH_RUN:  # only ended runs are dropped
+            status = problem.object
+            text = f"run {run.id}: cancellation requested, waiting for {status.get('waiting_for', 'its step to end')}"
+            if status.get("flow") and status.get("phase") != "compensating":
+                text += "; a second cancel, 10 s or more after the first, stops the flow"
+            return printable(text)
+    return f"run {run.id} is cancelled"
+
+
 @click.command()
 @click.argument("runs", nargs=-1, required=True, metavar="RUN...")
 @asks
 def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
     """Cancel runs; their writes remain (verb: cancel)."""
+    from dida.protocols.clock import monotonic
+
     done: dict[str, bool] = {}
     unknown: list[DidaError] = []
     with system(url) as d:
@@ -391,7 +415,11 @@ def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
                 if problem.code != NO_SUCH_RUN:
                     raise
                 unknown.append(problem)
-    lines = [f"run {run} {'is cancelled' if ended else 'had already ended'}" for run, ended in done.items()]
+        ends = monotonic() + CANCEL_WAIT
+        lines = [
+            _cancellation(d.find(run), max(0.0, ends - monotonic())) if accepted else f"run {run} had already ended"
+            for run, accepted in (done.items() if form == "table" else ())
+        ]
     emit(form, {"cancelled": done}, lambda page: lines, [run for run, ended in done.items() if ended])
     if unknown:
         raise DidaError(NO_SUCH_RUN, ", ".join(problem.words[0] for problem in unknown), *unknown[0].words[1:])

@@ -1,0 +1,84 @@
+"""What `cancel`, `deploy`, `runs` and `retry` say about durable runs and flows."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+import dida
+from dida.cli.main import main
+from tests.support.whole import Whole
+from tools.harness.nodes import until
+
+pytestmark = pytest.mark.system
+
+CODE = """
+import dida
+
+@dida.operator
+def fine() -> None: ...
+
+@dida.operator
+def broken() -> None:
+    raise ValueError
+
+@dida.flow
+async def stubborn(flow: dida.Flow) -> None:
+    try:
+        await flow.signal("go", int)
+    finally:
+        await flow.signal("tidy", int)
+
+@dida.flow
+async def doomed(flow: dida.Flow) -> None:
+    flow.on_failure(broken)
+    await flow.call(broken)
+"""
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    whole = Whole(tmp_path_factory.mktemp("whole"), code=CODE)
+    yield f"localhost:{whole.port}"
+    whole.end()
+
+
+@pytest.fixture
+def d(url):
+    with dida.connect(url) as client:
+        until("the worker is known", client.operators)
+        yield client
+
+
+def cli(url, *words):
+    return CliRunner().invoke(main, list(map(str, words)), env={"DIDA_URL": url}, catch_exceptions=False)
+
+
+def listed(url, *words):
+    return [each["run"] for each in json.loads(cli(url, *words, "-o", "json").stdout)["runs"]]
+
+
+def test_cancel_says_what_a_run_still_waits_for(url, d):
+    flow, delayed = d.submit("stubborn"), d.options(delay="1h").submit("fine")
+    until("it waits", lambda: flow.status().waiting_for == "signal go")
+    flow.cancel()
+    until("it cleans up", lambda: flow.status().waiting_for == "signal tidy")
+    done = cli(url, "cancel", flow.id, delayed.id)
+    first, second = done.stdout.splitlines()
+    assert (done.exit_code, second) == (0, f"run {delayed.id} is cancelled")
+    if flow.status().state == "going on":  # else 10 s have passed, and this cancellation has stopped it
+        assert first.startswith(f"run {flow.id}: cancellation requested, waiting for signal tidy; a second cancel")
+
+
+def test_running_is_a_state(url, d):
+    run = d.options(delay="1h").submit("fine")
+    assert run.id in listed(url, "runs", "--state", "running")
+    run.cancel()
+    assert run.id not in listed(url, "runs", "--state", "running")
+
+
+def test_bulk_retry_leaves_out_calls_but_not_compensations(url, d):
+    (compensation,) = d.submit("doomed").outcome().members["failed_compensations"]
+    assert len(listed(url, "runs", "--operator", "broken")) == 2
+    words = ("retry", "--failed", "--operator", "broken")
+    assert listed(url, *words, "--dry-run") == listed(url, *words, "--detach") == [compensation]
