@@ -11,6 +11,7 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.output import emit, warn
+from dida.cli.queues import warn_of_missing
 from dida.client.project import CONFIG, project_around
 from dida.errors import UserError
 
@@ -38,6 +39,8 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
         if listing:
             _show(d.deployments(), form)
             return
+        if declared:
+            declared.check(d)
         now = d.deploy(_code_in(folder)) if folder else d.rollback() if rollback else d.clear_deployment()
         text = (
             f"{'rolled back to' if rollback else 'deployed'} {now.version} ({now.files} file{'s' * (now.files != 1)})"
@@ -45,8 +48,10 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
         emit(
             form, now, lambda page: [text if now.version else "the workers use their own folders"], [now.version or ""]
         )
-        for line in declared.apply(d) if declared else ():
-            click.echo(line, err=form != "table")
+        if declared:
+            for line in declared.apply(d):
+                click.echo(line, err=form != "table")
+            warn_of_missing(d, declared.operators)
 
 
 def _code_in(folder: Path) -> Path:

@@ -25,6 +25,7 @@ from dida.cli.config import node_options
 from dida.cli.down import DISCARDED, STOP_TIMEOUT
 from dida.cli.inputs import read_input
 from dida.cli.output import warn
+from dida.cli.queues import warn_of_missing
 from dida.cli.state import FOLDER, LAST_DATA, STATE, STOP_ERRORS, SystemState, claim, read_state
 from dida.client.project import CONFIG, Project, load
 from dida.console.data_files import MAX_SIZE, decoded_lines
@@ -154,6 +155,7 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
                 client.queues()  # waits for a leader
                 for line in declared.apply(client):
                     click.echo(line)
+                warn_of_missing(client, declared.operators)
         _report_data(project.data, folder)
         if script is not None and detach:
             click.echo(f"script   continues in the background; its results go to {FOLDER}/up.log")

@@ -14,6 +14,7 @@ from dida.cli.runs import chain_of, with_deadline, with_priority, with_queue
 
 if TYPE_CHECKING:
     from dida.client.results import QueueInfo, ScheduleInfo
+    from dida.client.sync import Client
 
 
 def _emit(form: str, found: Mapping[str, Any], rows: list[list[str]], member: str = "") -> None:
@@ -146,8 +147,13 @@ def set_schedule(
         for found in d.schedules():
             if found.name == name:
                 _emit(form, found, _schedule_rows([found]))
-        if missing := set(chain) - {each.operator for each in d.operators() if each.workers}:
-            warn(f"warning: no worker has {', '.join(sorted(missing))} now: see dida operators")
+        warn_of_missing(d, set(chain))
+
+
+def warn_of_missing(d: Client, operators: set[str]) -> None:
+    """Warn if no worker has one of a schedule's operators."""
+    if operators and (missing := operators - {each.operator for each in d.operators() if each.workers}):
+        warn(f"warning: no worker has {', '.join(sorted(missing))} now: see dida operators")
 
 
 @schedule.command("list")

@@ -35,8 +35,21 @@ class Declared:
             with _located("schedules", name):
                 _check_schedule(name, **settings)
 
+    def check(self, client: Client) -> None:
+        """Raise UserError if a schedule names a queue that is neither declared nor in the system."""
+        for name, settings in self.schedules.items():
+            queue = settings.get("queue")
+            if queue and queue not in self.queues and all(each.name != queue for each in client.queues()):
+                raise UserError(f"{CONFIG} [schedules.{name}]: there is no queue {queue}: add [queues.{queue}]")
+
+    @property
+    def operators(self) -> set[str]:
+        """The operators that the schedules run."""
+        return {name for settings in self.schedules.values() for name in settings["operators"]}
+
     def apply(self, client: Client) -> list[str]:
         """Create or update them all, and return a line for each."""
+        self.check(client)
         for name, settings in self.queues.items():
             with _located("queues", name):
                 client.set_queue(name, **settings)

@@ -8,7 +8,8 @@ from click.testing import CliRunner
 import dida
 from dida.cli.main import main
 from tests.support.whole import Whole
-from tools.harness.nodes import until
+from tests.system.test_up import dida as run_dida
+from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.system
 
@@ -82,3 +83,36 @@ def test_bulk_retry_leaves_out_calls_but_not_compensations(url, d):
     assert len(listed(url, "runs", "--operator", "broken")) == 2
     words = ("retry", "--failed", "--operator", "broken")
     assert listed(url, *words, "--dry-run") == listed(url, *words, "--detach") == [compensation]
+
+
+def project(folder, operator, queue):
+    (folder / "operators").mkdir()
+    (folder / "operators/mine.py").write_text(CODE)
+    schedule = f'[schedules.s]\nevery = "1d"\noperators = ["fine", "{operator}"]\nqueue = "{queue}"'
+    (folder / "dida.toml").write_text(f"storage-nodes = 1\nworker-nodes = 1\n[queues.mail]\n{schedule}")
+    return folder
+
+
+def test_an_unknown_queue_stops_a_deploy_before_any_change(url, d, tmp_path):
+    before = d.deployments(), [each.name for each in d.queues()]
+    done = cli(url, "deploy", project(tmp_path, "fine", "mial"))
+    assert done.exit_code == 2 and "[schedules.s]: there is no queue mial" in done.stderr
+    assert (d.deployments(), [each.name for each in d.queues()]) == before
+
+
+@pytest.mark.parametrize("operator", ["fine", "fnie"])
+def test_deploy_warns_of_a_schedule_with_an_unknown_operator(url, d, tmp_path, operator):
+    d.set_queue("undeclared")
+    done = cli(url, "deploy", project(tmp_path, operator, "undeclared"))
+    d.clear_deployment()
+    assert done.exit_code == 0
+    assert done.stderr == ("dida: warning: no worker has fnie now: see dida operators\n" if operator == "fnie" else "")
+
+
+def test_up_warns_of_a_schedule_with_an_unknown_operator(tmp_path):
+    project(tmp_path, "fnie", "mail")
+    try:
+        status, text = run_dida(tmp_path, "up", "--detach", "--ports", str(free_port()))
+    finally:
+        run_dida(tmp_path, "down")
+    assert status == 0 and "no worker has fnie now" in text, text
