@@ -315,9 +315,18 @@ def _pass_on(output: IO[str], errors: list[str]) -> None:
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def check(file: Path) -> None:
-    """Check a script, application or operator file for errors."""
+    """Check a script, application, operator file or dida.toml for errors."""
+    from dida.client.declared import Declared
     from dida.console.application import Application
 
+    if file.suffix == ".toml":
+        project = load(file, Project)
+        node_options(project, str(file))
+        Declared(project)
+        if project.operators and not os.path.isdir(file.parent / os.path.expanduser(project.operators)):
+            raise UserError(f"{file}: invalid operators: {project.operators} is not a directory")
+        click.echo(f"{file}: ok")
+        return
     if file.suffix == ".py":
         from dida.worker.code.loading import operators_in
 

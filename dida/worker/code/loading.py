@@ -278,11 +278,11 @@ class OperatorFolder:
 
 
 def operators_in(path: Path) -> list[str]:
-    """Return the operators of one file, which is not executed; UserError if it can't be compiled."""
+    """Return the operators of one file, which is not executed; UserError if it could not be loaded."""
     folder = OperatorFolder(str(path.parent))
     operators = folder.operators()
-    problem = Outline(path.name, Text.read(str(path), (path.stem,), False)).problem
-    if problem:
+    outline = Outline(path.name, Text.read(str(path), (path.stem,), False))
+    if problem := outline.problem or outline.forgotten_await:
         raise UserError(f"{path} {problem}")
     return [name for name, file in operators.items() if file == path.name]
 

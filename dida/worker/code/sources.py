@@ -20,7 +20,7 @@ from types import CodeType
 
 from attrs import define, evolve, field, frozen
 
-from dida.worker.code.decorated import Function, options_of, roughly
+from dida.worker.code.decorated import Function, discarded, options_of, roughly
 
 MAX_FILE = 4 * 2**20
 """The most bytes of an operator file."""
@@ -183,6 +183,16 @@ class Outline:
             if not node.col_offset and found[name].processes:  # the branches of an if are alternatives
                 lines.setdefault(name, []).append(node.lineno)
         return found
+
+    @property
+    def forgotten_await(self) -> str:
+        """Where one of its flows discards a call, for which loading would refuse it; empty if none does."""
+        for node in _definitions(self.tree.body):
+            options = options_of(node, self.imported, self.tree.body) if isinstance(node, Function) else None
+            if isinstance(node, Function) and options and options["@"] == "dida.flow" and (line := discarded(node)):
+                name = options.get("name", node.name)
+                return f"line {line} of the flow {name} would do nothing: put await before the call"
+        return ""
 
     @cached_property
     def undecorated(self) -> list[str]:
