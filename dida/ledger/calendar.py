@@ -11,6 +11,7 @@ from dida.errors import BadRequest
 from dida.wire.durable import ChangeSchedule
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_CRON_FIELDS = "the fields are minute 0-59, hour 0-23, day of month 1-31, month 1-12 and day of week 0-7"
 
 
 def zone(name: str) -> tzinfo:
@@ -35,9 +36,8 @@ def following(spec: ChangeSchedule, time: float) -> float:
         return next(each.timestamp() for each in times if each.timestamp() > time)  # an hour may come twice
     except (CronSimError, StopIteration, ValueError) as problem:
         why = str(problem).lower() or "it never matches"
-        raise BadRequest(
-            f"invalid cron expression {spec.cron!r} ({why}): write five fields, as in '0 3 * * *'"
-        ) from None
+        hint = _CRON_FIELDS if len(spec.cron.split()) == 5 else "write five fields, as in '0 3 * * *'"
+        raise BadRequest(f"invalid cron expression {spec.cron!r} ({why}): {hint}") from None
 
 
 def latest(spec: ChangeSchedule, due: float, now: float) -> float:

@@ -38,6 +38,11 @@ def test_node_options(tmp_path, encoding):
         (b'[queues.q]\nrate = "fast"', r"\[queues.q\]: invalid rate 'fast'"),
         (b'[schedules.s]\noperators = "a b"', "either cron or every"),
         (b'[schedules.s]\noperators = "a"\ncron = "61 * * * *"', "invalid cron"),
+        (
+            b'[schedules.s]\noperators = "a"\ncron = "0 25 * * *"',
+            r"\(bad hour\): the fields are minute 0-59, hour 0-23",
+        ),
+        (b'[schedules.s]\noperators = "a"\ncron = "0 3"', "write five fields"),
         (b'[schedules.s]\ncatch_up = "some"', "choose from all, last, none"),
     ],
 )
