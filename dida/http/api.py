@@ -87,6 +87,7 @@ class RunsQuery(Query):
     operator: Name | None = None
     application: Annotated[str, Meta(max_length=200)] | None = None
     since: Annotated[float, Meta(ge=0, le=1e12)] | None = None
+    """Runs that began at this Unix time, in seconds, or later."""
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
     cursor: Annotated[str, Meta(max_length=200)] = ""
     record: Annotated[str, Meta(max_length=2000)] | None = None
