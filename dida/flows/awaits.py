@@ -10,20 +10,27 @@ from collections.abc import Callable
 from typing import Any
 
 
-def forgotten_await(function: Callable[..., Any]) -> int | None:
-    """Return the line of one of the flow's calls that is certainly never awaited."""
+def forgotten_await(function: Callable[..., Any], name: str) -> str:
+    """Return a message about a call of the flow that is certainly never awaited; empty if there is none."""
     try:
         lines, first = inspect.getsourcelines(function)
         tree = ast.parse(textwrap.dedent("".join(lines)))
     except (OSError, SyntaxError, SystemError):  # Python 3.11 raises the last if two threads parse at once
-        return None
-    name = next(iter(inspect.signature(function).parameters))
-    awaited = re.compile(rf"{name}(\.options\(.*\))?\.(call|run|map|gather|first|sleep|signal)")
+        return ""
+    return forgotten_await_in(ast.increment_lineno(tree, first - 1).body[0], name)
+
+
+def forgotten_await_in(tree: ast.AST, name: str) -> str:
+    """Do the same for the syntax tree of a flow's definition."""
+    parameters = [*tree.args.posonlyargs, *tree.args.args] if isinstance(tree, ast.AsyncFunctionDef) else []
+    if not parameters:
+        return ""
+    awaited = re.compile(rf"{parameters[0].arg}(\.options\(.*\))?\.(call|run|map|gather|first|sleep|signal)")
     parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
     for call in (node for node in parents if isinstance(node, ast.Call)):
         if awaited.fullmatch(ast.unparse(call.func)) and all(_is_dropped(use, parents) for use in _uses(call, parents)):
-            return first + call.lineno - 1
-    return None
+            return f"line {call.lineno} of the flow {name} would do nothing: put await before the call"
+    return ""
 
 
 def _uses(call: ast.Call, parents: dict[ast.AST, ast.AST]) -> list[ast.AST]:

@@ -48,8 +48,8 @@ class FlowDefinition(Definition):
 
     @cached_property
     def kind(self) -> type[Any]:
-        if line := forgotten_await(self.function):
-            raise UserError(f"line {line} of the flow {self.name} would do nothing: put await before the call")
+        if problem := forgotten_await(self.function, self.name):
+            raise UserError(problem)
         return type(self.name, (_NotAStep,), {"signature": self.signature, "definition": self})
 
     def describe(self) -> dict[str, Any]:

@@ -31,14 +31,3 @@ def options_of(
             texts = {key: v.value for key, v in given if isinstance(v, ast.Constant) and isinstance(v.value, str)}
             return texts | {"@": full}
     return None
-
-
-def discarded(flow: Function) -> int | None:
-    """Return the line of a call that a flow does not await, by the rule that `dida.flows.definition` applies."""
-    for first in (*flow.args.posonlyargs, *flow.args.args)[:1]:
-        awaited = re.compile(rf"{first.arg}(\.options\(.*\))?\.(call|run|map|gather|first|sleep|signal)")
-        for node in ast.walk(flow):
-            call = node.value if isinstance(node, ast.Expr) else None
-            if isinstance(call, ast.Call) and awaited.fullmatch(ast.unparse(call.func)):
-                return call.lineno
-    return None

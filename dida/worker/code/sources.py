@@ -20,7 +20,8 @@ from types import CodeType
 
 from attrs import define, evolve, field, frozen
 
-from dida.worker.code.decorated import Function, discarded, options_of, roughly
+from dida.flows.awaits import forgotten_await_in
+from dida.worker.code.decorated import Function, options_of, roughly
 
 MAX_FILE = 4 * 2**20
 """The most bytes of an operator file."""
@@ -189,9 +190,10 @@ class Outline:
         """Where one of its flows discards a call, for which loading would refuse it; empty if none does."""
         for node in _definitions(self.tree.body):
             options = options_of(node, self.imported, self.tree.body) if isinstance(node, Function) else None
-            if isinstance(node, Function) and options and options["@"] == "dida.flow" and (line := discarded(node)):
-                name = options.get("name", node.name)
-                return f"line {line} of the flow {name} would do nothing: put await before the call"
+            if not options or options["@"] != "dida.flow":
+                continue
+            if problem := forgotten_await_in(node, options.get("name", node.name)):
+                return problem
         return ""
 
     @cached_property
