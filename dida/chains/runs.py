@@ -426,8 +426,11 @@ class Runs(RunIndex):
         self._turn(run)
 
     def seal(self, run: RunRecord) -> Epoch:
-        """Return an epoch above all that any scheduler or worker has given the run, to fence the storage to it."""
-        return Epoch(run.epoch.number + SEAL, self.life)
+        """Return an epoch above all that any scheduler or worker has given the run, to fence the storage to it.
+
+        Successive leaders that verify the same outcome arrive at the same number, so the term decides between them.
+        """
+        return Epoch(run.epoch.number + SEAL, f"{run.parent.term:016x}{self.life}" if run.parent else self.life)
 
     def on_sealed(self, run: RunRecord, epoch: Epoch, now: float, borne_out: bool) -> None:
         """Note that the storage is fenced to that epoch; let the run go on unless its outcome is `borne_out`."""

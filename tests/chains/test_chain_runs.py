@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from dida.chains import steps as steps_module
 from dida.chains.kept_run import decoded, encoded, kept, restored
+from dida.chains.messages import Parent
 from dida.chains.records import KnownValue
 from dida.chains.run_record import RunRecord, outcome, summary
 from dida.chains.runs import MAX_PRINTED, SUSPECTS, Runs
@@ -669,3 +670,16 @@ def test_any_report_of_a_newer_execution_opens_the_steps_behind_it(report: str) 
     else:
         runs.on_reassign(run.id, 1, ["w2"], WORKERS, 5.1, epoch=newer, sure=True)
     assert (run.epoch, set(run.confirmed), active(runs)) == (newer, {0}, 2)
+
+
+@pytest.mark.parametrize("lives", ["az", "za"])
+@pytest.mark.parametrize("terms", [(9, 10), (15, 16), (1_798_223_931_000, 1_798_223_935_000)])
+def test_a_later_leader_can_verify_what_its_predecessor_has_verified(lives, terms):
+    """If the earlier fence were higher, a step whose outcome was not committed yet would be executed again."""
+    seals = []
+    for life, term in zip(lives, terms, strict=True):
+        runs = Runs(LeastActive(), life)
+        run = start(table())
+        run.parent = Parent("r1", term)
+        seals.append(runs.seal(run))
+    assert seals[0] < seals[1]
