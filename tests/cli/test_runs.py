@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -245,3 +246,15 @@ def test_deploying_a_project_ships_only_its_operators(url, tmp_path):
     done = CliRunner().invoke(main, ["deploy", str(tmp_path), "--url", url])
     CliRunner().invoke(main, ["deploy", "--clear", "--url", url])
     assert "(1 file)" in done.output
+
+
+def test_map_shows_progress_on_a_terminal(url):
+    screen, terminal = os.openpty()
+    words = [sys.executable, "-m", "dida.cli.main", "map", "-", "Sleeps", "--url", url]
+    with open(screen, "rb", buffering=0) as shown, open(terminal, "wb") as stderr:
+        done = subprocess.run(words, input=b"0\n0\n0\n", env=environment(), stdout=subprocess.PIPE, stderr=stderr)
+        text = b""
+        while b"3 runs" not in text and not done.returncode:
+            text += shown.read(4096)
+    assert (done.returncode, done.stdout) == (0, b"0\n0\n0\n")
+    assert b"3/3" in text
