@@ -33,6 +33,8 @@ POLL = 0.2
 """Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
 LINGER = 0.003
 """Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
+SLOW_COMMIT = 0.05
+"""Seconds of a commit beyond which rate-limited queues wait, since its starts would run into the next ones."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The limits of one commit."""
 ROWS_PER_SECOND = 10_000
@@ -170,19 +172,30 @@ class Leadership:
         self.ledger, ledger.storage = ledger, self._storage
         yield RoleChanged()
         while True:
+            began = self._around.now()
             idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._around.now())
             if ledger.table.effects or self._around.now() >= self._confirmed + HEARTBEAT:
                 if ledger.jobs.runnable:
                     yield Sleep(LINGER, light=True)
+                    began = self._allow_for_stall(ledger, began, LINGER)
                     ledger.tick()
                 writes, effects = ledger.table.flush()
                 yield from self._write(writes)
+                self._allow_for_stall(ledger, began, SLOW_COMMIT)
                 for effect in effects:
                     if isinstance(effect, Changed):
                         ledger.jobs.on_saved(effect)
                 yield effects
             else:
                 yield Sleep(max(0.001, idle), light=True)
+
+    def _allow_for_stall(self, ledger: Ledger, since: float, usual: float) -> float:
+        """Keep rate-limited starts apart if their batch is later than `usual`. Return the time."""
+        now = self._around.now()
+        if now > since + usual:
+            for backlog in ledger.jobs.backlogs.values():
+                backlog.postpone(since, now - since - usual)
+        return now
 
     def _write(self, batch: Writes) -> Work[None]:
         encoded = msgspec.json.encode(batch)

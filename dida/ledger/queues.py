@@ -97,6 +97,11 @@ class Backlog:
             self._last_start = due if due > now or (now - due < CATCH_UP > 1 / self.settings.rate) else now
         return max(0.0, self._last_start - now)
 
+    def postpone(self, since: float, seconds: float) -> None:
+        """Note that the runs which were started at `since` are dispatched so much later."""
+        if self._last_start >= since - CATCH_UP:
+            self._last_start += seconds
+
     def take(self, room: int, now: float) -> Iterator[Job]:
         """Yield the runs that start now. `room` is the concurrency of a queue that has none."""
         while not self.wait(room, now):

@@ -10,6 +10,7 @@ from dida.ledger import leadership, table
 from dida.ledger.effects import Surroundings
 from dida.ledger.leadership import LEADER, POLL, STAGED, TAKEOVER, Leadership, Sleep
 from dida.versions import Version
+from dida.wire.durable import ChangeQueue
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Request
 from dida.wire.runs import Run
 from tests.support.ledgers import store
@@ -137,3 +138,22 @@ def test_an_oversized_batch_is_all_or_nothing(recovery, monkeypatch):
     assert commits > 6
     assert outcomes[-1]
     assert outcomes == sorted(outcomes)
+
+
+@pytest.mark.parametrize("stall", ["commit", "linger"])
+def test_a_stall_does_not_bunch_the_starts_of_a_rate_limited_queue(stall):
+    storage, leader, _ = elected()
+    leader.ledger.around.room = lambda: 10
+    leader.ledger.answer(ChangeQueue("set", "slow", rate=1.0))
+    for input in "ab":
+        leader.ledger.answer(Run(input, ("a",), queue="slow"))
+    if stall == "linger":
+        leader.ledger.jobs.runnable[None] = None
+    while not leader.ledger.jobs.backlogs["slow"].started:
+        storage.now = leader.wakes
+        leader.step()
+    storage.now = leader.wakes = storage.now + 2
+    storage.run(0.9, leader)
+    assert len(leader.ledger.jobs.backlogs["slow"].started) == 1
+    storage.run(1.2, leader)
+    assert len(leader.ledger.jobs.backlogs["slow"].started) == 2
