@@ -140,7 +140,11 @@ class Audit:
             chains = sum(each.phase == RUNNING and not each.flow for each in earlier)
             assert chains < CONCURRENCY, f"{job.id} exceeds the concurrency"
             others = [each for each in others if each.queue_key == job.queue_key]
-            assert all(each.phase in (QUEUED, *ENDED) for each in others), f"{job.id} exceeds the limit of its key"
+            # A run may also end within its first batch, and so pass its key on.
+            active = [each for each in others if each.phase not in (QUEUED, *ENDED)]
+            assert all(job.ended and each.began >= job.ended for each in active), (
+                f"{job.id} exceeds the limit of its key"
+            )
         for other in others:
             if other.id not in before and other.start + 0.001 > job.began:
                 continue  # it arrived in the same batch, but after that start
