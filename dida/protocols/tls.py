@@ -298,7 +298,7 @@ def endpoint(reactor: Any, host: str, port: int, auth: bool = True, **options: A
     """
     there = HostnameEndpoint(reactor, host.encode(), port, **options)
     credentials = mine()
-    return there if credentials is None else _Secured(there, host, credentials, auth)
+    return there if credentials is None else _Secured(reactor, there, host, credentials, auth)
 
 
 def token() -> str:
@@ -311,7 +311,10 @@ def token() -> str:
 class _Secured:
     """Connects, and is done when both sides have shaken hands."""
 
-    def __init__(self, endpoint: HostnameEndpoint, host: str, credentials: Credentials, auth: bool) -> None:
+    def __init__(
+        self, reactor: Any, endpoint: HostnameEndpoint, host: str, credentials: Credentials, auth: bool
+    ) -> None:
+        self._reactor = reactor
         self._auth = auth
         self._endpoint = endpoint
         self._host = host
@@ -330,7 +333,7 @@ class _Secured:
         inner: Any = Factory.forProtocol(cast(Any, lambda: hands))
         inner.noisy = False
         connecting: Deferred[Any] = self._endpoint.connect(
-            TLSMemoryBIOFactory(cast(Any, _Context(context)), True, inner)
+            TLSMemoryBIOFactory(cast(Any, _Context(context)), True, inner, self._reactor)
         )
         connecting.addErrback(hands.give_up)
         return made
