@@ -67,10 +67,10 @@ async def test_a_time_out_around_two_reads(stage: Stage) -> None:
 from twisted.internet import reactor
 from twisted.internet.defer import TimeoutError
 late = 0
-calls = [self.storage.read(key).addTimeout(0.2, reactor) for key in "ab"]
+calls = [self.storage.read(key) for key in "ab"]
 for call in reversed(calls):
     try:
-        await call
+        await call.addTimeout(0.2, reactor)
     except TimeoutError:
         late += 1
 return str(late)
