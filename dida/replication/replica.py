@@ -316,14 +316,21 @@ class Replica:
         assert isinstance(message, PeerMessage)
         if self.ended or message.sender != self.context.incarnation:
             return []  # this node was fenced since: the message was another incarnation's
-        elsewhere = isinstance(reply, Error) and reply.code == OTHER_VIEW and self.config.majority
-        if reply is not None and self.context.member(peer) is not None and not elsewhere:
+        if reply is not None and self.context.member(peer) is not None and not self._is_elsewhere(message, reply):
             self.detection.hear(peer, now)
         try:
             self._replies.take(url, peer, message, reply, now)
         except DidaError as problem:
             self.context.note(f"{url}: invalid reply to {verb_of(type(message))}: {problem}")
         return self._end_turn(now)
+
+    def _is_elsewhere(self, message: PeerMessage, reply: Reply) -> bool:
+        """Return True if, with `majority`, the reply shows that a member is in another view: it counts as silent."""
+        if not self.config.majority:
+            return False
+        if isinstance(reply, Error):
+            return reply.code == OTHER_VIEW
+        return isinstance(message, Install) and message.installs.name != self.context.view_name
 
     def on_forwarded(self, token: Any, reply: Reply | None, now: float) -> list[Output]:
         """Process the home's reply to a forwarded request; None: none came."""

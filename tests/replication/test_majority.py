@@ -145,6 +145,24 @@ def test_who_has_promised_to_change_its_view_does_not_leave_it(promised: bool) -
     assert replica.context.view_name == other.name
 
 
+def test_a_member_in_another_view_is_suspected_although_it_accepts_that_view() -> None:
+    """2 passes the view {1, 3} on to its members. 1 is in it and says `ok`, but it must still count as silent: if 3
+    cannot enter that view, the group serves again only after 2 and 3 have made one without 1."""
+    hand = Hand(3, majority=True)
+    replica, whole = hand.replicas[2], hand.replicas[2].context.view
+    assert whole is not None
+    other = View(2, "1:1", whole.members[::2], whole.name, whole.lists(complete=True))
+    later = hand.now + 2 * hand.config.ping_timeout
+
+    def accepted(view: View) -> None:
+        replica.on_answer(hand.url(1), "1:1", Install(**replica.context.stamp(), installs=view, base={}), Ok(), later)
+
+    accepted(other)
+    assert replica.detection.leads(later)
+    accepted(whole)
+    assert not replica.detection.leads(later)
+
+
 @pytest.mark.parametrize("size", [3, 4])
 def test_sides_that_went_on_apart_compare_by_number_and_leader(size: int) -> None:
     """With `available` both sides go on; when they meet, the view of the higher number stays, of two alike that of the
