@@ -210,7 +210,15 @@ class Flows(Families):
             return f"flows are nested {MAX_DEPTH} deep: use a loop or flow.restart"
         if self.open >= self.around.max_backlog + MAX_CHILDREN:
             return f"the backlog is full ({self.open} runs): start fewer calls at once"
-        return "" if child.queue in self.backlogs else NO_QUEUE.format(child.queue)
+        if (backlog := self.backlogs.get(child.queue)) is None:
+            return NO_QUEUE.format(child.queue)
+        holders = backlog.holders(child, self.lineage(job))
+        if holders and len(holders) >= backlog.settings.per_key:
+            return (
+                f"{child.operator} would wait forever for key {child.queue_key} in queue {child.queue}, which the flow"
+                f" {holders[0].operator} holds until it ends: give the call another key or queue"
+            )
+        return ""
 
     def call_again(self, job: Job, number: int, command: Command) -> None:
         """Retry the run of an open call if that has ended, with the options that the code gives it now."""

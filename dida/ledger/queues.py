@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
@@ -82,6 +82,12 @@ class Backlog:
     def _is_blocked(self, job: Job) -> bool:
         limit = 1 if job.serial else job.queue_key and self.settings.per_key
         return bool(limit) and self._keys[_key(job)] >= int(limit)
+
+    def holders(self, job: Job, among: Iterable[Job]) -> list[Job]:
+        """Return those of the runs that hold the key of a job, if that key is at its limit."""
+        if not self._is_blocked(job):
+            return []
+        return [each for each in among if each in self.started and _key(each) == _key(job)]
 
     def wait(self, room: int, now: float) -> float:
         """Return the seconds until a run may start; NEVER if time alone will not do."""

@@ -10,7 +10,7 @@ from typing import Any
 from dida.ledger import calendar
 from dida.ledger.flows import Flows
 from dida.ledger.history import SHOWN, History
-from dida.ledger.rows import CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, WAITING, Issued, Job, Memo
+from dida.ledger.rows import CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, WAITING, Issued, Job, Memo
 from dida.wire.durable import Tree
 from dida.wire.flows import Event
 
@@ -27,7 +27,7 @@ def waiting_for(flows: Flows, job: Job) -> str:
         child = next(iter(flows.children[job.id]))
         return f"the compensation {child.operator}" if child.undoing else f"{child.operator} to end"
     history = flows.histories[job.id]
-    named = list(dict.fromkeys(map(_awaited, islice(history.open.values(), MAX_NAMED))))
+    named = list(dict.fromkeys(_awaited(flows, job, each) for each in islice(history.open.values(), MAX_NAMED)))
     text = ", ".join(named) + (f" and {len(history.open) - len(named)} more" if len(history.open) > len(named) else "")
     rejected = next(reversed(history.signals.values()), "")
     if text and rejected and isinstance(rejected, str):
@@ -37,9 +37,12 @@ def waiting_for(flows: Flows, job: Job) -> str:
     )
 
 
-def _awaited(it: Issued) -> str:
+def _awaited(flows: Flows, job: Job, it: Issued) -> str:
     if it.kind == "call":
-        return it.name[:SHOWN]
+        child, name = flows.all.get(it.run), it.name[:SHOWN]
+        if child and child.phase == QUEUED and (own := flows.backlogs[child.queue].holders(child, flows.lineage(job))):
+            name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
+        return name
     return (f"signal {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
 
 

@@ -1,0 +1,48 @@
+"""Flows and the limits of queues."""
+
+import pytest
+
+import dida
+from tests.support.flows import do, log, reason, undo
+
+
+@dida.flow
+async def same_key(flow, name: str) -> str:
+    await flow.signal("go")
+    return await flow.options(queue="q", queue_key="k").call(do, name)
+
+
+@dida.flow
+async def outer(flow, name: str) -> str:
+    return await flow.call(inner, name)
+
+
+@dida.flow
+async def inner(flow, name: str) -> str:
+    return await flow.options(queue="q", queue_key="k").call(do, name)
+
+
+@dida.flow
+async def gate(flow, name: str) -> str:
+    flow.on_failure(undo, name)
+    await flow.signal("go")
+    return name
+
+
+@pytest.mark.parametrize("caller", [inner, outer])
+def test_a_call_that_needs_the_key_of_its_own_flow_fails(d, caller):
+    d.set_queue("q", per_key=1)
+    run = d.options(queue="q", queue_key="k").submit(caller, "a")
+    assert "do would wait forever for key k in queue q, which the flow inner" in reason(run).replace("outer", "inner")
+    d.set_queue("q", per_key=2)
+    assert run.retry().value() == "a"
+
+
+def test_flows_that_use_up_a_key_together_say_so(d):
+    d.set_queue("q", per_key=2)
+    runs = [d.options(queue="q", queue_key="k").submit(same_key, name) for name in "ab"]
+    for run in runs:
+        run.signal("go", None)
+    assert runs[0].status()["waiting_for"] == "do (which needs key k in queue q, held by the flow same_key)"
+    runs[1].cancel()
+    assert runs[0].value() == "a"
