@@ -156,8 +156,7 @@ class Families(Jobs):
 
     def _wind_up(self, job: Job, outcome: str) -> None:
         job.outcome = outcome
-        self.backlogs[job.queue].queued.pop(job, None)
-        self.backlogs[job.queue].running.discard(job)
+        self.backlogs[job.queue].release(job)
         self._enter(job, COMPENSATING)
 
     def _bequeath(self, job: Job) -> None:

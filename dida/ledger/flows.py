@@ -152,7 +152,6 @@ class Flows(Families):
             self._suspend(job)
             began, job.flow = history.start.time if history.start else job.began, False
             step = Step(job.operator, worker, command.value, round(max(0.0, self._time() - began) * 1000, 3), began)
-            self.backlogs[job.queue].running.add(job)
             job.phase = RUNNING
             self.on_step(job, step, command.kind == "stop", journalled=False)
             self._disown_all(job)

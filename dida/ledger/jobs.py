@@ -91,6 +91,10 @@ class Jobs:
         if job.phase != QUEUED:
             backlog.hold(job)
             self.launch(job, inherited=True)
+        elif job.began:
+            backlog.hold(job)
+            backlog.release(job)
+            backlog.returning[job] = None
         elif job.not_before and job.not_before > self.around.wall():
             backlog.queued[job] = 0
             self._timers.add((job.not_before, job.id))
@@ -109,6 +113,11 @@ class Jobs:
             if not self._timers or self._timers[0][0] > wall:
                 break
             self._fire(*self._timers.pop(0))
+        for backlog in self.backlogs.values():
+            while backlog.returning and backlog.regain(job := next(iter(backlog.returning))):
+                del backlog.returning[job]
+                self._enter(job, RUNNING)
+                self.launch(job)
         free = MAX_RUNNING - sum(len(backlog.running) for backlog in self.backlogs.values())
         for backlog in sorted(self.backlogs.values(), key=lambda backlog: len(backlog.running)):
             for job in islice(backlog.take(room, now), max(0, free)):
@@ -156,9 +165,13 @@ class Jobs:
             self._end(job, DONE)
         elif job.cancelling:
             self._end(job, CANCELLED)
-        else:
+        elif self.backlogs[job.queue].regain(job):
             self.table.put(job)
             self.launch(job)
+        else:
+            job.phase = QUEUED  # not announced with `_enter`, which would count it as another run
+            self.table.put(job)
+            self.backlogs[job.queue].returning[job] = None
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
         """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""

@@ -208,7 +208,7 @@ class Ledger:
             "name": queue.id,
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},
             "paused": queue.paused,
-            "queued": len(backlog.queued),
+            "queued": len(backlog.queued) + len(backlog.returning),
             "running": len(backlog.running),
             "oldest_wait": round(max(0.0, now - oldest), 3),
         }

@@ -33,6 +33,8 @@ class Backlog:
         """Those that hold a slot."""
         self.started: set[Job] = set()
         """Those that hold their key."""
+        self.returning: dict[Job, None] = {}
+        """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
         self._keys: Counter[tuple[bool, str]] = Counter()
         self._ready: list[_Entry] = []
         self._blocked: dict[tuple[bool, str], list[_Entry]] = {}
@@ -59,10 +61,22 @@ class Backlog:
         self.started.add(job)
         self._keys[_key(job)] += 1
 
+    def regain(self, job: Job) -> bool:
+        """Give a started run a slot, unless it has one. Return False if none is free."""
+        if job not in self.running and len(self.running) >= (self.settings.concurrency or NEVER):
+            return False
+        self.running.add(job)
+        return True
+
+    def release(self, job: Job) -> None:
+        """Note that a run neither holds a slot nor waits for one."""
+        self._cancelled += bool(self.queued.pop(job, 0))
+        self.returning.pop(job, None)
+        self.running.discard(job)
+
     def remove(self, job: Job) -> None:
         """Forget a run that has ended."""
-        self._cancelled += bool(self.queued.pop(job, 0))
-        self.running.discard(job)
+        self.release(job)
         key = _key(job)
         if job in self.started:
             self.started.remove(job)

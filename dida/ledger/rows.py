@@ -61,7 +61,7 @@ class Job(Row, eq=False):
     """True if it waits for the earlier runs of its schedule, or the earlier compensations of its `owner`."""
     phase: str = QUEUED
     began: float = 0.0
-    """When it left its queue."""
+    """When it left its queue. A queued run that has begun holds its key, and waits for a slot after a flow."""
     ended: float = 0.0
     code: str | None = None
     """The deployment that it is pinned to; empty: the workers' own folders; None until it starts."""

@@ -103,6 +103,8 @@ class Views:
             return "room in the storage: delete records, purge a queue, or raise --max-memory"
         if job.phase == QUEUED:
             backlog = self._ledger.jobs.backlogs[job.queue]
+            if job in backlog.returning:
+                return f"a free slot in queue {job.queue}"
             if not backlog.queued[job]:
                 return f"its delay, until {calendar.shown(job.not_before)}"
             return backlog.obstacle(job, self._ledger.around.room())

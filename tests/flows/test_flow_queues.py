@@ -46,3 +46,40 @@ def test_flows_that_use_up_a_key_together_say_so(d):
     assert runs[0].status()["waiting_for"] == "do (which needs key k in queue q, held by the flow same_key)"
     runs[1].cancel()
     assert runs[0].value() == "a"
+
+
+@pytest.fixture
+def slot(d, monkeypatch):
+    """Occupy the only slot of queue q, with a step that no worker executes until the returned function is called."""
+    system, execute = d.system.durable, d.system.durable._execute
+    d.set_queue("q", concurrency=1, per_key=1)
+
+    def occupy():
+        monkeypatch.setattr(system, "_execute", lambda run: run.input == "slow" or execute(run))
+        monkeypatch.setattr(system, "_record", lambda run: run.state == "going on" or type(system)._record(system, run))
+        return d.options(queue="q").submit(do, "slow").cancel
+
+    return occupy
+
+
+def test_the_step_after_a_flow_waits_for_a_slot_and_keeps_its_key(d, slot):
+    keyed = d.options(queue="q", queue_key="k")
+    run = keyed.run("a", [gate, do])
+    free = slot()
+    urgent = keyed.options(priority=9).submit(do, "b")
+    run.signal("go", None)
+    d.system.durable.crash()
+    assert (run.status()["phase"], run.status()["waiting_for"]) == ("queued", "a free slot in queue q")
+    free()
+    assert (urgent.value(), log(d)) == ("b", ["a", "b"])
+
+
+def test_a_run_that_waits_for_a_slot_after_a_flow_is_not_purged_but_can_be_cancelled(d, slot):
+    run = d.options(queue="q").run("a", [gate, do])
+    free = slot()
+    run.signal("go", None)
+    d.purge_queue("q")
+    assert run.status()["phase"] == "queued"
+    run.cancel()
+    free()
+    assert (run.status()["phase"], log(d)) == ("cancelled", ["-a"])
