@@ -8,7 +8,7 @@ does; the first of them counts there as being executed. Lookup, listing and rete
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from dida.chains.run_record import DOUBT, GRACE, Carried, RunRecord
 from dida.chains.scheduling import LeastActive
 from dida.errors import SUPERSEDED, DidaError, Unavailable
 from dida.metrics import LONG_BOUNDS, Durations
+from dida.timestamps import Timestamp, merge_into
 from dida.wire.messages import FIRST, Epoch
 from dida.wire.runs import DONE, FAILED, GOING_ON
 
@@ -645,6 +646,26 @@ class Runs(RunIndex):
             run.after = dict(after)
         self.failed += run.parent is None
         return self._end(run, FAILED, now, ago)
+
+    def amend(
+        self, run: RunRecord, reason: str, outputs: Mapping[int, str] | None = None, seen: Iterable[Timestamp] = ()
+    ) -> None:
+        """Correct a failure that nobody has heard of. Without a `reason` the run is done.
+
+        `outputs`: of the steps that have committed after all, by position; the run got no further than the last one.
+        """
+        before, run.reason = run.bytes, reason
+        if outputs:
+            chain = [replace(each, output=outputs.get(each.position, each.output)) for each in run.chain]
+            run.steps = steps(chain[: max(outputs) + 1], run.why, run.printed)
+            run.confirmed = dict.fromkeys(range(len(run.steps)), run.round) | run.confirmed
+            run.failed_at = len(run.steps) if reason else None
+        for after in seen:
+            merge_into(run.after, after)
+        if not reason:
+            run.state, self.done, self.failed = DONE, self.done + 1, self.failed - 1
+        if run.id in self._ended:
+            self._bytes += run.bytes - before
 
     def abandon(self, run: RunRecord, now: float) -> None:
         """Forget an open run that another scheduler continues."""

@@ -142,7 +142,7 @@ class Ledger:
 
     def take_over(self, run: RunRecord, request: Retry) -> Ok:
         """Retry a run that was not durable; from now on it is. Raises DidaError."""
-        if run.state != FAILED:
+        if run.state != FAILED or run.unsaved:
             raise BadRequest(f"run {run.id} is {run.phase}: only a failed or cancelled run can be retried")
         if not (run.untouched or request.fresh):
             raise BadRequest(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from dida.chains.records import Assignment
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.errors import DidaError, Unreachable
+from dida.protocols.links import ReconnectingClient
 from dida.scheduler.workers import Workers
 from dida.wire.messages import Error, Reply
 from dida.wire.runs import GOING_ON
@@ -50,36 +52,36 @@ class Dispatch:
         if worker is None:
             self._refused(run, step, errors.UNAVAILABLE, "its worker is gone")
             return
+        self._offer(run, step, worker.link, self._request(run))
+
+    def _offer(self, run: RunRecord, step: Assignment, link: ReconnectingClient, request: Execute) -> None:
         self._sending.add(run.id)
-        request = self._request(run)
-        epoch = run.epoch  # `request` may have begun another one
+        link.send(request, HOP_TIMEOUT, partial(self._answered, run, step, link, request))
 
-        def answered(came: Reply | DidaError) -> None:
-            nonlocal request
-            self._sending.discard(run.id)
-            if run.epoch != epoch:
-                return  # it goes on as another execution, which is sent with the next tick
-            if request.repeated and run.current is not step:
+    def _answered(
+        self, run: RunRecord, step: Assignment, link: ReconnectingClient, request: Execute, came: Reply | DidaError
+    ) -> None:
+        self._sending.discard(run.id)
+        if run.epoch != request.epoch:
+            return  # it goes on as another execution, which is sent with the next tick
+        current = run.current
+        if request.repeated and current is not step:
+            return
+        if isinstance(came, DidaError):
+            if came.code == errors.TIMED_OUT and run.state == GOING_ON and self._workers.is_awaited(step, run.code):
+                self._offer(run, step, link, replace(request, repeated=True))  # only ask whether it has the step
                 return
-            timed_out = isinstance(came, DidaError) and came.code == errors.TIMED_OUT
-            if timed_out and run.state == GOING_ON and self._workers.is_awaited(step, run.code):
-                request = replace(request, repeated=True)  # only ask whether it has the step
-                self._sending.add(run.id)
-                worker.link.send(request, HOP_TIMEOUT, answered)
-            elif isinstance(came, DidaError):
-                code = came.code if came.code == errors.LINE_TOO_LONG else errors.UNAVAILABLE
-                sure = isinstance(came, Unreachable) and not request.repeated
-                self._refused(run, step, code, " ".join(came.words), sure)
-            elif isinstance(came, Error):
-                self._refused(run, step, came.code, why_not(came), not request.repeated)
-            elif run.current is not None and run.current.attempt == step.attempt:
-                run.unsent = ""
-                now = self._reactor.seconds()
-                run.progress = max(run.progress, now)
-                if "ended" in came.object:  # and whoever went on with the run may be gone
-                    self._runs.doubt(run, step.position, now)
-
-        worker.link.send(request, HOP_TIMEOUT, answered)
+            code = came.code if came.code == errors.LINE_TOO_LONG else errors.UNAVAILABLE
+            sure = isinstance(came, Unreachable) and not request.repeated
+            self._refused(run, step, code, " ".join(came.words), sure)
+        elif isinstance(came, Error):
+            self._refused(run, step, came.code, why_not(came), not request.repeated)
+        elif current is not None and current.attempt == step.attempt:
+            run.unsent = ""
+            now = self._reactor.seconds()
+            run.progress = max(run.progress, now)
+            if "ended" in came.object:  # and whoever went on with the run may be gone
+                self._runs.doubt(run, step.position, now)
 
     def _refused(self, run: RunRecord, step: Assignment, code: str, why: str, sure: bool = True) -> None:
         """Choose another worker for a step that its worker did not take, or fail the run.

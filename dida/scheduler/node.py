@@ -48,6 +48,7 @@ from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
 from dida.records import is_child
 from dida.scheduler.admission import Admission
+from dida.scheduler.cancelling import Cancelling
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.dispatch import Dispatch
 from dida.scheduler.durable import Durable
@@ -164,6 +165,7 @@ class SchedulerNode(ClientVerbs):
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._verification = Verification(reactor, runs, self.storage_client)
+        self._cancelling = Cancelling(runs, self.storage_client, self._tell)
         self._progressed: set[RunRecord] = set()
         """Runs with steps that have finished since they were saved."""
         self._ticking = LoopingCall(self._tick)
@@ -184,6 +186,7 @@ class SchedulerNode(ClientVerbs):
         if self._ticking.running:
             self._ticking.stop()
         self._verification.stop()
+        self._cancelling.stop()
         self.election.stop()
         self.durable.stop()
         self._router.stop()

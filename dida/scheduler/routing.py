@@ -71,9 +71,11 @@ class Router:
         """Answer with `here`, or through the leader. If `here` raises NotLeading, wait for a leader and try again."""
         ends = self._now() + max(LEAST_PATIENCE, 0.9 * request.deadline)
         if not self._election.standby:
-            with suppress(NotLeading):
+            try:
                 answer = here(request)
                 return answer.addErrback(self._again, request, here, ends) if isinstance(answer, Deferred) else answer
+            except NotLeading:
+                pass
         return Deferred.fromCoroutine(self._persist(request, here, ends))
 
     def _again(self, failure: Failure, request: Request, here: Callable[[Any], Answer], ends: float) -> Any:

@@ -20,6 +20,7 @@ from dida.errors import DidaError, NoSuchRun, Unavailable
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.tls import is_private
 from dida.scheduler.admission import Admission
+from dida.scheduler.cancelling import Cancelling
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.durable import Durable
 from dida.scheduler.election import Election
@@ -30,7 +31,7 @@ from dida.scheduler.workers import Workers
 from dida.wire.deployments import LOOPBACK_ONLY
 from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.messages import Ok, Reply, Request
-from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
+from dida.wire.runs import DONE, GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
 
 if TYPE_CHECKING:
     from dida.scheduler.keeping import Keeping
@@ -47,6 +48,7 @@ class ClientVerbs(NodeCommands, ABC):
     election: Election
     durable: Durable
     _admission: Admission
+    _cancelling: Cancelling
     _deploying: Deploying
     _keeping: Keeping | None
     _router: Router
@@ -55,9 +57,6 @@ class ClientVerbs(NodeCommands, ABC):
 
     @abstractmethod
     def _now(self) -> float: ...
-
-    @abstractmethod
-    def _tell(self, run: RunRecord | None) -> None: ...
 
     def cmd_run(self, request: Run) -> Answer:
         return self._router.route(request, self._run)
@@ -171,14 +170,14 @@ class ClientVerbs(NodeCommands, ABC):
     def _cancelled(self, run: RunRecord, request: Cancel, seconds: float) -> Answer:
         if run.more:
             return self.durable.answer(request)
-        step = run.current
-        if run.state != GOING_ON:
-            return self._when_saved(Ok(("ended",)), run.id)
-        at = f", at {step.operator} at position {step.position}" if step is not None else ""
-        position = step.position if step is not None else None
-        self._tell(self.runs.on_failed(run.id, f"cancelled{at}", self._now(), position))
-        self.workers.tell(CancelStep(run.id))
-        return self._when_saved(Ok(), run.id)
+        if was_open := run.state == GOING_ON:
+            self._cancelling.cancel(run, self._now(), seconds)
+            self.workers.tell(CancelStep(run.id))
+
+        def reply(settled: None) -> Any:
+            return self._when_saved(Ok() if was_open and run.state != DONE else Ok(("ended",)), run.id)
+
+        return self._cancelling.settled(run).addCallback(reply)
 
     def cmd_runs(self, request: ListRuns) -> Answer:
         return self._router.route(request, self._list)

@@ -1,0 +1,70 @@
+"""A plain run that is cancelled while an atomic step of it commits."""
+
+import json
+
+import pytest
+import pytest_twisted
+from twisted.internet.defer import Deferred
+
+from dida.chains.journal import MAX_CALLS
+from dida.errors import Unavailable
+from dida.wire.messages import FIRST, Journal, Ok
+from tests.support.schedulers import Silent
+
+
+class Busy(Silent):
+    def cmd_cancel(self, request):
+        return Ok()
+
+
+async def started(system, chain):
+    system.start(0, (system.node("x1", Busy()),))
+    return (await system.ask(f"run 13 {chain}")).words[0]
+
+
+def commit(system, run, position, stop=False):
+    """Store what the commit of an atomic step leaves, whose worker has not reported yet."""
+    call, id = position * MAX_CALLS + 1, f"{run}:{position + 1}"
+    journal = Journal(FIRST.number, FIRST.by, call, 0, "t", json.dumps([["o", call, f"out{position}", stop]]))
+    system.storage.group.results[id], system.storage.group.journals[id] = Ok(("1.1",)), ("key", journal)
+
+
+@pytest.mark.parametrize(
+    ("positions", "stop", "reply", "result"),
+    [
+        ((), False, Ok(), ("failed", "cancelled, at A at position 0")),
+        ((0,), False, Ok(), ("failed", "cancelled, at B at position 1")),
+        ((0,), True, Ok(("ended",)), ("done", "out0")),
+        ((0, 1), False, Ok(("ended",)), ("done", "out1")),
+    ],
+)
+@pytest_twisted.ensureDeferred
+async def test_a_step_that_has_committed_has_succeeded(system, positions, stop, reply, result):
+    run = await started(system, "A B")
+    waiting = system.ask(f"result {run}")
+    for position in positions:
+        commit(system, run, position, stop)
+    assert await system.ask(f"cancel {run}") == reply
+    told = await waiting
+    assert (told.words, [step["output"] for step in told.object["steps"]]) == (result, [f"out{n}" for n in positions])
+    assert system.storage.group.fenced[run] > FIRST
+    runs = system.scheduler.runs
+    assert (runs.done, runs.failed, runs._bytes) == (result[0] == "done", result[0] == "failed", runs[run].bytes)
+
+
+@pytest_twisted.ensureDeferred
+async def test_nobody_hears_of_the_cancellation_before_the_storage_has_answered(system, monkeypatch):
+    """If it does not answer, the reason says so."""
+    run, fence = await started(system, "A"), Deferred()
+
+    async def slow(*arguments):
+        return await fence
+
+    monkeypatch.setattr(system.scheduler.storage_client, "fence", slow)
+    cancelled = system.ask(f"cancel {run}")
+    assert (await system.ask(f'result {run} {{"timeout": 0}}')).code == "timed-out"
+    fence.errback(Unavailable("away"))
+    assert await cancelled == Ok()
+    told = await system.ask(f'result {run} {{"detail": true}}')
+    assert told.object["phase"] == "cancelled"
+    assert told.words[1].endswith("position 0; the storage did not say whether that step has written")
