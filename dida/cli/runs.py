@@ -27,8 +27,6 @@ STARTING = 10.0
 """Longest time for a run to be accepted, in seconds."""
 WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
-CANCEL_WAIT = 1.0
-"""Seconds that `cancel` waits, in all, for its runs to end."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
 INPUT_FIRST = "the input comes first ('' for none), then the operators"
@@ -384,18 +382,14 @@ def _whole(d: Client, run: str) -> str:
 
 def _cancellation(run: Run, wait: float) -> str:
     """Return how far an accepted cancellation has come after at most `wait` seconds."""
-    from dida.console.tables import printable
+    from dida.console.cancellation import ended, requested
+    from dida.wire.runs import final_phase
 
     try:
-        run.outcome(wait)
-    except DidaError as problem:
-        if problem.code != NO_SUCH_RUN:  # only ended runs are dropped
-            status = problem.object
-            text = f"run {run.id}: cancellation requested, waiting for {status.get('waiting_for', 'its step to end')}"
-            if status.get("flow") and status.get("phase") != "compensating":
-                text += "; a second cancel, 10 s or more after the first, stops the flow"
-            return printable(text)
-    return f"run {run.id} is cancelled"
+        outcome = run.outcome(wait)
+    except DidaError as problem:  # only ended runs are dropped
+        return f"run {run.id} has ended" if problem.code == NO_SUCH_RUN else requested(run.id, problem.object)
+    return ended(run.id, final_phase(outcome.state, outcome.reason))
 
 
 @click.command()
@@ -403,6 +397,7 @@ def _cancellation(run: Run, wait: float) -> str:
 @asks
 def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
     """Cancel runs; their writes remain (verb: cancel)."""
+    from dida.console.cancellation import CANCEL_WAIT
     from dida.protocols.clock import monotonic
 
     done: dict[str, bool] = {}

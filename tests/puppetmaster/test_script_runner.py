@@ -550,17 +550,31 @@ async def test_the_story_of_a_run(scene: Scene) -> None:
     assert scene.failed == []
 
 
+@pytest.mark.parametrize(
+    ("result", "said"),
+    [
+        (ok("failed", "cancelled, at A at position 0"), "run r1 is cancelled"),
+        (ok("done", "24"), "run r1 was done before it could be cancelled"),
+        (ok("failed", "A raised"), "run r1 failed before it could be cancelled"),
+        (
+            Error("timed-out", ("still running",), {"phase": "compensating", "waiting_for": "the compensation refund"}),
+            "run r1: cancellation requested, waiting for the compensation refund",
+        ),
+    ],
+)
 @pytest_twisted.ensureDeferred
-async def test_a_run_is_cancelled(scene: Scene) -> None:
-    """`cancel` ends a run at the scheduler, and says when it had ended before."""
+async def test_a_run_is_cancelled(scene: Scene, result: Ok | Error, said: str) -> None:
+    """`cancel` ends a run at the scheduler, and says so only if the run has ended that way."""
     scene.scheduler.end_at_once = False
     for line in scene.lines(NODES + "client 13 app\n"):
         await scene.player.play(line)
     await until(lambda: "result r1" in scene.scheduler.log)
+    scene.scheduler.outcomes["r1"] = result
     for line in scene.lines("cancel r1\ncancel r7\n"):
         await scene.player.play(line)
     await until(lambda: "run r7 had already ended" in scene.said)
-    assert "run r1 is cancelled" in scene.said
+    assert said in scene.said
+    del scene.scheduler.outcomes["r1"]
     scene.scheduler.time_out("r1")
     await scene.player.finish()
     assert scene.failed == []

@@ -14,6 +14,7 @@ from dida.chains.records import short_id
 from dida.client.outcomes import may_have_begun
 from dida.client.scheduler_client import RunResult
 from dida.console.application import Application
+from dida.console.cancellation import CANCEL_WAIT, ended, requested
 from dida.console.commands import CancelCommand, ClientCommand, Command, MapCommand, RunCommand, ShowCommand
 from dida.console.data_files import parse_inputs
 from dida.console.run_report import Outcome, run_report
@@ -201,9 +202,17 @@ class Cancel(Action[CancelCommand]):
     """`cancel`: end a run."""
 
     async def run(self, context: Context) -> None:
-        run = self.command.run
-        cancelled = await context.cluster.scheduler.cancel(run)
-        context.say(f"run {run} is cancelled" if cancelled else f"run {run} had already ended")
+        run, scheduler = self.command.run, context.cluster.scheduler
+        if not await scheduler.cancel(run):
+            context.say(f"run {run} had already ended")
+            return
+        try:
+            reply = await scheduler.ask(wire.Result(run, timeout=CANCEL_WAIT, detail=True))
+        except DidaError as problem:
+            context.say(requested(run, problem.object))
+        else:
+            state, text = reply.words[:2]
+            context.say(ended(run, state if state == wire.DONE else wire.final_phase(state, text)))
 
 
 def _application(file: str, folders: Sequence[str]) -> Application:
