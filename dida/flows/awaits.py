@@ -7,15 +7,21 @@ import inspect
 import re
 import textwrap
 from collections.abc import Callable
+from threading import Lock
 from typing import Any
+
+AST_LOCK = Lock()
+"""One thread at a time makes or compiles a syntax tree: Python 3.11 counts the depth of all of them together, and
+raises SystemError when it does not fit (https://github.com/python/cpython/issues/106905)."""
 
 
 def forgotten_await(function: Callable[..., Any], name: str) -> str:
     """Return a message about a call of the flow that is certainly never awaited; empty if there is none."""
     try:
         lines, first = inspect.getsourcelines(function)
-        tree = ast.parse(textwrap.dedent("".join(lines)))
-    except (OSError, SyntaxError, SystemError):  # Python 3.11 raises the last if two threads parse at once
+        with AST_LOCK:
+            tree = ast.parse(textwrap.dedent("".join(lines)))
+    except (OSError, SyntaxError, SystemError):  # the last: other code than ours parses without the lock
         return ""
     return forgotten_await_in(ast.increment_lineno(tree, first - 1).body[0], name)
 

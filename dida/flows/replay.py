@@ -11,13 +11,15 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable,
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cached_property
+from itertools import takewhile
 from random import Random
 from traceback import walk_stack
 from types import coroutine
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from dida.errors import InvalidValue
 from dida.flows.errors import Cancelled, Restart, awaiting, failure, foreign, place
+from dida.flows.no_loop import no_loop
 from dida.functions.definition import Stop
 from dida.functions.encoding import Codec
 from dida.wire.flows import Command, Event, Turned, page
@@ -95,9 +97,10 @@ class Replay:
 
     def turn(self, events: Iterable[Event]) -> Turned:
         """Deliver events, and return a page of the commands that have not been returned yet."""
-        for event in events:
-            if not self.closed:
-                self._context.run(self._deliver, event)
+        with no_loop(self.run, self._on_asyncio):
+            for event in events:
+                if not self.closed:
+                    self._context.run(self._deliver, event)
         if self.closed:
             self.close()
         commands = page(self._unsent)
@@ -160,8 +163,7 @@ class Replay:
         before, self._current = self._current, task
         try:
             if (task.code.send(None) if error is None else task.code.throw(error)) is not _SUSPENDED:
-                frames = [each for outer in reversed(list(_lineage(task))) for each in awaiting(outer.code)]
-                self._finish(foreign(place([*reversed(list(walk_stack(inspect.currentframe()))), *frames], self.file)))
+                self._fail_as_foreign()
             return
         except StopIteration as end:
             task.value = end.value
@@ -174,6 +176,17 @@ class Replay:
         task.ended.append(task)
         if task.parent is not None:
             self._ready.append(task.parent)
+
+    def _fail_as_foreign(self) -> None:
+        """End the flow, at the innermost line of its own that the current task is running or suspended in."""
+        stack = list(walk_stack(inspect.currentframe()))
+        running = list(takewhile(lambda each: each[0].f_code is not Replay._step.__code__, stack))
+        suspended = [each for outer in reversed(list(_lineage(self._current))) for each in awaiting(outer.code)]
+        self._finish(foreign(place([*reversed(stack), *suspended, *reversed(running)], self.file)))
+
+    def _on_asyncio(self) -> NoReturn:
+        self._fail_as_foreign()
+        raise _Discarded
 
     def caused(self, error: E) -> E:
         """Mark an exception as the result of the current event."""

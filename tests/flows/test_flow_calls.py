@@ -1,10 +1,14 @@
+import ast
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
+import anyio
 import pytest
 from twisted.internet.defer import Deferred
 
 import dida
+from dida.flows.awaits import AST_LOCK, forgotten_await
 from dida.ledger import flows
 from dida.testing import NotDeterministic, every_crash
 from tests.support.flows import do, echo, log, reason, undo
@@ -232,3 +236,39 @@ def test_an_error_of_the_storage_keeps_its_type(dida_client):
             return [failed.type_name, failed.message]
 
     assert dida_client.call(catching) == ["NoSuchRecord", "no-such-record: missing"]
+
+
+@pytest.mark.parametrize("foreign", [lambda: asyncio.sleep(1), lambda: anyio.sleep(1), lambda: asyncio.Event().wait()])
+@pytest.mark.parametrize("gathered", [False, True])
+def test_catching_exceptions_does_not_hide_a_foreign_awaitable(dida_client, foreign, gathered):
+    async def careful():
+        with suppress(Exception):
+            await foreign()
+
+    @dida.flow
+    async def wrong(flow):
+        await (flow.gather(careful()) if gathered else careful())
+        await flow.call(do, "after")
+
+    line = careful.__code__.co_firstlineno + 2
+    assert f"at test_flow_calls.py line {line}: use flow.sleep" in reason(dida_client.submit(wrong))
+    assert not log(dida_client)
+
+
+def test_asking_for_the_current_task_as_logging_does_is_harmless(dida_client):
+    @dida.flow
+    async def named(flow) -> str:
+        return asyncio.current_task().get_name()
+
+    run = dida_client.submit(named)
+    assert run.value() == run.id
+    with pytest.raises(RuntimeError):
+        asyncio.get_running_loop()
+
+
+def test_a_flows_source_is_parsed_under_the_lock_of_all_syntax_trees(monkeypatch):
+    parse, held = ast.parse, []
+    with monkeypatch.context() as patch:
+        patch.setattr(ast, "parse", lambda text: held.append(AST_LOCK.locked()) or parse(text))
+        forgotten_await(log, "log")
+    assert held == [True]

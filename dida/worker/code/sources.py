@@ -15,12 +15,11 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from pathlib import Path
-from threading import Lock
 from types import CodeType
 
 from attrs import define, evolve, field, frozen
 
-from dida.flows.awaits import forgotten_await_in
+from dida.flows.awaits import AST_LOCK, forgotten_await_in
 from dida.worker.code.decorated import Function, options_of, roughly
 
 MAX_FILE = 4 * 2**20
@@ -29,10 +28,6 @@ MAX_DEPTH = 20
 """The most levels of base classes that are followed."""
 PACKAGE = "operators"
 """The name by which tests and clients import the folder, and which its own files may use, too."""
-
-AST_LOCK = Lock()
-"""One thread at a time makes or compiles a syntax tree: Python 3.11 counts the depth of all of them together, and
-raises SystemError when it does not fit (https://github.com/python/cpython/issues/106905)."""
 
 _CLASS = re.compile(r"\bclass[\s\\]+(\w+)")
 
