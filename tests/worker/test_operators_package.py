@@ -78,3 +78,22 @@ def test_base_classes_are_followed(tmp_path):
     folder = write(tmp_path / "v1", {"base.py": base, "ops.py": ops})
     assert folder.engines(folder.operators()) == {"A": "dask", "Base": "dask"}
     assert "B" not in folder.operators()
+
+
+@pytest.mark.parametrize(
+    ("statement", "value"),
+    [
+        ("import sub", "'ok'"),
+        ("from operators import sub", "'ok'"),
+        ("from .sub import inner", "'ok'"),
+        ("from sub.deep import x", "x"),
+        ("from sub import deep", "deep.x"),
+        ("import sub.inner.deeper", "sub.inner.deeper.x"),
+    ],
+)
+def test_a_directory_without_an_init_file_is_sent_to_an_engine(tmp_path, statement, value):
+    files = dict.fromkeys(("sub/deep.py", "sub/inner/deeper.py"), "x = 'ok'")
+    folder = write(tmp_path / "v1", {**files, "ops.py": importing(statement, value)})
+    assert output_of(folder.find("Hello")) == "ok"
+    with Unpacked().folder(folder.sources("Hello")) as sent:
+        assert output_of(OperatorFolder(sent).find("Hello")) == "ok"

@@ -209,6 +209,10 @@ class OperatorFolder:
                 found[file.name] = file.text.content
                 waiting += file.needs
             waiting += [module[:-1]] if len(module) > 1 else []
+        for module in sorted(set(waiting) - set(modules) - {()}, key=len, reverse=True):
+            prefix = "/".join((*module, ""))
+            if os.path.join(self._root, *module) in self._folders and not any(n.startswith(prefix) for n in found):
+                found[f"{prefix}__init__.py"] = b""  # only a file makes the directory exist there
         return found
 
     def defined(self) -> list[str]:
