@@ -91,6 +91,10 @@ class Shards:
             return 0
         return min(bisect_left(self._named, replica) // self.factor, self._count - 1)
 
+    def label(self, replica: int) -> str:
+        """Return the group of a replica as data folders and backups name it."""
+        return f"{self.of_replica(replica) + 1} of {self._count}"
+
     def of_key(self, key: str) -> int:
         """Return the group that holds a key."""
         return int(self._ring.owner(key)) if self._count > 1 else 0

@@ -21,7 +21,13 @@ def backup(folder: Path, file: Path) -> None:
 
     saved = archive.backup(folder, file)
     click.echo(f"saved {saved.records:,} records of {saved.id} in {file}")
+    _also(saved.ledger)
     _warn(saved.id, saved.older)
+
+
+def _also(ledger: tuple[str, ...]) -> None:
+    if ledger:
+        click.echo(f"it also has {', '.join(ledger)}")
 
 
 def _warn(id: str, older: str) -> None:
@@ -43,6 +49,7 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
 
     made = archive.restore(file, folder, id, replica)
     click.echo(f"{folder} has {made.records:,} records, for storage {made.id} (--replica {made.replica})")
+    _also(made.ledger)
     click.echo("start that node with --data, and the rest of its group with empty directories")
 
 
@@ -83,5 +90,6 @@ def force(folder: Path) -> None:
 
     made, aside = archive.force(folder)
     click.echo(f"{made.id} will begin with {made.records:,} records; the old folder is {aside}")
+    _also(made.ledger)
     _warn(made.id, made.older)
     click.echo("start the rest of its group with empty directories")

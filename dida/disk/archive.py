@@ -39,10 +39,17 @@ from dida.replication.gossip import ReplicaState, with_found
 from dida.replication.messages import Member, View
 from dida.replication.recovery import Ghost, Recovery
 from dida.replication.snapshot import Snapshot, parts_of
+from dida.replication.store import Store
 
 NOBODY = Member("", 0, "", "")
 NOWHERE = "nowhere"
 """The URL of a node that is not known yet; nobody asks it."""
+_ROWS = {
+    "Job/": "durable run{}",
+    "Queue/": "queue{}",
+    "Schedule/": "schedule{}",
+    "Bundle/": "version{} of deployed code",
+}
 
 
 @frozen
@@ -54,6 +61,22 @@ class Saved:
     records: int
     older: str = ""
     """Why others may have newer records; empty if no reason is known."""
+    ledger: tuple[str, ...] = ()
+    """What it has beside users' records."""
+
+
+def ledger_of(store: Store) -> tuple[str, ...]:
+    """Return in words how many rows of each kind a store has of the ledger. Runs include the ended ones it keeps."""
+    found = []
+    for prefix, words in _ROWS.items():
+        count = 0
+        start: str | None = ""
+        while start is not None:
+            page, start = store.page(start, 1000, prefix, ledger=True)
+            count += len(page)
+        if count:
+            found.append(f"{count:,} {words.format('s' * (count > 1))}")
+    return tuple(found)
 
 
 @contextmanager
@@ -94,7 +117,7 @@ def backup(folder: Path, file: Path) -> Saved:
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
     older = _older(ghost)
     _save(ghost, owner, file)
-    return Saved(owner["id"], owner["replica"], len(ghost.state.store), older)
+    return Saved(owner["id"], owner["replica"], len(ghost.state.store), older, ledger_of(ghost.state.store))
 
 
 def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: float) -> None:
@@ -148,7 +171,8 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
     connection.close()
     check_format(file, owner.get("format", FORMAT))
     with _explained(file), loaded(file, Config(), NOBODY, 0.0) as whole:
-        records = len(whole.recovery.ghost.state.store)
+        store = whole.recovery.ghost.state.store
+        records, ledger = len(store), ledger_of(store)
     id, replica = id or owner["id"], owner["replica"] if replica is None else replica
     if folder.is_dir() and any(path.name != OF_THE_DISK for path in folder.iterdir()):
         raise UserError(f"{folder} is not empty: name a new folder")
@@ -168,7 +192,7 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
         checkpoint.close()
         sync_folder(folder)
     made.close()
-    return Saved(id, replica, records)
+    return Saved(id, replica, records, ledger=ledger)
 
 
 def show(folder: Path) -> dict[str, Any]:
@@ -183,6 +207,8 @@ def show(folder: Path) -> dict[str, Any]:
         "records": len(ghost.state.store),
         "bytes": size_of(folder),
     }
+    if ledger := ledger_of(ghost.state.store):
+        found["ledger"] = ", ".join(ledger)
     if noted is not None:
         found["older"] = _older(ghost)
     return found

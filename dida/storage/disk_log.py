@@ -309,7 +309,7 @@ def open_log(
     Not if it is alone in its shard: then nobody has.
     """
     shard = shards.of_replica(me.replica)
-    folder = _open_folder(path, me, config, f"{shard + 1} of {len(shards)}", replaces)
+    folder = _open_folder(path, me, config, shards.label(me.replica), replaces)
     log = DiskLog(reactor, folder, delay, longest)
     try:
         return log, log.recover(config, me, reactor.seconds())

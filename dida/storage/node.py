@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ from twisted.logger import Logger
 from dida.addresses import Address, StorageAddress
 from dida.errors import BAD_REQUEST, FORBIDDEN, BadRequest, DidaError, Unavailable
 from dida.metrics import Metric, counter, gauge
+from dida.placement import Shards
 from dida.protocols.introductions import PeerIdentity
 from dida.protocols.lines import Answer as LineAnswer
 from dida.protocols.lines import LateReply, LineServer, NodeCommands
@@ -126,7 +128,12 @@ class StorageNode(NodeCommands):
             self._corruption = problem
             self.replica.on_corrupt()
             why = f"{problem}: this node refuses writes and cannot restart: let another one join, or use the backup"
-            rescue(self.replica.state, why, self._reactor.seconds(), self._disk.path)
+            self._rescue(why, self._disk.path)
+
+    def _rescue(self, why: str, *preferred: Path) -> None:
+        me, config = self.replica.context.me, self.replica.context.config
+        shards = Shards({me.replica, *(each.replica for each in self._named)}, config.replication_factor)
+        rescue(self.replica.state, shards.label(me.replica), why, self._reactor.seconds(), *preferred)
 
     # --- metrics --------------------------------------------------------------------------------
 
@@ -269,7 +276,7 @@ class StorageNode(NodeCommands):
                 self._disk.keep(output.versions)
             elif self._leaving is not None:
                 if output.rescue:
-                    rescue(self.replica.state, "no other node took over in time", self._reactor.seconds())
+                    self._rescue("no other node took over in time")
                     self._reactor.addSystemEventTrigger("after", "shutdown", self._die, os.EX_TEMPFAIL)
                 # the replies go out in the turn between these two
                 self._reactor.callLater(0, self._reactor.callLater, 0, self._leaving.callback, None)

@@ -14,12 +14,12 @@ from dida.replication.gossip import ReplicaState
 _log = Logger()
 
 
-def rescue(state: ReplicaState, why: str, now: float, *preferred: Path) -> None:
+def rescue(state: ReplicaState, shard: str, why: str, now: float, *preferred: Path) -> None:
     """Write a backup into the first usable directory (`preferred`, current, temporary) and log where. It blocks."""
-    from dida.disk.archive import backup_state  # a node without --data starts without SQLite
+    from dida.disk.archive import backup_state, ledger_of  # a node without --data starts without SQLite
 
     me = state.context.me
-    owner = {"id": me.id, "replica": me.replica, "cluster": state.context.config.cluster}
+    owner = {"id": me.id, "replica": me.replica, "cluster": state.context.config.cluster, "shard": shard}
     name = f"{me.id}-{me.component.partition(':')[2]}.backup".replace(os.sep, "_")
     for directory in (*preferred, Path(), Path(os.environ.get("TMPDIR", "/var/tmp"))):  # noqa: S108
         try:
@@ -28,6 +28,9 @@ def rescue(state: ReplicaState, why: str, now: float, *preferred: Path) -> None:
         except (UserError, OSError) as problem:
             _log.critical("{why}, and a backup failed: {problem}", why=why, problem=problem)
         else:
-            text = "{why}; saved a backup of {records:,} records. To recover them: dida restore {file} NEW_DIRECTORY"
-            _log.critical(text, why=why, records=len(state.store), file=shlex.quote(str(file)))
+            text = (
+                "{why}; saved a backup of {records:,} records{rest}. To recover them: dida restore {file} NEW_DIRECTORY"
+            )
+            rest = "".join(f", {each}" for each in ledger_of(state.store))
+            _log.critical(text, why=why, records=len(state.store), rest=rest, file=shlex.quote(str(file)))
             return

@@ -7,14 +7,23 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from twisted.internet.task import Clock
+from twisted.logger import LogEvent, Logger, formatEvent
 
+from dida.addresses import StorageAddress
 from dida.cli.main import main
 from dida.disk.checkpoint import recover
 from dida.disk.folder import DataFolder
 from dida.disk.log import path_of, segments
+from dida.errors import UserError
 from dida.replication.config import Config
 from dida.replication.entries import Noted
-from dida.replication.messages import View
+from dida.replication.keys import stored_key
+from dida.replication.messages import Member, View
+from dida.replication.store import Entry
+from dida.storage.node import StorageNode
+from dida.wire.durable import ChangeQueue
+from tests.support.ledgers import StoredLedger
 from tests.support.lives import ME, lives, records_of, write
 
 
@@ -125,3 +134,28 @@ def test_a_backup_of_a_folder_that_is_known_to_be_old(folder: Path, tmp_path: Pa
     result = dida("backup", old, tmp_path / "backup")
     assert result.exit_code == 0
     assert "may be out of date: it has shut down, and s1 continued without it" in result.stderr
+
+
+def test_a_rescue_names_its_shard_and_all_messages_count_the_ledger(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So its records cannot be started in another group, and a backup of queued runs does not look empty."""
+    stored, file = StoredLedger(), tmp_path / "again.backup"
+    stored.answer(ChangeQueue("set", "q"))
+    stored.answer(ChangeQueue("set", "gone"))
+    for input in ("a", "b" * 200_000):
+        stored.submit(input)
+    stored.advance()
+    named = [StorageAddress.parse(f"{n}=s{n}@127.0.0.1:{n}") for n in (1, 2)]
+    node = StorageNode(Clock(), Member("2:a", 2, "s2", "127.0.0.1:2"), Config(replication_factor=1), named)
+    for key, text in (stored.records | {"Queue/gone": None, "Schedule/s": "{}", "Bundle/v": "{}"}).items():
+        node.replica.state.store.put(stored_key(key, ledger=True), Entry(1, 2, text, None, None))
+    events: list[LogEvent] = []
+    monkeypatch.setattr("dida.storage.rescue._log", Logger(observer=events.append))
+    node._rescue("why", tmp_path)
+    rest = "2 durable runs, 1 queue, 1 schedule, 1 version of deployed code"
+    assert f"0 records, {rest}." in formatEvent(events[-1])
+    assert f"it also has {rest}\n" in dida("restore", tmp_path / "s2-a.backup", tmp_path / "s2").output
+    assert f"it also has {rest}\n" in dida("backup", tmp_path / "s2", file).output
+    with pytest.raises(UserError, match="belongs to shard 2 of 2"):
+        DataFolder(str(tmp_path / "s2"), "storage", "s2", shard="1 of 2")
