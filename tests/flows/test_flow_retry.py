@@ -1,3 +1,5 @@
+from types import SimpleNamespace
+
 import pytest
 
 import dida
@@ -82,21 +84,28 @@ def test_a_call_on_an_unknown_queue_can_be_retried_once_it_exists(d):
     assert run.retry().value() == ["a", "b"]
 
 
-@pytest.mark.parametrize("fresh", [False, True])
-def test_a_diverging_replay_parks_names_the_difference_and_keeps_signals(d, fresh):
-    name = "old"
+@pytest.fixture
+def changed(d):
+    """A waiting flow that has called do(old), and its code, which will call do(new) when it is replayed."""
+    code = SimpleNamespace(name="old")
 
     @dida.flow
     async def changing(flow) -> int:
-        await flow.call(do, name)
+        await flow.call(do, code.name)
         return await flow.signal("n", int)
 
-    run, name = d.submit(changing), "new"
+    run, code.name = d.submit(changing), "new"
     d.system.durable.crash()
+    return run, code
+
+
+@pytest.mark.parametrize("fresh", [False, True])
+def test_a_diverging_replay_parks_names_the_difference_and_keeps_signals(d, changed, fresh):
+    run, code = changed
     run.signal("n", 1)
     assert run.retry().status()["phase"] == "parked"
     assert "history has a call of do(old), but the code now has a call of do(new)" in run.status()["waiting_for"]
-    name = "new" if fresh else "old"
+    code.name = "new" if fresh else "old"
     assert run.retry(fresh).value() == 1
     assert log(d) == ["old", "new"][: 1 + fresh]
 
@@ -151,18 +160,10 @@ def test_a_retried_call_gets_the_options_of_the_current_code(d):
     assert log(d) == ["a", "b", "-b", "-a"]
 
 
-def test_a_retry_forgets_a_cancellation_that_the_code_never_saw(d):
-    name = "old"
-
-    @dida.flow
-    async def changing(flow) -> int:
-        await flow.call(do, name)
-        return await flow.signal("n", int)
-
-    run, name = d.submit(changing), "new"
-    d.system.durable.crash()
+def test_a_retry_forgets_a_cancellation_that_the_code_never_saw(d, changed):
+    run, code = changed
     run.cancel()
     assert run.status()["phase"] == "cancelled"
-    name = "old"
+    code.name = "old"
     run.retry().signal("n", 1)
     assert (run.value(), log(d)) == (1, ["old"])
