@@ -2,20 +2,23 @@
 
 Each side is measured by a separate process, in its clone and with that clone's environment. Each row has requests (or
 runs) per second, and the CPU seconds that all nodes together take for 100,000 of them, which depend less on what else
-the machine does. The figures are medians of the turns; a ratio is new by old.
+the machine does. Both systems stay up and take short turns, so that a change in the machine's speed hits both alike.
+A ratio is new by old: the median over the pairs of turns.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from statistics import median, quantiles
+from subprocess import PIPE
+from typing import NamedTuple
 
 REQUESTS = {
     "read": (1, 1, "read key%d"),
@@ -34,58 +37,81 @@ ROWS = (*REQUESTS, *CHAINS)
 HERE = Path(__file__).resolve().parent.parent
 
 
+class Turn(NamedTuple):
+    """One measurement: requests per second, and CPU seconds per 100,000 requests."""
+
+    rate: float
+    cpu: float
+
+
 def nodes_cpu() -> float:
     """Return the CPU seconds, user and system, that this process's children have taken, without those that ended."""
-    ticks = 0
-    for child in Path(f"/proc/{os.getpid()}/task/{os.getpid()}/children").read_text().split():
-        ticks += sum(map(int, Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[11:13]))
-    return ticks / os.sysconf("SC_CLK_TCK")
+    children = Path(f"/proc/{os.getpid()}/task/{os.getpid()}/children").read_text().split()
+    return sum(time.clock_gettime(~int(child) << 3 | 2) for child in children)  # clock_getcpuclockid(3)
 
 
-def measured(load: Callable[[], tuple[float, float]]) -> dict[str, float]:
-    """Return rate and CPU seconds per 100,000 requests of a load, which returns (number of requests, rate)."""
-    before = nodes_cpu()
-    requests, rate = load()
-    return {"rate": rate, "cpu": (nodes_cpu() - before) / requests * 100_000}
-
-
-def one_turn(rows: Sequence[str], seconds: float) -> Iterator[tuple[str, dict[str, float]]]:
-    """Measure each of these rows once, in the clone that this process runs in."""
+@contextmanager
+def loaded(row: str, seconds: float) -> Iterator[Callable[[], tuple[float, float]]]:
+    """Start a row's nodes from the clone that this process runs in. Yield its load, which returns requests and rate."""
     from benchmarks.load import closed_loop
     from benchmarks.nodes import chains, populate, storage
 
-    def closed(port: int, form: tuple[int, int], line: str) -> tuple[float, float]:
-        begun = time.monotonic()
-        rate = closed_loop(port, *form, seconds, line).rate
-        return rate * min(seconds, time.monotonic() - begun), rate
+    def requests(port: int, in_flight: int, line: str) -> tuple[float, float]:
+        rate = closed_loop(port, 50, in_flight, seconds, line).rate
+        return rate * seconds, rate
 
-    for row in rows:
-        if row in REQUESTS:
-            replicas, in_flight, line = REQUESTS[row]
-            with storage(replicas) as cluster:
-                port = cluster.ports[1]
-                populate(port)
-                yield row, measured(lambda: closed(port, (50, in_flight), line))  # noqa: B023
-        else:
-            replicas, operator, rate = CHAINS[row]
-            with chains(replicas) as system:
-                time.sleep(0.3)  # older clones do not wait until every replica has the records
-                system.one_by_one(20, *[operator] * 3)
-                runs = int(rate * seconds)
-                yield row, measured(lambda: (runs, system.at_once(runs, [operator] * 3)))  # noqa: B023
+    if row in REQUESTS:
+        replicas, in_flight, line = REQUESTS[row]
+        with storage(replicas) as cluster:
+            populate(cluster.ports[1])
+            yield lambda: requests(cluster.ports[1], in_flight, line)
+    else:
+        replicas, operator, rate = CHAINS[row]
+        runs = int(rate * seconds)
+        with chains(replicas) as system:
+            time.sleep(0.3)  # older clones do not wait until every replica has the records
+            system.one_by_one(20, *[operator] * 3)
+            yield lambda: (runs, system.at_once(runs, [operator] * 3))
 
 
-def turn_of(clone: Path, python: str, rows: Sequence[str], seconds: float) -> dict[str, dict[str, float]]:
-    """Return one turn of a clone, measured by its own code."""
-    words = [python, "-P", __file__, "--one-turn", "--seconds", str(seconds)]
-    words += ["--rows", *rows]
-    done = subprocess.run(
-        words, cwd=clone, env=os.environ | {"PYTHONPATH": str(clone)}, check=False, capture_output=True, text=True
-    )
-    if done.returncode:
-        raise SystemExit(f"the measurement in {clone} failed:\n{done.stderr.strip()}")
-    found: dict[str, dict[str, float]] = json.loads(done.stdout)
-    return found
+def serve(row: str, seconds: float) -> None:
+    """For each line of input, run the load once and print its rate and its CPU seconds per 100,000 requests."""
+    with loaded(row, seconds) as load:
+        for _ in sys.stdin:
+            before = nodes_cpu()
+            requests, rate = load()
+            print(rate, (nodes_cpu() - before) / requests * 100_000, flush=True)
+
+
+@contextmanager
+def side(clone: Path, python: str, row: str, seconds: float) -> Iterator[Callable[[], Turn]]:
+    """Start a row in a clone, with its own code. Yield a function that measures one turn."""
+    words = [python, "-P", __file__, "--serve", "--seconds", str(seconds), "--rows", row]
+    environment = os.environ | {"PYTHONPATH": str(clone)}
+    with subprocess.Popen(words, cwd=clone, env=environment, stdin=PIPE, stdout=PIPE, text=True) as process:
+
+        def turn() -> Turn:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            print(file=process.stdin, flush=True)
+            if not (line := process.stdout.readline()):
+                raise SystemExit(f"the measurement of {row} in {clone} failed")
+            return Turn(*map(float, line.split()))
+
+        turn()  # warm-up
+        yield turn
+
+
+def pairs_of(row: str, given: argparse.Namespace) -> Iterator[tuple[Turn, Turn]]:
+    """Yield pairs of an old and a new turn, one right after the other; they take turns in going first."""
+    for _ in range(given.starts):
+        with (
+            side(given.other, given.python, row, given.seconds) as old,
+            side(HERE, sys.executable, row, given.seconds) as new,
+        ):
+            for number in range(given.turns):
+                first, second = (new(), old()) if number % 2 else (old(), new())
+                yield (second, first) if number % 2 else (first, second)
 
 
 def main(words: Sequence[str]) -> int:
@@ -93,16 +119,19 @@ def main(words: Sequence[str]) -> int:
     options = argparse.ArgumentParser(prog="make compare", description=__doc__)
     options.add_argument("--with", dest="other", type=Path, help="clone with the old code, whose .venv is ready")
     options.add_argument("--python", help="interpreter of the old side (default: .venv/bin/python of that clone)")
-    options.add_argument("--turns", type=int, default=7, help="number of turns of each side (default 7)")
-    options.add_argument("--seconds", type=float, default=2.0, help="length of one load in seconds (default 2)")
+    options.add_argument("--starts", type=int, default=3, help="how often the nodes are started anew (default 3)")
+    options.add_argument("--turns", type=int, default=12, help="turns of each side per start, at least 2 (default 12)")
+    options.add_argument("--seconds", type=float, default=0.5, help="length of one turn in seconds (default 0.5)")
     options.add_argument("--most", type=float, default=1.05, help="limit of the CPU seconds, new by old (default 1.05)")
     options.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help=f"some of {', '.join(ROWS)}")
-    options.add_argument("--one-turn", action="store_true", help="print one turn of the clone in $PWD as JSON")
+    options.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     given = options.parse_args(words)
-    if given.one_turn:
+    if given.serve:
         sys.path.insert(0, os.getcwd())
-        print(json.dumps(dict(one_turn(given.rows, given.seconds))))
+        serve(given.rows[0], given.seconds)
         return 0
+    if given.starts < 1 or given.turns < 2:
+        options.error("expected at least one start and two turns")
     if given.other is not None:
         given.other = given.other.resolve()
         given.python = given.python or str(given.other / ".venv" / "bin" / "python")
@@ -110,25 +139,22 @@ def main(words: Sequence[str]) -> int:
         options.error(
             f"missing environment in {given.other}: expected --with FOLDER, a clone where `make check` has run"
         )
-    old: list[dict[str, dict[str, float]]] = []
-    new: list[dict[str, dict[str, float]]] = []
-    for _ in range(given.turns):
-        old.append(turn_of(given.other, given.python, given.rows, given.seconds))
-        new.append(turn_of(HERE, sys.executable, given.rows, given.seconds))
-    print(f"{'row':<15} {'old /s':>9} {'new /s':>9} {'ratio':>6} {'old CPU s':>10} {'new CPU s':>10} {'ratio':>6}")
+    print("row                old /s    new /s  ratio  old CPU s  new CPU s  ratio  quartiles")
     passed = []
     for row in given.rows:
-        rates, cpus = (
-            [statistics.median(turn[row][what] for turn in side) for side in (old, new)] for what in ("rate", "cpu")
-        )
-        ratio = cpus[1] / cpus[0]
+        pairs = list(pairs_of(row, given))
+        old, new = (Turn(*map(median, zip(*turns, strict=True))) for turns in zip(*pairs, strict=True))
+        speed = median(after.rate / before.rate for before, after in pairs)
+        low, ratio, high = quantiles(after.cpu / before.cpu for before, after in pairs)
         print(
-            f"{row:<15} {rates[0]:>9,.0f} {rates[1]:>9,.0f} {rates[1] / rates[0]:>6.2f}"
-            f" {cpus[0]:>10.2f} {cpus[1]:>10.2f} {ratio:>6.2f}"
+            f"{row:<15} {old.rate:>9,.0f} {new.rate:>9,.0f} {speed:>6.2f}"
+            f" {old.cpu:>10.2f} {new.cpu:>10.2f} {ratio:>6.2f}  {low:.2f} to {high:.2f}",
+            flush=True,
         )
         passed += [row] if ratio > given.most else []
     print(
-        f"CPU seconds per 100,000 requests; limit {given.most}" + (f", passed by {', '.join(passed)}" if passed else "")
+        f"CPU seconds per 100,000 requests; limit {given.most}"
+        + (f", exceeded by {', '.join(passed)}" if passed else "")
     )
     return int(bool(passed))
 

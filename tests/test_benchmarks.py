@@ -210,9 +210,9 @@ def test_all_of_a_run_is_accounted_for() -> None:
 @pytest.mark.system
 def test_two_clones_are_compared(capsys: pytest.CaptureFixture[str]) -> None:
     """Both sides are measured by their own processes; the table has rates and CPU seconds, and the limit is checked."""
-    words = ["--with", str(processes.ROOT), "--python", sys.executable, "--turns", "1", "--seconds", "0.1"]
+    words = ["--with", str(processes.ROOT), "--python", sys.executable, "--starts=1", "--turns=2", "--seconds=0.1"]
     assert compare.main([*words, "--rows", "read", "chain-async", "--most", "0"]) == 1
-    assert re.search(r"^read( +[\d,]+){2}( +\d+\.\d\d){4}$", capsys.readouterr().out, re.MULTILINE)
+    assert re.search(r"^read( +[\d,]+){2}( +\d+\.\d\d){5} to \d+\.\d\d$", capsys.readouterr().out, re.MULTILINE)
 
 
 def test_a_clone_without_an_environment_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
