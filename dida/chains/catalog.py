@@ -39,6 +39,10 @@ class Catalog:
 
     def __init__(self) -> None:
         self._lists: dict[str, _List] = {}
+        self._everywhere: frozenset[str] = frozenset()
+        """The classes that are in all lists. Most are, and every run asks."""
+        self._flows: frozenset[str] = frozenset()
+        """The flows that are in any list."""
         self.ever: set[str] = set()
         """The operators that any worker has listed, up to MAX_NAMES."""
         self.threads: dict[str, int] = {}
@@ -80,17 +84,27 @@ class Catalog:
         if len(classes) > MAX_NAMES:
             self.on_unknown(worker)
         else:
-            self._lists[worker] = _List(frozenset(operators), classes, unable, frozenset(flows))
             self.ever.update(operators if len(self.ever) < MAX_NAMES else ())
+            if (listed := _List(frozenset(operators), classes, unable, frozenset(flows))) != self._lists.get(worker):
+                self._lists[worker] = listed
+                self._summarize()
 
     def on_unknown(self, worker: str) -> None:
         """Forget a worker's operators."""
-        self._lists.pop(worker, None)
+        if self._lists.pop(worker, None):
+            self._summarize()
+
+    def _summarize(self) -> None:
+        lists = self._lists.values()
+        self._everywhere = frozenset.intersection(*(known.classes for known in lists)) if lists else frozenset()
+        self._flows = frozenset().union(*(known.flows for known in lists))
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that are not known to lack the operator."""
-        lacking = {id for id in workers if (known := self._lists.get(id)) and operator not in known.classes}
-        return {id: place for id, place in workers.items() if id not in lacking} if lacking else workers
+        if operator in self._everywhere:
+            return workers
+        lists = self._lists
+        return {id: place for id, place in workers.items() if id not in lists or operator in lists[id].classes}
 
     def is_flow(self, name: str, code: str = "") -> bool | None:
         """Return whether an operator is a flow; None if no worker lists it."""
@@ -100,10 +114,10 @@ class Catalog:
         return max((name in known.flows for known in self._lists.values() if name in known.operators), default=None)
 
     def has_flow(self, names: Collection[str], code: str) -> bool:
-        """Return True if one of the operators is a flow. Every run asks this, so the common answer is cheap."""
+        """Return True if one of the operators is a flow."""
         if code:
             return any(self.is_flow(name, code) for name in names)
-        return any(not known.flows.isdisjoint(names) for known in self._lists.values() if known.flows)
+        return not self._flows.isdisjoint(names)
 
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         """Return the workers that have a flow."""
@@ -117,9 +131,10 @@ class Catalog:
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:
         """Return True if each operator is known to be at one of the workers."""
+        if self._everywhere.issuperset(operators) and not self._lists.keys().isdisjoint(workers):
+            return True
         lists = [known.classes for id in workers if (known := self._lists.get(id))]
-        wanted = frozenset(operators)
-        return any(wanted <= classes for classes in lists) or wanted <= frozenset().union(*lists)
+        return all(any(name in classes for classes in lists) for name in set(operators))
 
     def missing(self, operators: Iterable[str], workers: Places) -> str | None:
         """Return the first operator that all these workers are known to lack; None without workers."""

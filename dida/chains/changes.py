@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from itertools import takewhile
 
 from attrs import Factory, define
@@ -16,7 +17,7 @@ class ChangedRuns:
 
     number: int = 0
     """That of the newest change."""
-    _at: dict[str, int] = Factory(dict)
+    _at: OrderedDict[str, int] = Factory(OrderedDict)
     """Run to the number of its last change, the newest last."""
     _dropped: int = 0
     """The number of the newest change that is not remembered any more."""
@@ -24,10 +25,10 @@ class ChangedRuns:
     def note(self, run: str) -> None:
         """Note a change of a run."""
         self.number += 1
-        self._at.pop(run, None)
         self._at[run] = self.number
+        self._at.move_to_end(run)
         if len(self._at) > MOST:
-            self._dropped = self._at.pop(next(iter(self._at)))
+            self._dropped = self._at.popitem(last=False)[1]
 
     def after(self, number: int) -> list[str]:
         """Return the runs that have changed after that change, the newest change first."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import re
 import string
+from collections import OrderedDict
 from collections.abc import Sequence
 
 from dida.chains.records import short_id
@@ -49,7 +50,7 @@ class RunIds:
         """By the client's id."""
         self._short: dict[str, RunRecord] = {}
         """By the part before the hyphen, and by `short_id`; the newest run."""
-        self._forgotten: dict[str, None] = {}
+        self._forgotten: OrderedDict[str, None] = OrderedDict()
 
     def in_short(self, name: str) -> RunRecord | None:
         """Return the newest run of a client's id with the short id `r7` (the client's id ends in 7), or `r7-` and
@@ -96,7 +97,7 @@ class RunIds:
         """Remember the id of a run that has ended and is not known any more."""
         self._forgotten[run] = None
         if len(self._forgotten) > MAX_FORGOTTEN:
-            del self._forgotten[next(iter(self._forgotten))]
+            self._forgotten.popitem(last=False)
 
 
 def _short_names(run: RunRecord) -> tuple[str, str]:

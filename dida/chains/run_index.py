@@ -151,7 +151,7 @@ class RunIndex:
 
     def _make_room(self) -> None:
         while self._ended and (len(self._all) - len(self.children) > self.keep or self._bytes > self.max_bytes):
-            oldest = self._ended.pop(next(iter(self._ended)))
+            _, oldest = self._ended.popitem(last=False)
             del self._all[oldest.id]
             self.ids.drop(oldest)
             self._bytes -= oldest.bytes

@@ -6,6 +6,7 @@ started again by another incarnation of the scheduler, which did not know the ru
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 
 from attrs import define, field
@@ -42,8 +43,8 @@ class Steps:
     """Requests that came twice."""
     in_hand: int = field(default=0, init=False)
     """The number of steps that were accepted and have not ended."""
-    _known: dict[tuple[str, int], _Known] = field(factory=dict, init=False)
-    _cancelled: dict[str, None] = field(factory=dict, init=False)
+    _known: OrderedDict[tuple[str, int], _Known] = field(factory=OrderedDict, init=False)
+    _cancelled: OrderedDict[str, None] = field(factory=OrderedDict, init=False)
 
     def covers(self, request: Execute) -> bool:
         """Return True if the request came before and needs no further execution."""
@@ -71,8 +72,7 @@ class Steps:
         self._known[key] = _Known(request.meta.scheduler, request.life, request.epoch, request, now)
         self.in_hand += 1
         while len(self._known) - self.in_hand > MAX_KNOWN:
-            oldest = next(iter(self._known))
-            known = self._known.pop(oldest)
+            oldest, known = self._known.popitem(last=False)
             if known.request is not None:
                 self._known[oldest] = known
         return True
@@ -98,7 +98,7 @@ class Steps:
         """Begin nothing more of that run."""
         self._cancelled[run] = None
         if len(self._cancelled) > MAX_KNOWN:
-            del self._cancelled[next(iter(self._cancelled))]
+            self._cancelled.popitem(last=False)
 
     def cancelled(self, run: str) -> bool:
         """Return True if the run was cancelled."""

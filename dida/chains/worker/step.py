@@ -114,15 +114,16 @@ class StepMachine:
         worker = self._worker
         outcome, history = yield from attempts.execute()
         request, now = attempts.request, worker.now()
-        self._budget.set_exempt(False, now)
+        if self._budget.exempt:
+            self._budget.set_exempt(False, now)
         took = now - self._began
         worker.counts["executed"] += 1
         worker.took(request.assignment.operator, "done", took)
         chain = request.chain_with(
             worker=worker.id,
             output=outcome.output,
-            ms=round(took * 1000, 3),
-            start=round(self._start, 3),
+            ms=round(took * 1e6) / 1e3,
+            start=round(self._start * 1e3) / 1e3,
             records=outcome.records,
             after=dict(request.meta.after),
             mark=outcome.mark,

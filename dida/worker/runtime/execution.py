@@ -337,7 +337,7 @@ class Operators:
         elif loop is not None:
             work = self.loops.run(loop, call, limit, printed)
         elif asynchronous:
-            work = self._on_reactor(lambda: interrupts.execute(call), storage, limit, printed)
+            work = self._on_reactor(call, storage, limit, printed)
         else:
             work = self.threads.run(call_in_thread, limit, left, budget)
         try:
@@ -421,7 +421,7 @@ class Operators:
     ) -> Deferred[Any]:
         printing = printed.enter()  # a coroutine goes on in the context in which it began
         try:
-            work = storage.begin(call)
+            work = storage.begin(interrupts.execute(call))
         finally:
             printed.leave(printing)
         if work.called and not isinstance(work.result, Deferred):

@@ -37,12 +37,10 @@ class Interrupts:
         """The number of the piece that runs; 0: none."""
         self._seen = 0
 
-    async def execute(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-        """Execute an operator, from its construction on."""
-        return await self._drive(self._piece(begin))
-
     @coroutine
-    def _drive(self, work: Coroutine[Any, Any, _T]) -> Generator[Any, Any, _T]:
+    def execute(self, begin: Callable[[], Coroutine[Any, Any, _T]]) -> Generator[Any, Any, _T]:
+        """Execute an operator, from its construction on."""
+        work = self._piece(begin)
         go_on: Callable[[Any], Any] = work.send
         given: Any = None
         while True:

@@ -6,8 +6,7 @@ The module is a little long because a call, its entry in the journal and its del
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
-from contextvars import copy_context
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -338,11 +337,11 @@ class RunStorage(AsyncStorage):
             raise
         self._history.prune(len(self._storage_client.replicas.groups))
 
-    def begin(self, call: Callable[[], Any]) -> Deferred[Any]:
+    def begin(self, operator: Generator[Any, Any, Any]) -> Deferred[Any]:
         """Start the operator. What is there by its first pause is delivered then, not a turn later."""
         self._begins = True
         try:
-            return copy_context().run(maybeDeferred, call)  # what it sets there is its own
+            return Deferred.fromCoroutine(operator)  # in a context of its own
         finally:
             self._begins = False
             self._deliver()

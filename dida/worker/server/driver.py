@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from attrs import Factory, define
@@ -134,7 +134,7 @@ class StepTask:
         driver = self._driver
         match effect:
             case Attempt():
-                return Deferred.fromCoroutine(self._attempt(effect))
+                self._drive(None, self._attempt(effect))
             case Offer() if effect.to.worker != driver.state.id:  # positional patterns are slow
                 driver.pool.send(effect.to.host, effect.to.port, effect.request, HOP_TIMEOUT, self.resume)
             case Offer():
@@ -146,7 +146,7 @@ class StepTask:
                 scheduler = driver.state.leader.address_of(self._machine.request)
                 driver.pool.send(scheduler.host, scheduler.port, message, seconds, self.resume)
             case Secure():
-                return Deferred.fromCoroutine(self._secure(effect))
+                self._drive(None, self._secure(effect))
             case Fence(request):
                 if driver.storage.replicas.unknown:
                     return succeed([])
@@ -154,6 +154,20 @@ class StepTask:
             case Pause(seconds):
                 return deferLater(driver.reactor, seconds)
         return None
+
+    def _drive(self, given: Any, work: Coroutine[Deferred[Any], Any, Any]) -> None:
+        """Run a coroutine up to its next wait, and resume with its result. This saves a Deferred for every step."""
+        given = given.value if isinstance(given, Failure) else given
+        try:
+            self._waiting = work.throw(given) if isinstance(given, BaseException) else work.send(given)
+        except StopIteration as end:
+            given = end.value
+        except BaseException as problem:  # noqa: BLE001 - the machine decides what it means
+            given = problem
+        else:
+            self._waiting.addBoth(self._drive, work)
+            return
+        self.resume(given)
 
     async def _attempt(self, effect: Attempt) -> Outcome:
         driver, request = self._driver, effect.request

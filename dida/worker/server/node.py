@@ -208,10 +208,10 @@ class WorkerNode(NodeCommands):
             return f"has {self.max_steps} operators to execute already"
         return ""
 
-    def _moment(self) -> tuple[int, int]:
-        """Return the same as long as neither a line was read nor a millisecond has passed: what is found out about the
+    def _moment(self) -> tuple[int, float]:
+        """Return the same as long as neither a line was read nor a TURN has passed: what is found out about the
         machine in that time holds for all steps that came before."""
-        return self.reads, int(self._reactor.seconds() * 1000)
+        return self.reads, self._reactor.seconds() // TURN
 
     def _begin_accepted(self) -> None:
         """Begin the accepted steps, one after the other: a step that ends at once may hand its run on to this worker,

@@ -55,11 +55,8 @@ class Report:
     request: Execute
     at: float
     """The time of the event, on this worker's clock."""
-
-    @property
-    def bytes(self) -> int:
-        """About the memory that it takes."""
-        return len(self.request.input) + sum(len(s.output) + 800 + 400 * len(s.records) for s in self.request.chain)
+    bytes: int = 0
+    """About the memory that it takes, once it is kept as an outcome."""
 
 
 @define(eq=False)
@@ -181,7 +178,11 @@ class ReportQueue:
 
     def _keep(self, to: Address, report: Report) -> None:
         run = report.request.meta.run
-        report.request = replace(report.request, known=())  # no later step reads them
+        if report.request.known:
+            report.request = replace(report.request, known=())  # no later step reads them
+        report.bytes = len(report.request.input)
+        for step in report.request.chain:
+            report.bytes += len(step.output) + 800 + 400 * len(step.records)
         if run in self._outcomes:
             self._bytes -= self._outcomes.pop(run)[1].bytes
         self._outcomes[run] = (to, report)
