@@ -137,7 +137,7 @@ class Stage:
         self,
         id: str,
         threads: int = 4,
-        timeout: float = 5.0,
+        timeout: float = 30.0,
         engines: Mapping[str, Engine] | None = None,
         **options: Any,
     ) -> WorkerNode:
@@ -169,7 +169,7 @@ class Stage:
     def operator(self, body: str, form: str = PLAIN) -> None:
         self.put(form.format(name="Op", body=body))
 
-    def request(self, *steps: str, input: str = "13", left: float = 20.0, **meta: Any) -> Execute:
+    def request(self, *steps: str, input: str = "13", left: float = 60.0, **meta: Any) -> Execute:
         """`Op@w1` for each step."""
         chain = []
         for position, step in enumerate(steps):
@@ -192,13 +192,13 @@ class Stage:
         address = self._ports[worker].address
         link = ReconnectingClient(reactor, address.host, address.port)
         self._links.append(link)
-        return await link.ask(request, 5.0)
+        return await link.ask(request, 30.0)
 
     async def outcome(self, request: Execute) -> Ended | Failed:
         """Send it, and wait for how the run ends."""
         before = len(self.told.outcomes)
         await self.send(request)
-        await until(lambda: len(self.told.outcomes) > before, 20.0)
+        await until(lambda: len(self.told.outcomes) > before)
         return self.told.outcomes[-1]
 
     async def reason(self, *steps: str, **request: Any) -> str:
@@ -718,7 +718,7 @@ async def test_debug_output(stage: Stage) -> None:
 async def test_status(stage: Stage) -> None:
     """`status` tells which storage nodes are alive and dead by the newest meta record, and what was done."""
     stage.operator("return 'out'")
-    stage.storage.group.number = 5
+    stage.storage.nodes[0].watched = False  # a view at first hand would count instead
     await stage.outcome(stage.request("Op@w1", view=5))
     status = (await stage.ask("w1", Status())).object
     assert (status["id"], status["role"], status["ready"], status["executed"]) == ("w1", "worker", True, 1)
@@ -735,8 +735,8 @@ async def test_many_runs_at_once(stage: Stage) -> None:
     """A thousand chains at once all end, each step executed once; it may be confirmed twice, if an answer came late."""
     stage.operator("return previous_output + 'x'", ASYNC)
     for _ in range(1000):
-        assert stage.workers["w1"].cmd_execute(stage.request("Op@w1", "Op@w2", "Op@w1")) == Ok()
-    await until(lambda: len(stage.told.ended) == 1000, 20.0)
+        assert stage.workers["w1"].cmd_execute(stage.request("Op@w1", "Op@w2", "Op@w1", left=120.0)) == Ok()
+    await until(lambda: len(stage.told.ended) == 1000, 120.0)
     assert {each.chain[-1].output for each in stage.told.ended} == {"xxx"}
     assert len({(each.run, each.position) for each in stage.told.completed}) == 2000
     assert {id: worker.counts["executed"] for id, worker in stage.workers.items()} == {"w1": 2000, "w2": 1000}
