@@ -34,52 +34,6 @@ CHUNK = 5
 SHOWN = 5
 """Findings of a failing seed that are printed; the others are counted."""
 
-ABOUT = {
-    "deletes": "some records are created, replaced and deleted, again and again: yes or no",
-    "durable": "number of durable runs, with a leader and a standby, in place of --runs",
-    "tellers": "number of clients that run multi-key transactions",
-    "replicas": "number of storage nodes",
-    "membership": "membership mode: available or majority",
-    "partitions": "whether the network is cut and links stop for long: yes or no",
-    "gossip_delay": "gossip delay in seconds",
-    "write_concern": "replicas that hold a plain write before it is answered",
-    "max_versions": "versions kept per record",
-    "max_waiting": "limit of waiting requests per node",
-    "session_ttl": "time that update ids are remembered, in seconds",
-    "ping_interval": "heartbeat interval in seconds",
-    "clients": "number of sessions, each with one operation at a time",
-    "keys": "number of keys of each kind: updateifs only, and mixed",
-    "faults": "length of the phase with faults, in seconds",
-    "mean_delay": "mean delay of a message, in seconds",
-    "late": "share of messages delayed by up to 0.3 s more",
-    "reset": "share of messages whose connection is reset",
-    "stale": "share of messages on a reset connection that are still read, later",
-    "wire": "whether messages travel as lines, not as objects: yes or no",
-    "stray": "share of requests that arrive after their clients have given up, and of replies that get lost",
-    "plain": "share of plain reads and writes sent without a session, for the fast path",
-    "crash": "mean time between crashes, in seconds (100: none)",
-    "pause": "mean time between pauses, in seconds (100: none)",
-    "clog": "mean time between clogs of links, in seconds (100: none)",
-    "cut": "mean time between partitions, in seconds (100: none)",
-    "odd": "share of steps at which a message is dropped or duplicated",
-    "armed": "failpoints, such as prepare.send=kill@3,load.receive=pause@1, or none",
-    "max_memory": "memory limit of a replica in bytes, beyond which writes are refused (0: no limit)",
-    "all_to_all": "members of a view beyond which all exchange heartbeats with the lowest only",
-    "stop": "mean time between graceful shutdowns, in seconds (100: none)",
-    "runs": "number of chains of operators, whose workers and scheduler die and pause",
-    "shards": "number of groups of storage nodes; the second one holds records of chains only",
-    "disks": "whether the storage nodes have disks: yes or no",
-    "sync": "mean time of a disk for a sync, in seconds",
-    "lazy": "whether updates are synced after their replies, as with --sync MS: yes or no",
-    "power": "mean time between deaths of all storage nodes at once, half of them by a loss of power, in seconds "
-    "(100: none)",
-    "spare": "share of these that one node survives, cut off from the others",
-    "halt": "mean time between graceful shutdowns of all storage nodes with disks, in seconds (100: none)",
-    "away": "longest time until a node is started after all have ended, in seconds",
-    "full": "mean time until the disk of a node is full for a while, in seconds (100: none)",
-    "turn": "mean time between partitions whose members change sides during view changes, in seconds (100: none)",
-}
-
 
 @frozen
 class Failure:
@@ -322,8 +276,8 @@ def _options() -> argparse.ArgumentParser:
     options.add_argument("--trace", action="store_true", help="print every message and event (with --seed)")
     options.add_argument("--fingerprint", action="store_true", help="print a hash of the whole trace (with --seed)")
     plan = options.add_argument_group("the plan", "values that the seed chooses if they are not given")
-    for name in FIELDS:
-        plan.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE", help=ABOUT[name])
+    for name, field in FIELDS.items():
+        plan.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE", help=field.metadata["about"])
     return options
 
 

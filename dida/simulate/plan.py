@@ -10,7 +10,7 @@ from random import Random
 from typing import Any, get_type_hints
 
 import attrs
-from attrs import evolve, fields, frozen
+from attrs import evolve, field, fields_dict, frozen
 
 from dida.errors import UserError
 from dida.replication import failpoints
@@ -44,76 +44,73 @@ class Armed:
         return cls(name, at, action)
 
 
+def _option(about: str, least: float = 1, most: float = 1_000_000) -> Any:
+    """Declare a field of the plan, with the help of its option and, for a number, its range."""
+    return field(metadata={"about": about, "range": (least, most)})
+
+
+def _fault(when: str) -> Any:
+    return _option(f"mean time {when}, in seconds (100: none)", 0.01, 1e6)
+
+
 @frozen(kw_only=True)
 class Plan:
     """One simulation except for its dice. Times in seconds; shares from 0 to 1; of a fault, the mean time
     between two."""
 
-    replicas: int
-    membership: str
-    partitions: bool
-    gossip_delay: float
-    write_concern: int
-    max_versions: int
-    max_waiting: int
-    session_ttl: float
-    ping_interval: float
-    clients: int
-    keys: int
-    """Of each kind: keys that only updateifs write, and mixed ones."""
-    faults: float
-    """Length of the first phase."""
-    mean_delay: float
-    late: float
-    reset: float
-    stale: float
-    wire: bool
-    stray: float
-    """Share of requests that arrive when the client has given up, and of replies that get lost."""
-    plain: float
-    """Share of plain reads and writes that come without a session, and take the fast path where it can serve them."""
-    crash: float
-    pause: float
-    clog: float
+    replicas: int = _option("number of storage nodes", 1, 99)
+    membership: str = _option("membership mode: available or majority")
+    partitions: bool = _option("whether the network is cut and links stop for long: yes or no")
+    gossip_delay: float = _option("gossip delay in seconds", 0, 10)
+    write_concern: int = _option("replicas that hold a plain write before it is answered", 1, 9)
+    max_versions: int = _option("versions kept per record")
+    max_waiting: int = _option("limit of waiting requests per node")
+    session_ttl: float = _option("time that update ids are remembered, in seconds", 0.1, 1e6)
+    ping_interval: float = _option("heartbeat interval in seconds", 0.02, 0.25)
+    clients: int = _option("number of sessions, each with one operation at a time", 1, 100)
+    keys: int = _option("number of keys of each kind: updateifs only, and mixed", 1, 100)
+    faults: float = _option("length of the phase with faults, in seconds", 0, 3600)
+    mean_delay: float = _option("mean delay of a message, in seconds", 1e-6, 1)
+    late: float = _option("share of messages delayed by up to 0.3 s more", 0, 1)
+    reset: float = _option("share of messages whose connection is reset", 0, 1)
+    stale: float = _option("share of messages on a reset connection that are still read, later", 0, 1)
+    wire: bool = _option("whether messages travel as lines, not as objects: yes or no")
+    stray: float = _option(
+        "share of requests that arrive after their clients have given up, and of replies that get lost", 0, 1
+    )
+    plain: float = _option("share of plain reads and writes sent without a session, for the fast path", 0, 1)
+    crash: float = _fault("between crashes")
+    pause: float = _fault("between pauses")
+    clog: float = _fault("between clogs of links")
     """Links of some nodes stop one by one, and work again in another order."""
-    cut: float
-    odd: float
-    """Share of the hits of failpoints at which the message is dropped or duplicated."""
-    armed: tuple[Armed, ...]
-    all_to_all: int
-    """Members beyond which all exchange heartbeats with the lowest only."""
-    stop: float
-    """Graceful shutdowns: of one node, of some at once, of all one after the other."""
-    max_memory: int
-    """Bytes that a replica may take before writes that need more are refused; 0: no limit."""
-    runs: int
-    """Chains of operators over the storage, whose workers and scheduler die and pause."""
-    turn: float
-    """Partitions into two sides, with members that change sides while a new view is on its way."""
-    shards: int
-    """Groups of `replicas` nodes; the second one holds records of runs only."""
-    disks: bool
-    sync: float
-    """Mean time that a disk takes to sync."""
-    lazy: bool
-    """Nothing waits for the disks but what must: a loss of power takes updates with it."""
-    power: float
-    """All nodes die at once, with or without their machines; they have disks."""
-    spare: float
-    """Share of these losses of power that one node survives, without a connection to the others."""
-    halt: float
-    """Graceful shutdowns of all nodes with disks, at once or one after the other; then all are started again."""
-    away: float
-    """The longest time until a node is started again after all have died or shut down. If it is longer than `SOON`,
-    half of the nodes take at least half of it."""
-    full: float
-    """The disk of a node is full for a while."""
-    deletes: bool
-    """Some records are created, replaced and deleted, again and again."""
-    tellers: int
-    """Clients that run transactions; the first of these switches the group to one coordinator."""
-    durable: int
-    """Durable runs, in place of the plain ones, with a leader and a standby that die, pause and are cut off."""
+    cut: float = _fault("between partitions")
+    odd: float = _option("share of steps at which a message is dropped or duplicated", 0, 1)
+    armed: tuple[Armed, ...] = _option("failpoints, such as prepare.send=kill@3,load.receive=pause@1, or none")
+    all_to_all: int = _option("members of a view beyond which all exchange heartbeats with the lowest only", 1, 100)
+    stop: float = _fault("between graceful shutdowns")
+    """Of one node, of some at once, or of all one after the other."""
+    max_memory: int = _option(
+        "memory limit of a replica in bytes, beyond which writes are refused (0: no limit)", 0, 1e12
+    )
+    runs: int = _option("number of chains of operators, whose workers and scheduler die and pause", 0, 1000)
+    turn: float = _fault("between partitions whose members change sides during view changes")
+    shards: int = _option("number of groups of storage nodes; the second one holds records of chains only", 1, 2)
+    disks: bool = _option("whether the storage nodes have disks: yes or no")
+    sync: float = _option("mean time of a disk for a sync, in seconds", 1e-6, 1)
+    lazy: bool = _option("whether updates are synced after their replies, as with --sync MS: yes or no")
+    """A loss of power then takes updates with it."""
+    power: float = _fault("between deaths of all storage nodes at once, half of them by a loss of power")
+    spare: float = _option("share of these that one node survives, cut off from the others", 0, 1)
+    halt: float = _fault("between graceful shutdowns of all storage nodes with disks")
+    """At once or one after the other; then all are started again."""
+    away: float = _option("longest time until a node is started after all have ended, in seconds", 0, 3600)
+    """If it is longer than `SOON`, half of the nodes take at least half of it."""
+    full: float = _fault("until the disk of a node is full for a while")
+    deletes: bool = _option("some records are created, replaced and deleted, again and again: yes or no")
+    tellers: int = _option("number of clients that run multi-key transactions", 0, 100)
+    """The first transaction switches the group to one coordinator."""
+    durable: int = _option("number of durable runs, with a leader and a standby, in place of --runs", 0, 1000)
+    """The leader and the standby die, pause and are cut off."""
 
     @property
     def allows_runs(self) -> bool:
@@ -270,7 +267,7 @@ class Plan:
         return evolve(self, **{name: _parse(name, types[name], text) for name, text in given.items()})
 
 
-FIELDS = tuple(field.name for field in fields(Plan))
+FIELDS = fields_dict(Plan)
 
 
 def _arm(rng: Random) -> Armed:
@@ -285,29 +282,6 @@ def _say(value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-RANGES: dict[str, tuple[float, float]] = {
-    "replicas": (1, 99),
-    "gossip_delay": (0, 10),
-    "write_concern": (1, 9),
-    "session_ttl": (0.1, 1e6),
-    "ping_interval": (0.02, 0.25),
-    "clients": (1, 100),
-    "keys": (1, 100),
-    "all_to_all": (1, 100),
-    "max_memory": (0, 1e12),
-    "runs": (0, 1000),
-    "tellers": (0, 100),
-    "durable": (0, 1000),
-    "shards": (1, 2),
-    "faults": (0, 3600),
-    "mean_delay": (1e-6, 1),
-    "sync": (1e-6, 1),
-    **dict.fromkeys(("late", "reset", "stale", "stray", "plain", "odd", "spare"), (0, 1)),
-    **dict.fromkeys(("crash", "pause", "clog", "cut", "stop", "turn", "power", "halt", "full"), (0.01, 1e6)),
-    "away": (0, 3600),
-}
-
-
 def _parse(name: str, kind: Any, text: str) -> Any:
     option = f"--{name.replace('_', '-')} {text}"
     if name == "membership":
@@ -320,7 +294,7 @@ def _parse(name: str, kind: Any, text: str) -> Any:
         if text not in ("yes", "no"):
             raise UserError(f"invalid {option}: expected yes or no")
         return text == "yes"
-    low, high = RANGES.get(name, (1, 1_000_000))
+    low, high = FIELDS[name].metadata["range"]
     try:
         value = kind(text)
     except ValueError:
