@@ -8,7 +8,7 @@
 - `sessions`: read your writes, monotonic reads, monotonic writes, writes follow reads, and causality across keys.
 - `predecessors`, `once`: what is stored in the end is an order in which each updateif replaced what it says.
 - `runs`: the consistency along chains, from the provenance of their runs.
-- `nobody`, `one_value`, `late`: no reply shows what nobody wrote, or two values of one version, or comes late.
+- `nobody`, `one_value`: no reply shows what nobody wrote, or two values of one version.
 
 The module is long because it has one checker for each promise.
 
@@ -395,11 +395,6 @@ def forward(history: Iterable[Event]) -> list[str]:
             wrong.append(f"{event} after {before} was seen")
         seen[event.session, event.key] = max(before, event.version)
     return wrong
-
-
-def late(history: Iterable[Event], seconds: float) -> list[str]:
-    """Return operations that took longer than `seconds`, or never returned."""
-    return [f"late: {e}" for e in history if e.returned - e.invoked > seconds]
 
 
 def once(stored: Stored) -> list[str]:

@@ -80,14 +80,6 @@ class Session:
         return f"c{self.number}"
 
 
-@define(eq=False)
-class _Expected:
-    """A request that its node has received: it has to be answered in time, if the node stays alive."""
-
-    epoch: int
-    pauses: int
-
-
 class Clients:
     """All sessions, and the history of what they did."""
 
@@ -105,7 +97,8 @@ class Clients:
         self.witness = Witness(cluster, plan, self._report)
         self.writers: dict[str, list[Event]] = {}
         """The sessions, as in their update ids, and those of their changes that were acknowledged."""
-        self._expected: dict[Any, _Expected] = {}
+        self._expected: dict[Any, tuple[int, int]] = {}
+        """Requests that must be answered in time if their node stays alive: its epoch and pauses at their arrival."""
         mine = [i for i in range(100 * plan.keys) if all(cluster.holds(f"{kind}{i}") for kind in ("cas", "mix"))]
         self.keys = [f"{kind}{i}" for kind in ("cas", "mix") for i in mine[: plan.keys]]
         if plan.deletes:
@@ -264,17 +257,14 @@ class Clients:
                 self._again(session)
             return
         if not node.paused:
-            self._expected[token] = _Expected(node.epoch, node.pauses)
+            self._expected[token] = node.epoch, node.pauses
         self.cluster.ask(url, request, token, plain)
         if token in self._expected:
             self.cluster.at(request.deadline + SLACK, lambda: self._due(node, token))
 
     def _due(self, node: Node, token: Any) -> None:
         """Check at its deadline that a node that was alive all the time has answered."""
-        expected = self._expected.pop(token, None)
-        if expected is None or node.epoch != expected.epoch or node.replica is None:
-            return
-        if not node.paused and node.pauses == expected.pauses:
+        if self._expected.pop(token, None) == (node.epoch, node.pauses) and node.replica and not node.paused:
             self._report(f"{node.name} did not answer c{token[0]} in time")
 
     def _silent(self, session: Session, token: Any) -> None:
@@ -332,7 +322,7 @@ class Clients:
         if isinstance(reply, Ok) and event.changes and event.value is not None:
             self.witness.acknowledged(event, event.value, Version.parse(reply.words[0]), node)
         if isinstance(reply, Ok | No) and node.replica is not None:
-            came_before_pause = expected is not None and expected.pauses != node.pauses
+            came_before_pause = expected is not None and expected[1] != node.pauses
             passed_on = event.ordered or (event.changes and session.tries > 1)  # the home's reply stays true
             passed_on = passed_on or (
                 event.changes and node.replica.ended
@@ -407,14 +397,9 @@ class Clients:
             session.after = merged(session.after, reply.object.get("after", {}))
 
     def _refused(self, session: Session, event: Event, reply: Error) -> None:
-        if reply.code == errors.SESSION_EXPIRED and self.plan.session_ttl < 100:
-            event.outcome = UNKNOWN
-            session.lives += 1
-            session.token = None
-            self.cluster.at(0.01, lambda: self._next(session))
-            return
-        if reply.code == errors.STORAGE_FULL and (self.plan.max_memory or self.plan.full < NEVER):
-            event.outcome = UNKNOWN if session.uncertain else FAILED  # of an earlier try nothing is known
+        expired = reply.code == errors.SESSION_EXPIRED and self.plan.session_ttl < 100
+        if expired or (reply.code == errors.STORAGE_FULL and (self.plan.max_memory or self.plan.full < NEVER)):
+            event.outcome = UNKNOWN if expired or session.uncertain else FAILED  # of an earlier try nothing is known
             session.lives += 1
             session.token = None
             self.cluster.at(0.01, lambda: self._next(session))

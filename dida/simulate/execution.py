@@ -214,20 +214,12 @@ class Execution:
             return
         id = f"{run}:{self.history.next_number()}"
         journal = self.history.journal(call, shard)
-        if verb == "w":
-            self._ask(
-                shard,
-                lambda: Write(key, rest[0], id=id, retry=False, journal=journal, after=self.request.meta.after),
-                lambda reply: self._has_updated(call, reply),
-            )
-        else:
-            self._ask(
-                shard,
-                lambda: UpdateIf(
-                    key, rest[0], rest[1], id=id, retry=False, journal=journal, after=self.request.meta.after
-                ),
-                lambda reply: self._has_updated(call, reply),
-            )
+        kind: Callable[..., Request] = Write if verb == "w" else UpdateIf
+        self._ask(
+            shard,
+            lambda: kind(key, *rest, id=id, retry=False, journal=journal, after=self.request.meta.after),
+            lambda reply: self._has_updated(call, reply),
+        )
 
     def _executed(self, call: Call, version: Version | None, value: str | None) -> None:
         key = (self.request.meta.run, call.number, f"{version} {value}")

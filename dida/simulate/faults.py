@@ -315,9 +315,7 @@ class Faults:
         one, other = self._sides
         self.cluster.say(f"SIDES {_names(one)} | {_names(other)}")
         self.cluster.cut.clear()
-        for a in one:
-            for b in other:
-                self.cluster.cut[(a, b)] = self.cluster.cut[(b, a)] = True
+        self._cut_off(one, other)
 
     def _turn(self, node: Node) -> None:
         """Move a member of the node's side to the other: messages on their way to it do not arrive."""
@@ -354,9 +352,7 @@ class Faults:
     def _stop_links(self, url: str) -> None:
         if self.active:
             self.cluster.say(f"CLOG {_names([url])}")
-            for other in self.cluster.nodes:
-                if other != url:
-                    self.cluster.cut[(url, other)] = self.cluster.cut[(other, url)] = True
+            self._cut_off([url], [other for other in self.cluster.nodes if other != url])
 
     def _free_links(self, url: str) -> None:
         self.cluster.say(f"{_names([url])} is free again")

@@ -3,11 +3,10 @@ processes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import NamedTuple
 
-import msgspec
-from attrs import asdict, define
+from attrs import define
 
 from dida.replication.operations import COMPARING
 from dida.versions import Version
@@ -90,25 +89,3 @@ def by_key(history: Iterable[Event]) -> dict[str, History]:
     for event in sorted(history, key=lambda e: e.invoked):
         keys.setdefault(event.key, []).append(event)
     return keys
-
-
-def dumped(history: Iterable[Event]) -> Iterator[str]:
-    """Yield the history as lines, each a JSON object, for tests of real processes to keep."""
-    for event in history:
-        members = {name: value for name, value in asdict(event).items() if value not in (None, FOREVER)}
-        for name in ("version", "wanted"):
-            if name in members:
-                members[name] = str(members[name])
-        yield msgspec.json.encode(members).decode()
-
-
-def loaded(lines: Iterable[str]) -> History:
-    """Return the history that `dumped` yielded."""
-    history = []
-    for line in lines:
-        members = msgspec.json.decode(line)
-        for name in ("version", "wanted"):
-            if name in members:
-                members[name] = Version.parse(members[name])
-        history.append(Event(**members))
-    return history

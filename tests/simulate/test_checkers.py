@@ -18,7 +18,6 @@ from dida.simulate import checkers
 from dida.simulate.checkers import (
     beginning,
     chain,
-    late,
     linearizable,
     nobody,
     once,
@@ -27,7 +26,7 @@ from dida.simulate.checkers import (
     real_time,
 )
 from dida.simulate.checkers import sessions as keeps_sessions
-from dida.simulate.history import FAILED, FOREVER, LOST, NO, OK, UNKNOWN, Event, History, Shown, by_key, dumped, loaded
+from dida.simulate.history import FAILED, FOREVER, LOST, NO, OK, UNKNOWN, Event, History, Shown, by_key
 from dida.versions import Version
 
 START = "a"
@@ -460,13 +459,6 @@ def test_one_value_of_a_version() -> None:
     assert one_value([history[0], did("b", W, "l", 0, "y", v(2)), did("b", R, "k", 1, "x", v(2))]) == []
 
 
-def test_late_answers() -> None:
-    """What took longer than its time is late, and what never came."""
-    assert late([did("a", W, "k", 0, "x", v(1))], 0.5) == []
-    assert late([did("a", W, "k", 0, "x", v(1))], 0.4) != []
-    assert late([Event("a", W, "k", 0.0, "x")], 100.0) != []
-
-
 def test_what_was_executed_twice() -> None:
     """A value under two versions was executed twice."""
     assert once({"k": [(v(2), "y"), (v(1), "x")], "l": [(v(1), "x")]}) == []
@@ -482,21 +474,6 @@ def test_updateifs_stand_after_what_they_replaced() -> None:
 
 
 # --- histories -----------------------------------------------------------------------------------
-
-
-def test_a_history_is_kept_as_lines() -> None:
-    """What a test of real processes writes down is the same history when it is read."""
-    history = [
-        *atomic(Random(24), 50),
-        did("a", R, "k", 0, None, None, outcome=NO),
-        did("a", R, "k", 0, "x", v(3, 7), wanted=v(3, 7)),
-        Event("b", W, "k", 1.5, "y", node="s1"),
-    ]
-    again = loaded(dumped(history))
-    assert [str(e) for e in again] == [str(e) for e in history]
-    assert [(e.invoked, e.returned, e.wanted, e.node) for e in again] == [
-        (e.invoked, e.returned, e.wanted, e.node) for e in history
-    ]
 
 
 def test_a_history_key_by_key() -> None:
