@@ -21,7 +21,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import (
@@ -31,8 +31,7 @@ from twisted.internet.interfaces import (
     IPushProducer,
     IReactorTime,
 )
-from twisted.internet.protocol import Factory, connectionDone
-from twisted.internet.protocol import Protocol as TwistedProtocol
+from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -129,53 +128,13 @@ Answer = Reply | Deferred[Reply] | LateReply | None
 """The result of a cmd_ method; None: it has replied already, or never will."""
 
 
-class Node(Protocol):
-    """What a port serves: a vocabulary, and a `cmd_VERB(request)` for each verb."""
-
-    reads: int
-    """How often bytes have come; the port counts it."""
-
-    @property
-    def vocabulary(self) -> Mapping[str, type[Request]]:
-        """The verbs that the node answers."""
-
-    def peer_request(self, request: Any, connection: LineServer) -> Answer:
-        """Answer a request that depends on who is at the other end (`Request.of_connection`)."""
-
-    def fast_reply(self, line: bytes) -> bytes | LateReply | None:
-        """Return the reply to an untagged line that can be executed without decoding, else None."""
-
-    def fast_counts(self) -> Mapping[str, int]:
-        """Return how many replies the fast path has given at once, by verb."""
-
-    def metrics(self) -> Iterable[Metric]:
-        """Return what this kind of node counts beside its requests."""
-
-    about_port: Callable[[], Mapping[str, object]]
-    """Returns what `status` says of the ports: who may use them, and `metrics` with the HOST:PORT of that one."""
-
-    def start(self) -> None:
-        """Start to work: the port is open."""
-
-    def leave(self) -> Deferred[Any] | None:
-        """Finish the open requests and notify the other nodes, within the node's `--drain` seconds.
-
-        Return None if there is nothing to wait for.
-
-        The port is still open meanwhile.
-        """
-
-    def stop(self) -> Deferred[Any] | None:
-        """Cancel what is still going on; the port is closed at the same time."""
-
-
 @implementer(IHalfCloseableProtocol, IPushProducer, IHandshakeListener)
-class LineServer(TwistedProtocol):
+class LineServer(Protocol):
     """The server side of one connection."""
 
     factory: LineServerFactory
 
-    def __init__(self, node: Node, clock: IReactorTime, max_line: int) -> None:
+    def __init__(self, node: NodeCommands, clock: IReactorTime, max_line: int) -> None:
         self.node = node
         self.clock = clock
         self.introduction: PeerIdentity | None = None
@@ -618,7 +577,7 @@ class LineServerFactory(Factory):
 
     noisy = False
 
-    def __init__(self, node: Node, clock: IReactorTime, max_line: int = grammar.MAX_LINE) -> None:
+    def __init__(self, node: NodeCommands, clock: IReactorTime, max_line: int = grammar.MAX_LINE) -> None:
         self.gate = gate_of(clock)
         self.node = node
         self.clock = clock
@@ -712,19 +671,20 @@ def ok(*words: object, **members: Any) -> Ok:
 
 
 class NodeCommands:
-    """The verbs that every node has; the class of a node adds its `vocabulary` and `cmd_` methods."""
+    """What a port serves: the verbs that every node has. A node's class adds its `vocabulary` and `cmd_` methods."""
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE)
     reads = 0
     """How often bytes have come to the node's port."""
     about_port: Callable[[], Mapping[str, object]] = dict
+    """Returns what `status` says of the ports: who may use them, and `metrics` with the HOST:PORT of that one."""
 
     def peer_request(self, request: Any, connection: LineServer) -> Answer:
-        """Raise: a node without peers has no such request in its vocabulary."""
+        """Answer a request that depends on who is at the other end (`Request.of_connection`), if the node has peers."""
         raise AssertionError(f"{request} is not in the vocabulary of this node")
 
     def fast_reply(self, line: bytes) -> bytes | LateReply | None:
-        """Return None: this node has no fast path."""
+        """Return the reply to an untagged line that can be executed without decoding, else None."""
         return None
 
     def fast_counts(self) -> Mapping[str, int]:
@@ -736,14 +696,17 @@ class NodeCommands:
         return ()
 
     def start(self) -> None:
-        """Do nothing: this node only replies to requests."""
+        """Start to work: the port is open."""
 
     def leave(self) -> Deferred[Any] | None:
-        """Return None: there is nothing to finish."""
+        """Finish the open requests and notify the other nodes, within the node's `--drain` seconds.
+
+        Return None if there is nothing to wait for. The port is still open meanwhile.
+        """
         return None
 
     def stop(self) -> Deferred[Any] | None:
-        """Do nothing: nothing is going on."""
+        """Cancel what is still going on; the port is closed at the same time."""
         return None
 
     def cmd_help(self, request: Help) -> Answer:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
 
 from dida.addresses import Address, StorageAddress
@@ -19,10 +19,8 @@ from dida.http.idempotency import new_session
 from dida.http.server import Gateway
 from dida.protocols.clock import steady
 from dida.protocols.gate import gate_of
-from dida.protocols.tls import secured
 from dida.services import security
-from dida.services.node import NodeOptions, default_reactor, metrics_port
-from dida.services.ports import bind, bound_accepts
+from dida.services.node import NodeOptions, Port, ProcessService, default_reactor, metrics_port
 from dida.services.stock import stock_folder
 
 
@@ -64,36 +62,24 @@ class Options(NodeOptions):
         self["files"] = self["files"] or stock_folder("pmscripts")
 
 
-class _Port(Service):
+class _Port(Port):
     """The port of the gateway."""
 
+    factory: Gateway
+
     def __init__(self, reactor: Any, options: Options) -> None:
-        self._reactor = reactor
-        self._socket = bind(options.command, options.address, options["listen"])
         self._connections = Connections(reactor)
         talk = Conversation(options.system, new_session(), steady(reactor).seconds)
         guard = Guard([options.address.host, *options["host"]], gate_of(reactor))
-        files = _Applications(options["files"])
-        self._site = Gateway(reactor, talk, self._connections.drive, files, self._status, guard)
+        files = partial(_application, Path(options["files"]))
+        super().__init__(reactor, options, Gateway(reactor, talk, self._connections.drive, files, self._status, guard))
         self._options = options
-        self._process = options.process
-        self.metrics = metrics_port(options, reactor, self._site.metrics)
-
-    def privilegedStartService(self) -> None:
-        super().privilegedStartService()
-        if self._process is not None:
-            self._process.write_pid()
+        self.metrics = metrics_port(options, reactor, self.factory.metrics)
 
     def startService(self) -> None:
+        self.factory.doStart()
+        self.factory.metrics.start()
         super().startService()
-        self._site.doStart()
-        self._site.metrics.start()
-        self._port = self._reactor.adoptStreamPort(
-            self._socket.fileno(), self._socket.family, secured(self._reactor, self._site)
-        )
-        bound_accepts(self._port)
-        security.warn_if_insecure()
-        self._socket.close()
         if self._process is not None:
             self._process.on_begun()
             self._process.say_ready()
@@ -105,7 +91,7 @@ class _Port(Service):
         return {**me, "ready": True, "metrics": at, **security.status()}
 
     async def _stop(self) -> None:
-        self._site.metrics.stop()
+        self.factory.metrics.stop()
         await self._port.stopListening()
         await self._connections.close()
 
@@ -114,38 +100,15 @@ class _Port(Service):
         return Deferred.fromCoroutine(self._stop())
 
 
-class _Applications:
-    """The applications in a folder and its subfolders, by the names of their files."""
-
-    def __init__(self, folder: str) -> None:
-        self._folder = Path(folder)
-
-    def __call__(self, name: str) -> tuple[str, ...]:
-        """Return the operators of an application."""
-        for path in sorted(self._folder.rglob("*")):
-            if path.name == os.path.basename(name) and path.is_file():
-                return Application.parse(path.read_bytes(), name).operators
-        raise DidaError(NO_SUCH_OPERATOR, name, "there is no such application: --files names their folder")
+def _application(folder: Path, name: str) -> tuple[str, ...]:
+    """Return the operators of the application whose file has that name, in a folder or its subfolders."""
+    for path in sorted(folder.rglob("*")):
+        if path.name == os.path.basename(name) and path.is_file():
+            return Application.parse(path.read_bytes(), name).operators
+    raise DidaError(NO_SUCH_OPERATOR, name, "there is no such application: --files names their folder")
 
 
-class GatewayService(MultiService):
-    """A gateway, and the log of its process."""
-
-    def __init__(self, reactor: Any, options: Options) -> None:
-        super().__init__()
-        self.setName(options["id"])
-        self._process = options.process
-        port = _Port(reactor, options)
-        port.setServiceParent(self)
-        if port.metrics is not None:
-            port.metrics.setServiceParent(self)
-
-    def setServiceParent(self, parent: Any) -> None:
-        super().setServiceParent(parent)
-        if self._process is not None:
-            self._process.log_to(parent)
-
-
-def makeService(options: Options, reactor: Any = None) -> GatewayService:
+def makeService(options: Options, reactor: Any = None) -> ProcessService:
     """The service that the options describe; its port is bound already."""
-    return GatewayService(default_reactor(reactor, options), options)
+    port = _Port(default_reactor(reactor, options), options)
+    return ProcessService(options, port, port.metrics)

@@ -18,7 +18,7 @@ from dida.addresses import Address
 from dida.errors import UserError
 from dida.permissions import Permission
 from dida.protocols.exposition import TEXT, Exposition
-from dida.protocols.gate import Gate, gate_of
+from dida.protocols.gate import gate_of
 from dida.protocols.tls import close, secured
 
 MAX_OPEN = 50
@@ -46,16 +46,13 @@ class _Scrape(Protocol):
     transport: Any
     factory: Any
 
-    def __init__(self, reactor: Any, metrics: Exposition, gate: Gate | None) -> None:
-        self._reactor = reactor
-        self._metrics = metrics
-        self._gate = gate
+    def __init__(self) -> None:
         self._received = b""
         self._answered = False
         self._patience: IDelayedCall | None = None
 
     def connectionMade(self) -> None:
-        self._patience = self._reactor.callLater(PATIENCE, self.transport.abortConnection)
+        self._patience = self.factory.reactor.callLater(PATIENCE, self.transport.abortConnection)
         self.factory.open[self] = None
         if len(self.factory.open) > MAX_OPEN:
             next(iter(self.factory.open)).transport.abortConnection()
@@ -68,7 +65,7 @@ class _Scrape(Protocol):
             if not self._received.startswith(b"GET "):
                 head, body = b"405 Method Not Allowed\r\nAllow: GET", b""
             elif self._may_read():
-                head, body = b"200 OK", self._metrics.text()
+                head, body = b"200 OK", self.factory.metrics.text()
             else:
                 head, body = b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"a token or certificate is required\n"
             head += b"\r\nContent-Type: %b\r\nContent-Length: %d" % (TEXT.encode(), len(body))
@@ -80,11 +77,11 @@ class _Scrape(Protocol):
 
     def _may_read(self) -> bool:
         """Return True if the client has shown a token or a certificate, where that is needed."""
-        if self._gate is None:
+        if self.factory.gate is None:
             return True
         found = re.search(rb"(?i)\r\nauthorization:[ \t]*([^\r]*)", self._received)
         shown = found[1].decode("latin-1") if found is not None else ""
-        return Permission.VIEWER in self._gate.shown(self.transport, shown).granted
+        return Permission.VIEWER in self.factory.gate.shown(self.transport, shown).granted
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.factory.open.pop(self, None)
@@ -96,18 +93,14 @@ class _Scrapes(Factory):
     """The port for metrics."""
 
     noisy = False
+    protocol = _Scrape
 
     def __init__(self, reactor: Any, metrics: Exposition) -> None:
-        self._reactor = reactor
-        self._metrics = metrics
-        self._gate = gate_of(reactor)
+        self.reactor = reactor
+        self.metrics = metrics
+        self.gate = gate_of(reactor)
         self.open: dict[_Scrape, None] = {}
         """Connections, the oldest first."""
-
-    def buildProtocol(self, addr: object) -> Protocol:
-        made = _Scrape(self._reactor, self._metrics, self._gate)
-        made.factory = self
-        return made
 
 
 class MetricsPort(Service):

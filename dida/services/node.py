@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
 from collections.abc import Callable, Iterable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
@@ -20,7 +19,7 @@ from dida import __version__
 from dida.addresses import Address, StorageAddress, host_and_port, node_id
 from dida.errors import UserError
 from dida.protocols.exposition import Exposition
-from dida.protocols.lines import LineServerFactory, Node
+from dida.protocols.lines import LineServerFactory, NodeCommands
 from dida.protocols.tls import secured
 from dida.services import security
 from dida.services.logs import log_format
@@ -30,26 +29,12 @@ from dida.services.ports import bind, bound_accepts, fail
 from dida.wire import grammar
 from dida.wire.messages import DRAIN, Ok, Status
 
-_T = TypeVar("_T")
-
 _log = Logger()
 
 END_TIME = 10.0
 """Seconds that an older process of this node may take to end, beside its `--drain`."""
 READY_INTERVAL = 0.05
 """Seconds between two looks at whether the node is ready, while somebody waits for it."""
-
-
-def coerced(parse: Callable[[str], _T]) -> Callable[[str], _T]:
-    """`parse` as twisted.python.usage wants it: its UserError becomes a ValueError."""
-
-    def coerce(text: str) -> _T:
-        try:
-            return parse(text)
-        except UserError as problem:
-            raise ValueError(str(problem)) from None
-
-    return coerce
 
 
 def number(least: float, most: float, unit: str, kind: type[int] | type[float] = int) -> Callable[[str], float]:
@@ -71,7 +56,7 @@ def _named(name: str, coerce: Callable[[str], Any]) -> Callable[[str], Any]:
     def named(text: str) -> Any:
         try:
             return coerce(text)
-        except ValueError as problem:
+        except (UserError, ValueError) as problem:  # twisted.python.usage knows only the latter
             raise ValueError(f"--{name}: {problem}") from None
 
     return named
@@ -173,14 +158,14 @@ class NodeOptions(Options):
 
     required: tuple[str, ...] = ("id", "url")
     optParameters = [
-        ["id", None, None, "the node's id: any word", coerced(node_id)],
-        ["url", None, None, "advertised address: http://HOST:PORT", coerced(Address.parse)],
+        ["id", None, None, "the node's id: any word", node_id],
+        ["url", None, None, "advertised address: http://HOST:PORT", Address.parse],
         [
             "listen",
             None,
             None,
             "HOST[:PORT] to bind, if different from --url (containers, NAT)",
-            coerced(host_and_port),
+            host_and_port,
         ],
         [
             "wait",
@@ -203,9 +188,9 @@ class NodeOptions(Options):
             None,
             None,
             "[HOST:]PORT for Prometheus (default host 127.0.0.1; port 0 picks a free one)",
-            coerced(metrics_address),
+            metrics_address,
         ],
-        ["log-format", None, "text", "text or json", coerced(log_format)],
+        ["log-format", None, "text", "text or json", log_format],
         ["project", None, None, "project directory to report in status; set by dida up"],
     ]
     optParameters += security.PARAMETERS
@@ -227,19 +212,15 @@ class NodeOptions(Options):
             self.process = OwnProcess(self.command, self["id"], self.parent, self["wait"], patience, self["log-format"])
 
 
-class Listening(Service):
-    """The node's one port. The socket is bound before the service starts, so that a failure is loud."""
+class Port(Service):
+    """A process's main port. The socket is bound before the service starts, so that a failure is loud."""
 
-    def __init__(
-        self, reactor: Any, bound: socket.socket, factory: LineServerFactory, process: OwnProcess | None = None
-    ) -> None:
+    def __init__(self, reactor: Any, options: NodeOptions, factory: Any) -> None:
         self._reactor = reactor
-        self._socket = bound
+        self._socket = bind(options.command, options.address, options["listen"])
         self.factory = factory
         self._port: Any = None
-        self._process = process
-        self._readiness = LoopingCall(self._look_whether_ready)
-        self._readiness.clock = reactor
+        self._process = options.process
 
     def privilegedStartService(self) -> None:
         super().privilegedStartService()
@@ -253,6 +234,20 @@ class Listening(Service):
         bound_accepts(self._port)
         security.warn_if_insecure()
         self._socket.close()
+
+
+class Listening(Port):
+    """The port on which a node serves the line protocol."""
+
+    factory: LineServerFactory
+
+    def __init__(self, node: NodeCommands, options: NodeOptions, reactor: Any) -> None:
+        super().__init__(reactor, options, LineServerFactory(node, reactor, int(options["max-line"])))
+        self._readiness = LoopingCall(self._look_whether_ready)
+        self._readiness.clock = reactor
+
+    def startService(self) -> None:
+        super().startService()
         if self._process is not None:
             self._process.connections = self._descriptors
             if self._process.on_begun():
@@ -287,41 +282,44 @@ def default_reactor(reactor: Any, options: NodeOptions) -> Any:
     """`reactor`, or the one that twistd installed; then the process is this node's alone."""
     try:
         security.protect(options, options["id"])
-    except UserError as problem:
-        fail(options.command, str(problem))
-    if reactor is not None or options.process is None:
-        return reactor or shared_reactor()
-    try:
+        if reactor is not None or options.process is None:
+            return reactor or shared_reactor()
         return options.process.begin()
     except UserError as problem:
         fail(options.command, str(problem))
 
 
-def listening(node: Node, options: NodeOptions, reactor: Any) -> Listening:
-    """The listening service of `node` where its options say; its port is bound already, or the process has ended."""
-    bound = bind(options.command, options.address, options["listen"])
-    factory = LineServerFactory(node, reactor, int(options["max-line"]))
-    node.about_port = security.status
-    return Listening(reactor, bound, factory, options.process)
+class ProcessService(MultiService):
+    """The ports of a node or a gateway, and the log of its process, if that is its alone."""
 
-
-class NodeService(MultiService):
-    """A node and its port. `process` is the node's process, if it is its alone.
-
-    A node that ends first leaves, while its port and all else still work, and then closes.
-    """
-
-    def __init__(self, name: str, node: Node, port: Listening, process: OwnProcess | None = None) -> None:
+    def __init__(self, options: NodeOptions, *ports: Service | None) -> None:
         super().__init__()
-        self.setName(name)
-        self.node = node
-        self.process = process
-        port.setServiceParent(self)
+        self.setName(options["id"])
+        self.process = options.process
+        for port in filter(None, ports):
+            port.setServiceParent(self)
 
     def setServiceParent(self, parent: Any) -> None:
         super().setServiceParent(parent)
         if self.process is not None:
             self.process.log_to(parent)
+
+
+class NodeService(ProcessService):
+    """A node and its ports, which are bound already, or the process has ended.
+
+    A node that ends first leaves, while its port and all else still work, and then closes.
+    """
+
+    def __init__(self, node: NodeCommands, options: NodeOptions, reactor: Any) -> None:
+        port = Listening(node, options, reactor)
+        metrics = metrics_port(options, reactor, Exposition(reactor, port.factory.metrics))
+        super().__init__(options, port, metrics)
+        self.node = node
+        extra = {"project": options["project"]} if options["project"] else {}
+        if metrics is not None:
+            extra["metrics"] = metrics.address(options.address)
+        node.about_port = lambda: {**security.status(), **extra}
 
     def startService(self) -> None:
         super().startService()
@@ -347,16 +345,3 @@ def metrics_port(options: NodeOptions, reactor: Any, metrics: Exposition) -> Met
         return MetricsPort(reactor, where, metrics)
     except UserError as problem:
         fail(options.command, str(problem))
-
-
-def serve(node: Node, options: NodeOptions, reactor: Any) -> NodeService:
-    """The service of `node`; its port is bound already, or the process has ended."""
-    port = listening(node, options, reactor)
-    service = NodeService(options["id"], node, port, options.process)
-    metrics = metrics_port(options, reactor, Exposition(reactor, port.factory.metrics))
-    extra = {"project": options["project"]} if options["project"] else {}
-    node.about_port = lambda: {**security.status(), **extra}
-    if metrics is not None:
-        extra["metrics"] = metrics.address(options.address)
-        metrics.setServiceParent(service)
-    return service

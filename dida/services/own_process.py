@@ -91,10 +91,11 @@ class OwnProcess:
         if self.pid_file is not None:
             self.pid_file.claim(self.patience, self._say)
         reactor = shared_reactor()
-        Signals(reactor, self._reopen, self._rotate, self._gone)
+        Signals(reactor, self._log, self.pid_file)
         reactor.callWhenRunning(self._on_running, reactor)
-        reactor.addSystemEventTrigger("before", "shutdown", self._leaving)
-        reactor.addSystemEventTrigger("after", "shutdown", self._gone)
+        if self.pid_file is not None:
+            reactor.addSystemEventTrigger("before", "shutdown", self.pid_file.leaving)
+            reactor.addSystemEventTrigger("after", "shutdown", self.pid_file.remove)
         return reactor
 
     def log_to(self, application: Any) -> None:
@@ -131,22 +132,6 @@ class OwnProcess:
     def _in_child(self) -> None:
         if self._log is not None:
             self._log.disown()
-
-    def _reopen(self) -> None:
-        if self._log is not None:
-            self._log.reopen()
-
-    def _rotate(self) -> None:
-        if self._log is not None:
-            self._log.rotate()
-
-    def _leaving(self) -> None:
-        if self.pid_file is not None:
-            self.pid_file.leaving()
-
-    def _gone(self) -> None:
-        if self.pid_file is not None:
-            self.pid_file.remove()
 
 
 def shared_reactor() -> Any:

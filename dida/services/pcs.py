@@ -29,7 +29,7 @@ from dida.pcs.node import PcsNode
 from dida.pcs.processes import LineWriter
 from dida.pcs.table import Processes
 from dida.services.memory import half_of_memory, memory_size
-from dida.services.node import NodeOptions, NodeService, coerced, default_reactor, number, serve
+from dida.services.node import NodeOptions, NodeService, default_reactor, number
 from dida.services.ports import fail
 from dida.wire.messages import DRAIN
 
@@ -50,8 +50,8 @@ class Options(NodeOptions):
     synopsis = "[options]"
     longdesc = "The Process Creation Service: one per machine, starts nodes for the puppetmaster."
     optParameters = [
-        ["id", None, "pcs", "id: any word", coerced(node_id)],
-        ["url", None, Address("localhost", 10_000), "URL for other nodes: http://HOST:PORT", coerced(Address.parse)],
+        ["id", None, "pcs", "id: any word", node_id],
+        ["url", None, Address("localhost", 10_000), "URL for other nodes: http://HOST:PORT", Address.parse],
         ["logs", None, "logs", "directory for node logs"],
         ["data", None, None, "parent directory for the nodes' persistent data"],
         ["max-nodes", None, 64, "maximum number of running nodes", number(1, 10_000, "nodes")],
@@ -74,7 +74,7 @@ class Options(NodeOptions):
             None,
             None,
             "total memory limit for storage nodes, such as 512M or 2G; default: half of the memory",
-            coerced(memory_size),
+            memory_size,
         ],
         ["serves", None, "", "name of the only puppetmaster that this PCS serves"],
     ]
@@ -139,7 +139,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     )
     if options["attached"]:
         _attach(reactor)
-    return serve(PcsNode(options["id"], processes, options["serves"], options.address), options, reactor)
+    return NodeService(PcsNode(options["id"], processes, options["serves"], options.address), options, reactor)
 
 
 def _attach(reactor: Any) -> None:

@@ -13,7 +13,7 @@ from dida.chains.runs import Runs
 from dida.chains.scheduling import POLICIES, LeastActive
 from dida.errors import UserError
 from dida.scheduler.node import SchedulerNode
-from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number, serve
+from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
 from dida.services.ports import fail
 from dida.services.traces import tracing
 
@@ -106,7 +106,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         max_backlog=int(options["max-backlog"]),
         failover=bool(options["failover"]),
     )
-    return serve(node, options, reactor)
+    return NodeService(node, options, reactor)
 
 
 def _keeping(options: Options, runs: Runs, reactor: Any) -> Keeping:

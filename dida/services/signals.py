@@ -7,6 +7,9 @@ import signal
 from collections.abc import Callable
 from typing import Any
 
+from dida.services.logs import NodeLog
+from dida.services.pid_file import PidFile
+
 ENDING = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -24,17 +27,16 @@ def outlive_signals() -> None:
 class Signals:
     """The signals of a process that runs `reactor`.
 
-    `reopen` and `rotate` are called in the reactor; `last_words` right before a second TERM or INT ends the process.
+    HUP reopens the log and USR1 rotates it. The pid file is removed right before a second TERM or INT ends the process.
     """
 
-    def __init__(
-        self, reactor: Any, reopen: Callable[[], None], rotate: Callable[[], None], last_words: Callable[[], None]
-    ) -> None:
+    def __init__(self, reactor: Any, log: NodeLog | None, pid_file: PidFile | None) -> None:
         self._reactor = reactor
         self._asked = False
-        self._last_words = last_words
-        signal.signal(signal.SIGHUP, lambda number, frame: reactor.callFromThread(reopen))
-        signal.signal(signal.SIGUSR1, lambda number, frame: reactor.callFromThread(rotate))
+        self._pid_file = pid_file
+        if log is not None:
+            signal.signal(signal.SIGHUP, lambda number, frame: reactor.callFromThread(log.reopen))
+            signal.signal(signal.SIGUSR1, lambda number, frame: reactor.callFromThread(log.rotate))
         reactor.callWhenRunning(self._take_over)
 
     def _take_over(self) -> None:
@@ -49,7 +51,8 @@ class Signals:
     def _handler(self, first: Any) -> Callable[[int, object], None]:
         def end(number: int, frame: object) -> None:
             if self._asked:
-                self._last_words()
+                if self._pid_file is not None:
+                    self._pid_file.remove()
                 signal.signal(number, signal.SIG_DFL)
                 os.kill(os.getpid(), number)
             self._asked = True

@@ -22,12 +22,10 @@ from dida.services.node import (
     NodeOptions,
     NodeService,
     check_distinct,
-    coerced,
     default_reactor,
     drain_option,
     milliseconds,
     number,
-    serve,
 )
 from dida.services.ports import fail
 from dida.storage.node import StorageNode
@@ -93,7 +91,7 @@ class Options(NodeOptions):
             None,
             None,
             "memory limit, such as 512M or 2G; default: half of the memory",
-            coerced(memory_size),
+            memory_size,
         ],
         ["data", None, None, "directory for persistent data; default: memory only"],
         [
@@ -206,7 +204,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         debug=bool(options["debug"]),
         disk=disk,
     )
-    return serve(node, options, reactor)
+    return NodeService(node, options, reactor)
 
 
 def _disk(options: Options, reactor: Any, me: Member, config: Config) -> tuple[DiskLog, Ghost]:

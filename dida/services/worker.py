@@ -14,12 +14,10 @@ from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import (
     NodeOptions,
     NodeService,
-    coerced,
     default_reactor,
     drain_option,
     milliseconds,
     number,
-    serve,
 )
 from dida.services.ports import fail
 from dida.services.stock import stock_folder
@@ -60,7 +58,7 @@ class Options(NodeOptions):
             None,
             None,
             "memory limit per isolated operator, such as 512M or 2G; default: half of the memory",
-            coerced(memory_size),
+            memory_size,
         ],
         [
             "operator-sandbox",
@@ -144,4 +142,4 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         streams=Streams(),
         on_end=reactor.stop,
     )
-    return serve(node, options, reactor)
+    return NodeService(node, options, reactor)

@@ -17,7 +17,7 @@ from twisted.internet.threads import deferToThread
 from dida import __version__
 from dida.addresses import Address, StorageAddress
 from dida.services import node, own_process, ports
-from dida.services.node import NodeOptions, Options, listening
+from dida.services.node import Listening, NodeOptions, Options
 from dida.services.ports import bind
 from tests.support.desk import Desk
 from tools.harness.netcat import Netcat
@@ -221,7 +221,7 @@ async def test_the_listening_service(port: int) -> None:
 
     options = TeaOptions()
     options.parseOptions(["--id", "t1", "--url", f"127.0.0.1:{port}"])
-    service = listening(Desk(), options, reactor)
+    service = Listening(Desk(), options, reactor)
     service.startService()
     netcat = Netcat(port)
     assert await deferToThread(netcat.ask, "ping") == "ok"

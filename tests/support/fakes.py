@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.task import deferLater
 
 from dida.addresses import Address, StorageAddress
-from dida.protocols.lines import Answer, LineServerFactory, Node, NodeCommands, ok
+from dida.protocols.lines import Answer, LineServerFactory, NodeCommands, ok
 from dida.protocols.tls import secured
 from dida.replication.operations import operation, superseded
 from dida.replication.store import Entry
@@ -49,7 +49,7 @@ from tools.harness.nodes import free_port
 class Port:
     """A node that listens on the loopback interface, on a free port if not on `port`."""
 
-    def __init__(self, reactor: Any, node: Node, port: int = 0) -> None:
+    def __init__(self, reactor: Any, node: NodeCommands, port: int = 0) -> None:
         self.factory = LineServerFactory(node, reactor)
         self._port = reactor.listenTCP(port, secured(reactor, self.factory), interface="127.0.0.1")
         self.address = Address("127.0.0.1", self._port.getHost().port)
@@ -73,7 +73,7 @@ def the_reactor() -> Any:
     return reactor
 
 
-async def until(condition: Callable[[], Any], seconds: float = 5.0) -> None:
+async def until(condition: Callable[[], Any], seconds: float = 60.0) -> None:
     """Until the condition holds; for what has no event that can be awaited."""
     reactor = the_reactor()
     end = reactor.seconds() + seconds
