@@ -1,4 +1,4 @@
-"""The client of a PCS: its table of nodes, kept up to date, and the verbs that start and end nodes."""
+"""The client of a PCS: its table of nodes, kept up to date, and the replies to its verbs (`dida.pcs.messages`)."""
 
 from __future__ import annotations
 
@@ -14,17 +14,10 @@ from twisted.python.failure import Failure
 from dida.addresses import HERE, Address
 from dida.errors import TIMED_OUT, DidaError
 from dida.pcs.messages import (
-    STOP_DEADLINE,
-    CrashNode,
-    Elsewhere,
-    Know,
     NodeEntry,
     Output,
     Own,
-    Pause,
-    Resume,
     Start,
-    Stop,
     Tell,
     WatchNodes,
 )
@@ -97,14 +90,6 @@ class Pcs:
         """Start a node; return its process id."""
         return int((await self.ask(request)).words[0])
 
-    async def crash(self, id: str) -> None:
-        """Kill a node."""
-        await self.ask(CrashNode(id))
-
-    async def stop(self, id: str | None = None, seconds: float = STOP_DEADLINE, within: float | None = None) -> None:
-        """End a node, or all, in order; at once after `within` seconds. Time out after `seconds`."""
-        await self.ask(Stop(id=id, within=within, deadline=seconds))
-
     async def exit_error(self, id: str) -> str:
         """Describe how a node failed, with the last error it logged; empty if it exited cleanly."""
         table = grammar.structure((await self.ask(WatchNodes())).object, NodeTable)
@@ -114,18 +99,6 @@ class Pcs:
         errors = _LOGGED_ERROR.findall("\n".join((await self.ask(Output(id))).object["lines"]))
         reason = f": {''.join(errors[-1])}" if errors else ""
         return f"{entry.role} {id} did not stop cleanly ({entry.ended}){reason}; see {entry.log}"
-
-    async def pause(self, id: str) -> None:
-        """Stop a node's process."""
-        await self.ask(Pause(id))
-
-    async def resume(self, id: str) -> None:
-        """Continue a paused node."""
-        await self.ask(Resume(id))
-
-    async def know(self, nodes: list[Elsewhere]) -> None:
-        """Send the nodes that the owner has started at other PCSs."""
-        await self.ask(Know(owner=self.owner, nodes=nodes))
 
     async def tell(self, id: str, request: Request) -> Ok:
         """Return a node's `ok` to a request."""

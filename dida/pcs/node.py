@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
@@ -28,6 +28,7 @@ from dida.pcs.messages import (
     Tell,
     WatchNodes,
 )
+from dida.pcs.table import Processes
 from dida.protocols.lines import Answer, NodeCommands, ok
 from dida.wire import grammar
 from dida.wire.messages import (
@@ -54,66 +55,12 @@ RELAYED = vocabulary(
 """The verbs that `tell` forwards: queries, the debug switch, the gossip delay."""
 
 
-class Table(Protocol):
-    """The PCS's nodes as the verbs see them (`dida.pcs.table.Processes`). All methods raise DidaError."""
-
-    logs: str
-    """Folder of the nodes' output."""
-    operators: str | None
-    """Operators folder of the workers; None: their default."""
-    data: str | None
-    """Folder of the nodes' data folders; None: they have none."""
-
-    @property
-    def elsewhere(self) -> list[Elsewhere]:
-        """The nodes that owners have started at other PCSs."""
-
-    def start(self, request: Start) -> int:
-        """Start a node and return its process id."""
-
-    def begin(self) -> None:
-        """Take over the nodes of an earlier PCS, and watch all nodes."""
-
-    def end(self) -> Deferred[Any]:
-        """End the nodes, or leave them to the next PCS; the result fires when that is done."""
-
-    def entries(self) -> list[NodeEntry]:
-        """Return all nodes, in the order of their start."""
-
-    def watch(self, number: int | None, deadline: float) -> Deferred[int]:
-        """Return the table's number once it differs from `number`, at the latest at the deadline."""
-
-    def crash(self, id: str) -> Deferred[None]:
-        """Kill a node; the result fires when it has ended."""
-
-    def stop(self, id: str | None, within: float | None = None) -> Deferred[None]:
-        """End a node, or all, in order; at once after `within` seconds. The result fires when they have ended."""
-
-    def pause(self, id: str) -> None:
-        """Stop a node's process."""
-
-    def resume(self, id: str) -> None:
-        """Continue a paused node."""
-
-    def own(self, owner: str, deadline: float) -> Deferred[None]:
-        """Keep an owner's nodes until the result fires: at the deadline, or when it is cancelled."""
-
-    def know(self, owner: str, nodes: list[Elsewhere]) -> None:
-        """Remember what an owner has started at other PCSs."""
-
-    def output(self, id: str, lines: int) -> list[str]:
-        """Return the newest lines of a node's output."""
-
-    def ask(self, id: str, request: Request) -> Deferred[Reply]:
-        """Send a request to a node; return its reply."""
-
-
 class PcsNode(NodeCommands):
     """A PCS: its table of nodes, and the verbs that change it."""
 
     vocabulary: Mapping[str, type[Request]] = PCS
 
-    def __init__(self, id: str, table: Table, serves: str = "", url: Address | None = None) -> None:
+    def __init__(self, id: str, table: Processes, serves: str = "", url: Address | None = None) -> None:
         """`url` is its address."""
         self.id = id
         self.url = url

@@ -57,7 +57,7 @@ class Timing:
 
 
 class Processes:
-    """The nodes of this PCS (`dida.pcs.node.Table`). It listens to each of them (`NodeListener`)."""
+    """The nodes of this PCS. It listens to each of them (`NodeListener`). The methods for verbs raise DidaError."""
 
     def __init__(
         self,
@@ -113,6 +113,7 @@ class Processes:
         self._owners = Owners(reactor, self._owner_gone, timing.orphaned)
 
     def begin(self) -> None:
+        """Take over the nodes of an earlier PCS, and watch all nodes."""
         self.running = True
         if self.folder is not None:
             try:
@@ -125,6 +126,7 @@ class Processes:
         self._reading.start(READ_INTERVAL, now=False)
 
     def end(self) -> Deferred[Any]:
+        """End the nodes, or leave them to the next PCS; the result fires when that is done."""
         self.running = False
         watchers, self._watchers = self._watchers, []
         for watcher in watchers:
@@ -150,6 +152,7 @@ class Processes:
     # --- the verbs ------------------------------------------------------------------------------
 
     def start(self, request: Start) -> int:
+        """Start a node and return its process id."""
         mine = tls.mine()
         if mine is not None and not (mine.folder / f"{request.id}.pem").exists():
             raise BadRequest(
@@ -231,9 +234,11 @@ class Processes:
         return max(1, self.max_memory // len(ids))
 
     def entries(self) -> list[NodeEntry]:
+        """Return all nodes, in the order of their start."""
         return [node.entry for node in self._nodes.values()]
 
     def watch(self, number: int | None, deadline: float) -> Deferred[int]:
+        """Return the table's number once it differs from `number`, at the latest at the deadline."""
         if number != self._number or not self.running:
             return succeed(self._number)
         if len(self._watchers) >= MAX_WATCHERS:
@@ -253,9 +258,11 @@ class Processes:
         return watcher.addBoth(done)
 
     def crash(self, id: str) -> Deferred[None]:
+        """Kill a node; the result fires when it has ended."""
         return succeed(None) if self._node(id).give_up() else self._living(id).kill()
 
     def stop(self, id: str | None, within: float | None = None) -> Deferred[None]:
+        """End a node, or all, in order; at once after `within` seconds. The result fires when they have ended."""
         if id is not None:
             return succeed(None) if self._node(id).give_up() else self._living(id).end(within)
         for node in self._nodes.values():
@@ -268,15 +275,19 @@ class Processes:
         return node.end(self.timing.hurried if node.entry.owner and node.entry.role == "worker" else None)
 
     def pause(self, id: str) -> None:
+        """Stop a node's process."""
         self._living(id).pause(True)
 
     def resume(self, id: str) -> None:
+        """Continue a paused node."""
         self._living(id).pause(False)
 
     def output(self, id: str, lines: int) -> list[str]:
+        """Return the newest lines of a node's output."""
         return list(self._node(id).output.lines)[-lines:]
 
     def ask(self, id: str, request: Request) -> Deferred[Reply]:
+        """Send a request to a node; return its reply."""
         other = next((node for node in self.elsewhere if node.id == id), None)
         if other is None or id in self._nodes:
             return self._living(id).link.ask(request, request.deadline)

@@ -21,11 +21,12 @@ from dida.client.scheduler_client import SchedulerClient
 from dida.console.commands import HttpCommand, NodeCommand, SchedulerCommand, StorageCommand, WorkerCommand
 from dida.errors import DidaError, UserError, plain
 from dida.pcs.client import Pcs
-from dida.pcs.messages import ROLES, STOP_DEADLINE, Elsewhere, Start
+from dida.pcs.messages import ROLES, STOP_DEADLINE, CrashNode, Elsewhere, Pause, Resume, Start, Stop
 from dida.puppetmaster.attaching import RunningSystem
+from dida.puppetmaster.local_pcs import LocalPcs
 from dida.puppetmaster.node_calls import CLOSE_TIME, NodeCalls
 from dida.puppetmaster.nodes import ENDED, FAILED, PLANNED, READY, STARTING, Node, Nodes
-from dida.puppetmaster.pcs_directory import LocalPcsStarter, PcsDirectory
+from dida.puppetmaster.pcs_directory import PcsDirectory
 from dida.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay
 from dida.wire.messages import Ok, Request, Slow
 from dida.wire.whole import whole
@@ -68,7 +69,7 @@ class Cluster:
         *,
         name: str = "",
         owner: str = "",
-        local_pcs: LocalPcsStarter | None = None,
+        local_pcs: LocalPcs | None = None,
         debug_url: Callable[[str, Callable[[], Ok]], str] | None = None,
         who_listens: Callable[[Address], Coroutine[Any, Any, str]] | None = None,
         fresh: bool = False,
@@ -226,7 +227,7 @@ class Cluster:
 
     def _kill(self, pcs: Pcs, id: str) -> None:
         """Kill a node that nobody waits for any more."""
-        killed = Deferred.fromCoroutine(pcs.crash(id))
+        killed = Deferred.fromCoroutine(pcs.ask(CrashNode(id)))
         killed.addErrback(lambda failure: failure.trap(DidaError) and None)
 
     async def _introduce(self, node: Node, began: float) -> None:
@@ -303,13 +304,13 @@ class Cluster:
         if node.pcs is None and node.taken_up:
             await self.calls.crash_itself(node)
         else:
-            await self._pcs_that_started(node).crash(id)
+            await self._pcs_that_started(node).ask(CrashNode(id))
         self._lose(node, CRASHED, expected=True)
 
     async def stop(self, id: str) -> None:
         """End a node in order."""
         node = self.nodes.running(id)
-        await self._pcs_that_started(node).stop(id, self.deadline)
+        await self._pcs_that_started(node).ask(Stop(id=id, deadline=self.deadline))
         self._lose(node, STOPPED, expected=True)
         if error := await self.stop_error(node):
             raise UserError(error)
@@ -326,8 +327,7 @@ class Cluster:
     async def pause(self, id: str, paused: bool) -> None:
         """Stop a node's process, or continue it."""
         node = self.nodes.running(id)
-        pcs = self._pcs_that_started(node)
-        await (pcs.pause(id) if paused else pcs.resume(id))
+        await self._pcs_that_started(node).ask(Pause(id) if paused else Resume(id))
         node.paused = paused
 
     async def slow(self, id: str, milliseconds: int) -> None:
@@ -389,14 +389,12 @@ class Cluster:
         return [node for node in living if node in left]
 
     async def _stop_all(self, nodes: list[Node], seconds: float) -> list[Node]:
-        stopped = await DeferredList(
-            [
-                Deferred.fromCoroutine(node.pcs.stop(node.id, seconds, HURRIED if node.role == "worker" else None))
-                for node in nodes
-                if node.pcs
-            ],
-            consumeErrors=True,
-        )
+        asked = [
+            node.pcs.ask(Stop(id=node.id, within=HURRIED if node.role == "worker" else None, deadline=seconds))
+            for node in nodes
+            if node.pcs
+        ]
+        stopped = await DeferredList(map(Deferred.fromCoroutine, asked), consumeErrors=True)
         return [node for node, (success, _) in zip(nodes, stopped, strict=True) if not success]
 
     def started_here(self) -> list[Node]:

@@ -72,7 +72,10 @@ class LocalPcs:
         return 0 if self._process is None else int(cast(Any, self._process.transport).pid)
 
     async def start(self, wanted: Address, taken: str) -> Address:
-        """Start it at `wanted`, or at a free port if that is taken (`taken` says by what, if known)."""
+        """Start it at `wanted`, or at a free port if that is taken (`taken` says by what, if known).
+
+        Return its address; UserError says why it cannot start.
+        """
         if not taken:
             try:
                 return await self._start_at(wanted, "")

@@ -7,7 +7,7 @@ Where a PCS process comes from when there is none on this machine is not decided
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -16,23 +16,13 @@ from twisted.python.failure import Failure
 from dida.addresses import HERE, Address
 from dida.errors import DidaError, UserError
 from dida.pcs.client import Pcs, PcsListener
-from dida.pcs.messages import Elsewhere
+from dida.pcs.messages import Elsewhere, Know
+from dida.puppetmaster.local_pcs import LocalPcs
 from dida.puppetmaster.refusals import no_pcs
 from dida.wire.messages import Status
 
 PING_TIMEOUT = 3.0
 """Time-out for a PCS to answer, in seconds."""
-
-
-class LocalPcsStarter(Protocol):
-    """Starts a PCS on this machine."""
-
-    async def start(self, wanted: Address, taken: str) -> Address:
-        """Start a PCS at `wanted`, or elsewhere if that address is taken (`taken` says by what, if known); return
-        its address. UserError says why it cannot start."""
-
-    def found(self, address: Address, status: Mapping[str, Any]) -> None:
-        """Another PCS is used, which was there before; `status` is its status."""
 
 
 class PcsDirectory:
@@ -50,7 +40,7 @@ class PcsDirectory:
         *,
         name: str,
         owner: str,
-        local_pcs: LocalPcsStarter | None = None,
+        local_pcs: LocalPcs | None = None,
         private: bool = False,
     ) -> None:
         self.reactor = reactor
@@ -156,7 +146,7 @@ class PcsDirectory:
         self._telling = None
         for pcs in self._pcs.values():
             elsewhere = [node for node in self._nodes if node.pcs != str(pcs.address)]
-            told = Deferred.fromCoroutine(pcs.know(elsewhere))
+            told = Deferred.fromCoroutine(pcs.ask(Know(owner=pcs.owner, nodes=elsewhere)))
             told.addErrback(lambda failure: failure.trap(DidaError) and None)  # it hears of them again when it is back
 
     def end_watch(self) -> None:

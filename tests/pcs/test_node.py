@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 from dida.addresses import Address
 from dida.errors import DidaError
 from dida.pcs.client import Pcs
-from dida.pcs.messages import Elsewhere, NodeEntry, Start
+from dida.pcs.messages import CrashNode, Elsewhere, NodeEntry, Start, Stop
 from dida.pcs.node import PcsNode
 from dida.protocols.lines import LineServerFactory
 from dida.wire.messages import Status
@@ -203,7 +203,7 @@ async def test_client_side() -> None:
     assert pcs.table["w1"] == NodeEntry("w1", "worker", "http://localhost:4001", pid, "ready", log="logs/w1.log")
     assert (await pcs.tell("w1", Status())).object["alive"] == ["s1", "s2"]
     with pytest.raises(DidaError) as caught:
-        await pcs.crash("nobody")
+        await pcs.ask(CrashNode("nobody"))
     assert str(caught.value) == "no-such-node: nobody was never started here"
     await port.close()
     await until(lambda: troubles)
@@ -222,6 +222,6 @@ async def test_no_pcs() -> None:
     """Where no PCS listens, the client side says so at once."""
     pcs: Any = Pcs(the_reactor(), refused())
     with pytest.raises(DidaError) as caught:
-        await pcs.stop()
+        await pcs.ask(Stop())
     assert "no connection to" in str(caught.value)
     await pcs.close()
