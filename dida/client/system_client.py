@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from twisted.internet import defer
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.internet.endpoints import connectProtocol
-from twisted.internet.protocol import Protocol
 from twisted.internet.task import deferLater
 
 from dida.addresses import Address
@@ -26,24 +25,10 @@ from dida.client.driver import Driver
 from dida.errors import TIMED_OUT, DidaError, Unreachable
 from dida.protocols import tls
 from dida.protocols.clock import steady
-from dida.protocols.links import CONNECT_TIMEOUT, ReconnectingClient
+from dida.protocols.links import CONNECT_TIMEOUT, OneRequest, ReconnectingClient
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Reply
 
 T = TypeVar("T")
-
-
-class _Response(Protocol):
-    """Collects what arrives until the connection closes."""
-
-    def __init__(self) -> None:
-        self.whole: Deferred[bytes] = Deferred()
-        self._parts: list[bytes] = []
-
-    def dataReceived(self, data: bytes) -> None:
-        self._parts.append(data)
-
-    def connectionLost(self, reason: object = None) -> None:
-        self.whole.callback(b"".join(self._parts))
 
 
 class Connections(Driver):
@@ -65,17 +50,16 @@ class Connections(Driver):
         if link := self._links.pop(address, None):  # it would reconnect for ever
             link.stop()
         there = tls.endpoint(self._reactor, address.host, address.port, auth=False, timeout=CONNECT_TIMEOUT)
-        response = _Response()
+        request = OneRequest(data)
         try:
-            await connectProtocol(there, response).addTimeout(CONNECT_TIMEOUT, self._reactor)
+            await connectProtocol(there, request).addTimeout(CONNECT_TIMEOUT, self._reactor)
         except CancelledError:
             raise
         except Exception as problem:  # noqa: BLE001 - the errors of DNS, TCP and TLS have no common base
             raise Unreachable(f"no connection to {address}: {problem}") from None
-        transport: Any = response.transport
-        transport.write(data)
+        transport: Any = request.transport
         try:
-            return await response.whole.addTimeout(timeout, self._reactor)
+            return await request.response.addTimeout(timeout, self._reactor)
         except defer.TimeoutError:
             raise DidaError(TIMED_OUT, f"no reply from {address} within {timeout:g} s") from None
         finally:

@@ -11,35 +11,15 @@ import msgspec
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.endpoints import connectProtocol
 from twisted.internet.error import ConnectError, DNSLookupError
-from twisted.internet.protocol import Protocol, connectionDone
-from twisted.python.failure import Failure
 
 from dida.addresses import Address
 from dida.errors import UNKNOWN_VERB, DidaError, Unavailable
-from dida.protocols.links import ReconnectingClient
+from dida.protocols.links import OneRequest, ReconnectingClient
 from dida.protocols.tls import endpoint
 from dida.wire.messages import Ok, Reply, Request, Status, verb_of
 
 MOST = 2**16
 """The longest response, in bytes."""
-
-
-class _Health(Protocol):
-    """One request for the gateway's status."""
-
-    def __init__(self) -> None:
-        self.response: Deferred[bytes] = Deferred()
-        self._received = b""
-
-    def connectionMade(self) -> None:
-        assert self.transport is not None
-        self.transport.write(b"GET /healthz HTTP/1.0\r\n\r\n")
-
-    def dataReceived(self, data: bytes) -> None:
-        self._received += data[: MOST - len(self._received)]
-
-    def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.response.callback(self._received)
 
 
 class GatewayLink:
@@ -60,7 +40,7 @@ class GatewayLink:
         if not isinstance(request, Status):
             raise DidaError(UNKNOWN_VERB, verb_of(type(request)), "a gateway speaks HTTP")
         there = endpoint(self._reactor, self._address.host, self._address.port)
-        health = _Health()
+        health = OneRequest(b"GET /healthz HTTP/1.0\r\n\r\n", MOST)
         try:
             await connectProtocol(there, health)
             _, _, body = (await health.response).partition(b"\r\n\r\n")

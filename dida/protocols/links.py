@@ -13,6 +13,7 @@ The module is a little long because both classes decide together when a request 
 from __future__ import annotations
 
 import heapq
+import sys
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -315,6 +316,25 @@ def _fire(answer: Deferred[Reply], came: Reply | DidaError) -> None:
         answer.errback(came)
     else:
         answer.callback(came)
+
+
+class OneRequest(Protocol):
+    """For gateways, which speak HTTP: sends `request`, and collects up to `most` bytes until the connection closes."""
+
+    def __init__(self, request: bytes, most: int = sys.maxsize) -> None:
+        self.response: Deferred[bytes] = Deferred()
+        self._request = request
+        self._most = most
+        self._received = bytearray()
+
+    def connectionMade(self) -> None:
+        cast(Any, self.transport).write(self._request)
+
+    def dataReceived(self, data: bytes) -> None:
+        self._received += data[: self._most - len(self._received)]
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        self.response.callback(bytes(self._received))
 
 
 class _LineClientFactory(Factory):
