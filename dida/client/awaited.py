@@ -7,24 +7,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from copy import copy
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Protocol, TypeVar, overload
 
 from dida.client import calls
-from dida.client.calls import P, R, RunOptions
+from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Call, Conversation, Operator
-from dida.client.deployments import CodeDeployment
+from dida.client.driver import Awaited
 from dida.client.outcomes import Outcome, Started
-from dida.client.queues import QueuesAndSchedules
-from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
 from dida.client.streams import Map, Watch
 from dida.errors import DidaError
 from dida.functions.state import AsyncState
 from dida.functions.storage import AsyncListableStorage
 from dida.records import Change
-from dida.wire.messages import Ok, Request
-from dida.wire.runs import ListRuns
+from dida.wire.messages import Request
 
 if TYPE_CHECKING:
     from dida.flows.api import Flow
@@ -71,54 +67,16 @@ class Storage(AsyncListableStorage):
                 yield change
 
 
-class Run(Generic[R]):
+class Run(BaseRun[R], Awaited):
     """A run."""
-
-    def __init__(self, talk: Conversation, drive: Drive, started: Started) -> None:
-        self._talk = talk
-        self._drive = drive
-        self._started = started
-
-    @property
-    def id(self) -> str:
-        """The run's id, which `Client.find` accepts."""
-        return self._started.id
-
-    def outcome(self, timeout: float | None = 60.0) -> Awaitable[Outcome]:
-        """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit)."""
-        return self._drive(self._talk.result(self._started, timeout))
-
-    def result(self, timeout: float | None = 60.0) -> Awaitable[Outcome]:
-        """Wait for the run to succeed. Raises `RunFailed`, or `TimedOut` after `timeout` seconds (None: no limit)."""
-        return self._drive(self._talk.success(self._started, timeout))
-
-    def value(self, timeout: float | None = None) -> Awaitable[R]:
-        """Wait for the end and return the typed result. Raises `RunFailed`, or `TimedOut` after `timeout` seconds."""
-        value: Awaitable[R] = self._drive(calls.value(self._talk, self._started, timeout))
-        return value
-
-    def status(self) -> Awaitable[RunStatus]:
-        """Return the run's status without waiting for its end."""
-        return self._drive(calls.status(self._talk, self._started))
-
-    def cancel(self) -> Awaitable[bool]:
-        """Cancel the run; return False if it had ended before."""
-        return self._drive(self._talk.cancel(self.id))
-
-    def signal(self, name: str, value: Any = None, *, key: str | None = None) -> Awaitable[None]:
-        """Send a value to a flow; `key` is an idempotency key. Raises `BadRequest` if the flow cannot take it."""
-        return self._drive(calls.signal(self._talk, self.id, name, value, key))
-
-    def children(self, start: int = 0, limit: int = 100, phase: Phase | None = None) -> Awaitable[ChildPage]:
-        """Return a page of a flow's calls, waits and compensations."""
-        return self._drive(calls.children(self._talk, self.id, start, limit, phase))
 
     def retry(self, fresh: bool = False) -> Awaitable[Run[R]]:
         """Continue a failed, cancelled or parked run, and return it. `fresh` ignores what was recorded."""
-        return self._drive(calls.retry(self._talk, self._started, fresh, self))
+        retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, self))
+        return retried
 
 
-class Client(QueuesAndSchedules, CodeDeployment):
+class Client(BaseClient, Awaited):
     """A client of a system. `close` it at the end, or use it in an `async with` statement."""
 
     def __init__(self, talk: Conversation, drive: Drive, close: Callable[[], Awaitable[None]]) -> None:
@@ -174,12 +132,6 @@ class Client(QueuesAndSchedules, CodeDeployment):
         """Start a run of a function, or of the operator of that name, without waiting for it."""
         return self._drive(self._run(calls.submit(self._talk, fn, args, kwargs)))
 
-    def options(self, **options: Unpack[RunOptions]) -> Client:
-        """Return a client whose runs have these options. It shares this one's connections."""
-        other = copy(self)
-        other._talk = calls.with_options(self._talk, options)
-        return other
-
     def run(
         self,
         input: str,
@@ -226,26 +178,6 @@ class Client(QueuesAndSchedules, CodeDeployment):
     def find(self, run: str) -> Run:
         """Return a run that was started before, perhaps by another client."""
         return Run(self._talk, self._drive, Started(run))
-
-    def runs(self, request: ListRuns | None = None) -> Awaitable[RunPage]:
-        """Return a page of runs, newest first: `runs`, and `next` if there are more. `request` selects some."""
-        return self._drive(self._talk.runs(request or ListRuns()))
-
-    def status(self) -> Awaitable[list[NodeInfo]]:
-        """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
-        return self._drive(self._talk.status())
-
-    def workers(self) -> Awaitable[list[WorkerInfo]]:
-        """Return the workers as the scheduler sees them."""
-        return self._drive(self._talk.workers())
-
-    def operators(self) -> Awaitable[list[OperatorInfo]]:
-        """Return the operators that the workers have: `operator`, `file` and `workers` of each, by name."""
-        return self._drive(self._talk.operators())
-
-    def ask(self, url: str, request: Request) -> Awaitable[Ok]:
-        """Send one node any request of the line protocol, and return its `ok`; raise its error."""
-        return self._drive(self._talk.ask(url, request))
 
     async def __aenter__(self) -> Client:
         return self

@@ -1,18 +1,22 @@
-"""Typed calls of functions, and the options of runs, for the blocking and the awaitable client."""
+"""What the blocking and the awaitable client share: typed calls of functions, the options of runs, and most methods."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypedDict, Unpack
 
 from dida.client.conversation import DURABLE_OPTIONS, LOOK, Call, Conversation
-from dida.client.outcomes import Started
-from dida.client.results import ChildPage, Phase, RunStatus
+from dida.client.deployments import CodeDeployment
+from dida.client.driver import driven
+from dida.client.outcomes import Outcome, Started
+from dida.client.queues import QueuesAndSchedules
+from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
 from dida.functions.encoding import codec, encode
 from dida.wire.durable import Retry, Signal, Tree
-from dida.wire.runs import Run
+from dida.wire.messages import Ok, Request
+from dida.wire.runs import ListRuns, Run
 from dida.wire.settings import Duration, build
 
 if TYPE_CHECKING:
@@ -91,11 +95,6 @@ def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:
     return (run.result or codec(Any)).decode(outcome.output, f"result of run {run.id}")
 
 
-def status(talk: Conversation, run: Started) -> Call[RunStatus]:
-    """Return a run's status without waiting."""
-    return RunStatus(run.outcome.shown if run.outcome else (yield from talk.progress(run.id, 0.0)))
-
-
 def retry(talk: Conversation, run: Started, fresh: bool, handle: R) -> Call[R]:
     """Queue a failed run again, forget its outcome, and return `handle`."""
     reply = yield from talk.ask_leader(build(Retry, run=run.id, fresh=fresh))
@@ -112,3 +111,88 @@ def children(talk: Conversation, run: str, start: int, limit: int, phase: Phase 
     """Return a page of a flow's children."""
     reply = yield from talk.ask_leader(build(Tree, run=run, limit=limit, phase=phase, **{"from": start}))
     return ChildPage((name, value) for name, value in reply.object.items() if name != "leader")
+
+
+class BaseRun(Generic[R]):
+    """What the runs of all clients have in common."""
+
+    def __init__(self, talk: Conversation, drive: Callable[[Call[Any]], Any], started: Started) -> None:
+        self._talk = talk
+        self._drive = drive
+        self._started = started
+
+    @property
+    def id(self) -> str:
+        """The run's id, as accepted by `Client.find` and `dida show`."""
+        return self._started.id
+
+    @driven
+    def outcome(self, timeout: float | None = 60.0) -> Call[Outcome]:
+        """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit)."""
+        return self._talk.result(self._started, timeout)
+
+    @driven
+    def result(self, timeout: float | None = 60.0) -> Call[Outcome]:
+        """Wait for the run to succeed. Raises `RunFailed`, or `TimedOut` after `timeout` seconds (None: no limit)."""
+        return self._talk.success(self._started, timeout)
+
+    @driven
+    def value(self, timeout: float | None = None) -> Call[R]:
+        """Wait for the end and return the typed result. Raises `RunFailed`, or `TimedOut` after `timeout` seconds."""
+        return value(self._talk, self._started, timeout)
+
+    @driven
+    def status(self) -> Call[RunStatus]:
+        """Return the run's status without waiting for its end."""
+        outcome = self._started.outcome
+        return RunStatus(outcome.shown if outcome else (yield from self._talk.progress(self.id, 0.0)))
+
+    @driven
+    def cancel(self) -> Call[bool]:
+        """Cancel the run; return False if it had already ended."""
+        return self._talk.cancel(self.id)
+
+    @driven
+    def signal(self, name: str, value: Any = None, *, key: str | None = None) -> Call[None]:
+        """Send a value to a flow; `key` is an idempotency key. Raises `BadRequest` if the flow cannot take it."""
+        return signal(self._talk, self.id, name, value, key)
+
+    @driven
+    def children(self, start: int = 0, limit: int = 100, phase: Phase | None = None) -> Call[ChildPage]:
+        """Return a page of a flow's calls, waits and compensations."""
+        return children(self._talk, self.id, start, limit, phase)
+
+
+class BaseClient(QueuesAndSchedules, CodeDeployment):
+    """What all clients have in common."""
+
+    def options(self, **options: Unpack[RunOptions]) -> Self:
+        """Return a client whose runs have these options. It shares this one's connections."""
+        other = copy(self)
+        other._talk = with_options(self._talk, options)
+        return other
+
+    @driven
+    def runs(self, request: ListRuns | None = None) -> Call[RunPage]:
+        """Return a page of runs, newest first: `runs`, and `next` if there are more. `request` selects some."""
+        return self._talk.runs(request or ListRuns())
+
+    @driven
+    def status(self) -> Call[list[NodeInfo]]:
+        """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
+        return self._talk.status()
+
+    @driven
+    def workers(self) -> Call[list[WorkerInfo]]:
+        """Return the workers as the scheduler sees them."""
+        return self._talk.workers()
+
+    @driven
+    def operators(self) -> Call[list[OperatorInfo]]:
+        """Return the operators that the workers have: `operator`, `file` and `workers` of each, by name."""
+        return self._talk.operators()
+
+    @driven
+    def ask(self, url: str, request: Request) -> Call[Ok]:
+        """Send a protocol request to one node and return its `ok` reply. Raises `DidaError` for an error reply."""
+        return self._talk.ask(url, request)

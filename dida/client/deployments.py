@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from dida.client.conversation import Call, Conversation
-from dida.client.queues import driven
+from dida.client.driver import driven
 from dida.client.results import DeploymentInfo
 from dida.errors import BadRequest
 from dida.wire.deployments import DEPLOY_TIMEOUT, Deploy, ListDeployments, Upload

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Collection
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Collection
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
 from dida.addresses import Address, ProxiedAddress
 from dida.client.conversation import Ask, Call
@@ -15,6 +16,33 @@ from dida.errors import DidaError, SpeaksHttp
 from dida.wire.messages import Reply
 
 T = TypeVar("T")
+P = ParamSpec("P")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Blocking:
+    """Marks the classes whose `driven` methods block."""
+
+
+class Awaited:
+    """Marks those whose `driven` methods are awaited."""
+
+
+class _Method(Protocol[P, T_co]):
+    @overload
+    def __get__(self, instance: Blocking, owner: object, /) -> Callable[P, T_co]: ...
+    @overload
+    def __get__(self, instance: Awaited, owner: object, /) -> Callable[P, Awaitable[T_co]]: ...
+
+
+def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
+    """Make a call a method of every client, or of its runs."""
+
+    @wraps(call)
+    def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        return self._drive(call(self, *args, **kwargs))
+
+    return cast("_Method[P, T_co]", method)
 
 
 class Driver(ABC):

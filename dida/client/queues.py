@@ -2,39 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from functools import wraps
-from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, cast, overload
+from collections.abc import Sequence
+from typing import Any, Literal
 
 from dida.client.conversation import Call, Conversation, Operator
+from dida.client.driver import driven
 from dida.client.results import QueueInfo, ScheduleInfo
 from dida.functions.encoding import encode
 from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
 from dida.wire.messages import Ok, Request
 from dida.wire.settings import Duration, build
-
-P = ParamSpec("P")
-T_co = TypeVar("T_co", covariant=True)
-
-
-class _Method(Protocol[P, T_co]):
-    """For type checkers: a method that blocks or is awaited, as its client takes `with` or `async with`."""
-
-    @overload
-    def __get__(self, client: AbstractContextManager[Any], owner: object, /) -> Callable[P, T_co]: ...
-    @overload
-    def __get__(self, client: AbstractAsyncContextManager[Any], owner: object, /) -> Callable[P, Awaitable[T_co]]: ...
-
-
-def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
-    """Make a call a method of every client."""
-
-    @wraps(call)
-    def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        return self._drive(call(self, *args, **kwargs))
-
-    return cast("_Method[P, T_co]", method)
 
 
 class QueuesAndSchedules:

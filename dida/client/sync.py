@@ -18,18 +18,14 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from contextvars import copy_context
-from copy import copy
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
 
 from dida.addresses import Address
 from dida.client import calls, driver
-from dida.client.calls import P, R, RunOptions
+from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
-from dida.client.deployments import CodeDeployment
 from dida.client.outcomes import Outcome, Started
-from dida.client.queues import QueuesAndSchedules
-from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
 from dida.client.sockets import Connection, Connections
 from dida.client.streams import Map, Mapped, Watch
 from dida.errors import DidaError
@@ -38,8 +34,7 @@ from dida.functions.storage import ListableStorage
 from dida.protocols.clock import monotonic, sleep
 from dida.records import Change
 from dida.security.client import Access
-from dida.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request
-from dida.wire.runs import ListRuns
+from dida.wire.messages import DEFAULT_DEADLINE, Reply, Request
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -99,54 +94,16 @@ class Storage(ListableStorage):
             yield from self._drive(watch.poll())
 
 
-class Run(Generic[R]):
+class Run(BaseRun[R], driver.Blocking):
     """A run."""
-
-    def __init__(self, talk: Conversation, drive: Driver, started: Started) -> None:
-        self._talk = talk
-        self._drive = drive
-        self._started = started
-
-    @property
-    def id(self) -> str:
-        """The run's id, as accepted by `Client.find` and `dida show`."""
-        return self._started.id
-
-    def outcome(self, timeout: float | None = 60.0) -> Outcome:
-        """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit)."""
-        return self._drive(self._talk.result(self._started, timeout))
-
-    def result(self, timeout: float | None = 60.0) -> Outcome:
-        """Wait for the run to succeed. Raises `RunFailed`, or `TimedOut` after `timeout` seconds (None: no limit)."""
-        return self._drive(self._talk.success(self._started, timeout))
-
-    def value(self, timeout: float | None = None) -> R:
-        """Wait for the end and return the typed result. Raises `RunFailed`, or `TimedOut` after `timeout` seconds."""
-        value: R = self._drive(calls.value(self._talk, self._started, timeout))
-        return value
-
-    def status(self) -> RunStatus:
-        """Return the run's status without waiting for its end."""
-        return self._drive(calls.status(self._talk, self._started))
-
-    def cancel(self) -> bool:
-        """Cancel the run; return False if it had already ended."""
-        return self._drive(self._talk.cancel(self.id))
-
-    def signal(self, name: str, value: Any = None, *, key: str | None = None) -> None:
-        """Send a value to a flow; `key` is an idempotency key. Raises `BadRequest` if the flow cannot take it."""
-        return self._drive(calls.signal(self._talk, self.id, name, value, key))
-
-    def children(self, start: int = 0, limit: int = 100, phase: Phase | None = None) -> ChildPage:
-        """Return a page of a flow's calls, waits and compensations."""
-        return self._drive(calls.children(self._talk, self.id, start, limit, phase))
 
     def retry(self, fresh: bool = False) -> Run[R]:
         """Continue a failed, cancelled or parked run, and return it. `fresh` ignores what was recorded."""
-        return self._drive(calls.retry(self._talk, self._started, fresh, self))
+        self._drive(calls.retry(self._talk, self._started, fresh, self))
+        return self
 
 
-class Client(QueuesAndSchedules, CodeDeployment):
+class Client(BaseClient, driver.Blocking):
     """A client of a system. `close` it at the end, or use it in a `with` statement."""
 
     def __init__(self, talk: Conversation, access: Access | None = None, drive: Driver | None = None) -> None:
@@ -195,12 +152,6 @@ class Client(QueuesAndSchedules, CodeDeployment):
     def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Start a run of a function, or of the operator of that name, without waiting for it."""
         return Run(self._talk, self._drive, self._drive(calls.submit(self._talk, fn, args, kwargs)))
-
-    def options(self, **options: Unpack[RunOptions]) -> Client:
-        """Return a client whose runs have these options. It shares this one's connections."""
-        other = copy(self)
-        other._talk = calls.with_options(self._talk, options)
-        return other
 
     def run(
         self,
@@ -273,26 +224,6 @@ class Client(QueuesAndSchedules, CodeDeployment):
     def find(self, run: str) -> Run:
         """Return a run that was started before, perhaps by another client."""
         return Run(self._talk, self._drive, Started(run))
-
-    def runs(self, request: ListRuns | None = None) -> RunPage:
-        """Return a page of runs, newest first: `runs`, and `next` if there are more. `request` selects some."""
-        return self._drive(self._talk.runs(request or ListRuns()))
-
-    def status(self) -> list[NodeInfo]:
-        """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
-        return self._drive(self._talk.status())
-
-    def workers(self) -> list[WorkerInfo]:
-        """Return the workers as the scheduler sees them."""
-        return self._drive(self._talk.workers())
-
-    def operators(self) -> list[OperatorInfo]:
-        """Return the operators that the workers have: `operator`, `file` and `workers` of each, by name."""
-        return self._drive(self._talk.operators())
-
-    def ask(self, url: str, request: Request) -> Ok:
-        """Send a protocol request to one node and return its `ok` reply. Raises `DidaError` for an error reply."""
-        return self._drive(self._talk.ask(url, request))
 
     def close(self) -> None:
         """Close the connections."""

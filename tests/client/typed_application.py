@@ -33,6 +33,7 @@ def blocking() -> None:
         assert_type(d, dida.Client)
         run = assert_type(d.run("k", ["Count"]), dida.Run)
         try:
+            assert_type(run.cancel(), bool)
             assert_type(run.result().steps[0].ms, float)
         except dida.RunFailed as failure:
             assert_type(failure.outcome, dida.Outcome)
@@ -47,6 +48,10 @@ def blocking() -> None:
 async def awaited() -> None:
     async with await dida.aio.connect("localhost:2000") as d:
         assert_type(await d.storage.records(prefix="k"), dida.Page)
+        run = await d.run("k", ["Peek"])
+        assert_type(await run.result(), dida.Outcome)
+        assert_type(await (await d.submit(double, 1)).value(), int)
+        assert_type((await d.options(key="k").workers())[0].reachable, bool)
         async for outcome in d.map(["k"], ["Peek"]):
             assert_type(outcome.output, str)
 
