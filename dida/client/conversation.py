@@ -64,6 +64,7 @@ from dida.wire.messages import (
     System,
     View,
     Watch,
+    WatchKey,
     expect_ok,
 )
 from dida.wire.runs import (
@@ -560,9 +561,10 @@ class Conversation:
         if self.nodes.replicas.unknown:
             yield from self.find()
         yield from self._find_shards()
+        request = ListRecords(limit, start, prefix, after=self.seen.after)
         pages = []
         for group in self.nodes.replicas.apart():
-            operation = ListOperation(group, self.seen, start, self._now() + self.deadline, limit, prefix, True)
+            operation = ListOperation(group, self.seen, self._now() + self.deadline, request)
             pages.append((yield from self._carry_out(operation)))
         return joined(pages, limit)
 
@@ -585,7 +587,7 @@ class Conversation:
         """
         (key,) = plain(key)
         changes, seen, gap = yield from self._storage(
-            lambda ends: WatchOperation(self.nodes.replicas, self.seen, key, ends, after)
+            lambda ends: WatchOperation(self.nodes.replicas, self.seen, ends, WatchKey(key, after=after))
         )
         if gap and changes and key.endswith("*"):  # the reply has only the first page of the current records
             last = changes[-1].key

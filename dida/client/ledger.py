@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from dida.client.operations import ClientOperation
 from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext
@@ -14,12 +12,9 @@ class LedgerOperation(ClientOperation[Ok | No]):
     """A request that is safe to repeat, whose result is the reply as it is. It asks the coordinator first."""
 
     def __init__(self, replicas: ReplicaDirectory, ends: float, request: Request) -> None:
-        super().__init__(replicas, CausalContext(), "", ends)
-        self.request = request
+        super().__init__(replicas, CausalContext(), ends, request)
+        self.key = ""  # the other members are asked in one order, whatever the request
         self._plan = sorted(replicas.living, key=lambda member: member.replica)[:1]
-
-    def _request(self, deadline: float) -> Request:
-        return replace(self.request, deadline=deadline)
 
     def _result(self, reply: Ok | No) -> Ok | No:
         return reply

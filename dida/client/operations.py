@@ -30,7 +30,6 @@ from dida.versions import Version
 from dida.wire.grammar import MAX_LINE, epoch_in, structure
 from dida.wire.messages import (
     Commit,
-    Concern,
     Create,
     Delete,
     Epoch,
@@ -45,6 +44,7 @@ from dida.wire.messages import (
     Replace,
     Reply,
     Request,
+    Update,
     UpdateIf,
     Versions,
     WatchKey,
@@ -83,18 +83,19 @@ class Done(Struct, Generic[_T], frozen=True):
 
 
 class ClientOperation(ABC, Generic[_T]):
-    """One operation on one key. Subclasses define what is sent and what the replies mean."""
+    """One request, through all its attempts. Subclasses define what an attempt adds to it, and what replies mean."""
 
     changes = True
     """False if it may be repeated: then its outcome is never uncertain."""
     coordinated = False
     """True if any other member would forward it to the group's coordinator."""
 
-    def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float) -> None:
+    def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, request: Request) -> None:
         """`ends`: the deadline, on the clock of `now`."""
         self.replicas = replicas
         self.seen = seen
-        self.key = key
+        self.request = request
+        self.key = route_of(request)
         self.ends = ends
         self._plan: list[StorageAddress] = []
         self._rounds = 0
@@ -179,9 +180,9 @@ class ClientOperation(ABC, Generic[_T]):
     def _may_ask(self, member: StorageAddress) -> bool:
         return True
 
-    @abstractmethod
     def _request(self, deadline: float) -> Request:
         """Return the request of one attempt."""
+        return replace(self.request, deadline=deadline)
 
     @abstractmethod
     def _result(self, reply: Ok | No) -> _T:
@@ -200,12 +201,10 @@ class ReadOperation(ClientOperation[Record]):
 
     changes = False
 
-    def __init__(
-        self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, version: Version | None = None
-    ) -> None:
-        super().__init__(replicas, seen, key, ends)
-        self.version = seen.wanted(key) if version is None else version
-        self.pinned = version is None and self.version is not None
+    def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, request: Read) -> None:
+        super().__init__(replicas, seen, ends, request)
+        self.version = seen.wanted(self.key) if request.version is None else request.version
+        self.pinned = request.version is None and self.version is not None
         self._lacking: dict[StorageAddress, DidaError] = {}
 
     def _request(self, deadline: float) -> Request:
@@ -242,7 +241,7 @@ class SecureOperation(ClientOperation[None]):
 
     def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, by: int) -> None:
         """`by`: the number of the replica that wrote it."""
-        super().__init__(replicas, seen, key, ends)
+        super().__init__(replicas, seen, ends, Read(key))
         self.by = by
 
     def next(self, now: float) -> Try | Pause:
@@ -270,13 +269,17 @@ class SecureOperation(ClientOperation[None]):
 class _Update(ClientOperation[_T]):
     """An operation with an update id."""
 
-    given_id: str | None = None
-    """The caller's own id, in place of one from the session."""
-
     def __init__(
-        self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, ids: RequestIds | RunUpdate
+        self,
+        replicas: ReplicaDirectory,
+        seen: CausalContext,
+        ends: float,
+        request: Update | Note,
+        ids: RequestIds | RunUpdate,
     ) -> None:
-        super().__init__(replicas, seen, key, ends)
+        super().__init__(replicas, seen, ends, request)
+        self.given_id = request.id
+        """The caller's own id, in place of one from the session."""
         self.ids = ids
         self._renewed = False
         self._take_id()
@@ -290,6 +293,9 @@ class _Update(ClientOperation[_T]):
         if self.given_id is None and self._session == self.ids.session:
             self.ids.renew()  # the session's next update would let the storage forget this one
         return self.given_id or f"{self._session}:{self._number}"
+
+    def _request(self, deadline: float) -> Request:
+        return replace(self.request, after=self.seen.after, deadline=deadline, **(self._id() if self.changes else {}))
 
     def _id(self) -> dict[str, Any]:
         if self.given_id is not None:
@@ -318,29 +324,15 @@ class _Update(ClientOperation[_T]):
 class WriteOperation(_Update[Version]):
     """`write KEY VALUE`"""
 
-    def __init__(
-        self,
-        replicas: ReplicaDirectory,
-        seen: CausalContext,
-        key: str,
-        ends: float,
-        value: str,
-        concern: Concern = 1,
-        *,
-        ids: RequestIds | RunUpdate,
-    ) -> None:
-        super().__init__(replicas, seen, key, ends, ids)
-        self.value = value
-        self.concern: Concern = concern
+    request: Write
 
     def _patience(self, left: float) -> float:
         # it may have to wait for an updateif of the same key, or for the removal of a silent member
-        return 3.0 if self.concern == 1 else max(3.0, left / 2)
+        return 3.0 if self.request.concern == 1 else max(3.0, left / 2)
 
     def _request(self, deadline: float) -> Request:
-        common = {"after": self.seen.after, "deadline": deadline, **self._id()}
         early = isinstance(self.ids, RunUpdate) and self.ids.last
-        return Write(self.key, self.value, concern=self.concern, early=early, **common)
+        return replace(self.request, after=self.seen.after, deadline=deadline, early=early, **self._id())
 
     def _result(self, reply: Ok | No) -> Version:
         version = Version.parse(reply.words[0])
@@ -349,32 +341,19 @@ class WriteOperation(_Update[Version]):
 
 
 class SwapOperation(_Update["Version | None"]):
-    """An update that depends on the newest version: `kind`, with the words after its key.
+    """An update that depends on the newest version: a `Swap`.
 
     A gossip delay may hold back its first message to the other replicas.
     """
 
     def __init__(
-        self,
-        replicas: ReplicaDirectory,
-        seen: CausalContext,
-        key: str,
-        ends: float,
-        kind: type[Swap],
-        rest: tuple[str | Version | None, ...] = (),
-        *,
-        ids: RequestIds | RunUpdate,
+        self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, request: Swap, ids: RequestIds | RunUpdate
     ) -> None:
-        super().__init__(replicas, seen, key, ends, ids)
-        self.kind = kind
-        self.rest = rest
-        self.coordinated = replicas.has_coordinator(key)
+        super().__init__(replicas, seen, ends, request, ids)
+        self.coordinated = replicas.has_coordinator(self.key)
 
     def _patience(self, left: float) -> float:
         return max(3.0, left / 2)
-
-    def _request(self, deadline: float) -> Request:
-        return self.kind(self.key, *self.rest, after=self.seen.after, deadline=deadline, **self._id())  # type: ignore[arg-type]
 
     def _result(self, reply: Ok | No) -> Version | None:
         if isinstance(reply, No) and not reply.words:
@@ -383,7 +362,7 @@ class SwapOperation(_Update["Version | None"]):
         if isinstance(reply, No):
             self.seen.on_found(Record(self.key, reply.words[1], version))
             return None
-        self.seen.on_version("updated" if self.kind is not Delete else "deleted", self.key, version)
+        self.seen.on_version("deleted" if type(self.request) is Delete else "updated", self.key, version)
         return version
 
 
@@ -395,16 +374,11 @@ class CommitOperation(_Update[Committed]):
     def __init__(
         self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, commit: Commit, ids: RequestIds | RunUpdate
     ) -> None:
-        super().__init__(replicas, seen, route_of(commit), ends, ids)
-        self.commit = commit
+        super().__init__(replicas, seen, ends, commit, ids)
         self.changes = bool(commit.writes)
-        self.given_id = commit.id
 
     def _patience(self, left: float) -> float:
         return max(3.0, left / 2)
-
-    def _request(self, deadline: float) -> Request:
-        return replace(self.commit, after=self.seen.after, deadline=deadline, **(self._id() if self.changes else {}))
 
     def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[Committed] | None:
         if problem.code == errors.UNKNOWN_VERB:
@@ -418,9 +392,13 @@ class CommitOperation(_Update[Committed]):
         return result
 
 
-def route_of(commit: Commit) -> str:
-    """Return a key by which to find the group of a commit."""
-    return next(iter(commit.writes or commit.checks), "")
+def route_of(request: Request) -> str:
+    """Return the key by which to find the group of a request, and the node to ask first."""
+    if isinstance(request, Commit):
+        return next(iter(request.writes or request.checks), "")
+    if isinstance(request, ListRecords):
+        return request.from_
+    return request.run if isinstance(request, Fence) else getattr(request, "key", "")
 
 
 class WatchOperation(ClientOperation[tuple[list[Change], Timestamp, bool]]):
@@ -428,17 +406,13 @@ class WatchOperation(ClientOperation[tuple[list[Change], Timestamp, bool]]):
 
     changes = False
 
-    def __init__(
-        self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, after: Timestamp | None = None
-    ) -> None:
-        super().__init__(replicas, seen, key, ends)
-        self.after = after
+    request: WatchKey
 
     def _patience(self, left: float) -> float:
         return left
 
     def _request(self, deadline: float) -> Request:
-        return WatchKey(self.key, after=self.after, deadline=deadline if self.after is not None else 0.0)
+        return replace(self.request, deadline=deadline if self.request.after is not None else 0.0)
 
     def _result(self, reply: Ok | No) -> tuple[list[Change], Timestamp, bool]:
         changes = [Change(key, value, Version.parse(version)) for key, version, value in reply.object["changes"]]
@@ -449,31 +423,19 @@ class NoteOperation(_Update[None]):
     """`note KEY`. It is sent with a new id each time: a part of a journal may be there twice."""
 
     def _request(self, deadline: float) -> Request:
-        assert isinstance(self.ids, RunUpdate)
         if self._arrived:
             self._number = self.ids.take()
             self._arrived = False
-        id = f"{self._session}:{self._number}"
-        return Note(self.key, id=id, journal=self.ids.journal, after=self.seen.after, deadline=deadline)
+        return replace(self.request, id=f"{self._session}:{self._number}", after=self.seen.after, deadline=deadline)
 
     def _result(self, reply: Ok | No) -> None:
         return None
 
 
 class FenceOperation(ClientOperation[Fenced]):
-    """`fence RUN`: one part of the reply. `key` only chooses the node that is asked first."""
+    """`fence RUN`: one part of the reply."""
 
     changes = False
-
-    def __init__(
-        self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, epoch: Epoch, first: int = 0
-    ) -> None:
-        super().__init__(replicas, seen, key, ends)
-        self.epoch = epoch
-        self.first = first
-
-    def _request(self, deadline: float) -> Request:
-        return Fence(self.key, epoch=self.epoch, from_=self.first, deadline=deadline)
 
     def _result(self, reply: Ok | No) -> Fenced:
         return structure(reply.object, Fenced)
@@ -489,29 +451,9 @@ def joined(pages: Sequence[Page], limit: int) -> Page:
 
 
 class ListOperation(ClientOperation[Page]):
-    """`list`, from the key `key` on."""
+    """`list`: one page."""
 
     changes = False
-
-    def __init__(
-        self,
-        replicas: ReplicaDirectory,
-        seen: CausalContext,
-        key: str,
-        ends: float,
-        limit: int = 1000,
-        prefix: str = "",
-        dependent: bool = False,
-    ) -> None:
-        """`dependent`: the page must include what this client has seen."""
-        super().__init__(replicas, seen, key, ends)
-        self.limit = limit
-        self.prefix = prefix
-        self.dependent = dependent
-
-    def _request(self, deadline: float) -> Request:
-        after = self.seen.after if self.dependent else {}
-        return ListRecords(limit=self.limit, from_=self.key, prefix=self.prefix, after=after, deadline=deadline)
 
     def _result(self, reply: Ok | No) -> Page:
         records = {key: _versions(pairs) for key, pairs in reply.object.get("records", {}).items()}
@@ -522,9 +464,6 @@ class VersionsOperation(ClientOperation["list[tuple[Version, str]]"]):
     """`versions KEY`: the kept versions, newest first."""
 
     changes = False
-
-    def _request(self, deadline: float) -> Request:
-        return Versions(self.key, deadline=deadline)
 
     def _result(self, reply: Ok | No) -> list[tuple[Version, str]]:
         return _versions(reply.object.get("versions", ()))
@@ -545,19 +484,14 @@ def operation_of(
     """Return the operation that executes a request. Raises at once if no storage node would accept it."""
     kind: Any = type(request)
     if type(request) is Versions:
-        return VersionsOperation(replicas, seen, request.key, ends)
+        return VersionsOperation(replicas, seen, ends, Versions(request.key))
     words = arguments_of(request, max_line)
     if isinstance(request, Commit):
         return CommitOperation(replicas, seen, ends, Commit(*words[:2], id=request.id), ids)
     if kind is Read:
-        return ReadOperation(replicas, seen, words[0], ends, words[1])
-    update: _Update[Any]
-    if kind is Write:
-        update = WriteOperation(replicas, seen, words[0], ends, *words[1:], ids=ids)
-    else:
-        update = SwapOperation(replicas, seen, words[0], ends, kind, words[1:], ids=ids)
-    update.given_id = getattr(request, "id", None)
-    return update
+        return ReadOperation(replicas, seen, ends, Read(*words))
+    update = kind(*words, id=getattr(request, "id", None))
+    return (WriteOperation if kind is Write else SwapOperation)(replicas, seen, ends, update, ids)
 
 
 def epoch_of(problem: DidaError) -> Epoch:

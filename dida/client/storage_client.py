@@ -56,10 +56,12 @@ from dida.wire.messages import (
     Concern,
     Epoch,
     Error,
+    Fence,
     Fenced,
     ListRecords,
     Member,
     No,
+    Note,
     Ok,
     Read,
     Reply,
@@ -128,11 +130,8 @@ class StorageClient(AsyncListableStorage):
 
     async def _records(self, start: str, limit: int, at: StorageAddress | None, prefix: str) -> Page:
         groups = [ReplicaDirectory([at])] if at is not None else self.replicas.apart()
-        ends = self._ends(self.deadline)
-        return joined(
-            [await self._carry_out(ListOperation(each, self.seen, start, ends, limit, prefix)) for each in groups],
-            limit,
-        )
+        ends, request = self._ends(self.deadline), ListRecords(limit, start, prefix)
+        return joined([await self._carry_out(ListOperation(each, self.seen, ends, request)) for each in groups], limit)
 
     def ask_ledger(self, request: Request) -> Deferred[Ok | No]:
         """Return the reply of the ledger's group to a request that may be repeated. Raises DidaError."""
@@ -141,7 +140,8 @@ class StorageClient(AsyncListableStorage):
     async def confirm(self, after: Timestamp, seconds: float) -> None:
         """Return once every group has the updates of a timestamp. Raises lost-update and unavailable."""
         for each in self.replicas.apart():
-            await self._carry_out(ListOperation(each, CausalContext(after), "", self._ends(seconds), 1, dependent=True))
+            seen = CausalContext(after)
+            await self._carry_out(ListOperation(each, seen, self._ends(seconds), ListRecords(1, after=seen.after)))
 
     def drop_lost(self, seconds: float) -> Deferred[None]:
         """Drop from `after` what each group reports as lost, so that no operation fails of it any more.
@@ -153,7 +153,7 @@ class StorageClient(AsyncListableStorage):
     async def _drop_lost(self, ends: float) -> None:
         for each in self.replicas.apart():
             try:
-                await self._carry_out(ListOperation(each, self.seen, "", ends, 1, dependent=True))
+                await self._carry_out(ListOperation(each, self.seen, ends, ListRecords(1, after=self.seen.after)))
             except DidaError as problem:
                 if problem.code != errors.LOST_UPDATE:
                     raise
@@ -199,7 +199,8 @@ class StorageClient(AsyncListableStorage):
 
     async def note_as(self, seen: CausalContext, key: str, seconds: float, ids: RunUpdate) -> None:
         """Send a part of a run's journal to the shard that holds `key`."""
-        await self._carry_out(NoteOperation(self.replicas, seen, key, self._ends(seconds), ids=ids))
+        note = Note(key, id="", journal=ids.journal)
+        await self._carry_out(NoteOperation(self.replicas, seen, self._ends(seconds), note, ids))
 
     async def fence(self, run: str, epoch: Epoch, seconds: float) -> list[Fenced]:
         """Let all storage nodes refuse updates of the run in lower epochs. Return what each shard knows of the run.
@@ -211,9 +212,11 @@ class StorageClient(AsyncListableStorage):
 
     async def _fence(self, replicas: ReplicaDirectory, run: str, epoch: Epoch, ends: float) -> Fenced:
         seen = CausalContext()
-        found = await self._carry_out(FenceOperation(replicas, seen, run, ends, epoch))
+        found = await self._carry_out(FenceOperation(replicas, seen, ends, Fence(run, epoch=epoch)))
         while found.next is not None:
-            more = await self._carry_out(FenceOperation(replicas, seen, run, ends, epoch, found.next))
+            more = await self._carry_out(
+                FenceOperation(replicas, seen, ends, Fence(run, epoch=epoch, from_=found.next))
+            )
             highest, after = max(found.highest, more.highest), merged(found.after, more.after)
             found = replace(more, updates=(*found.updates, *more.updates), highest=highest, after=after)
         return found

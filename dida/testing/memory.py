@@ -21,7 +21,6 @@ from dida.client.operations import (
     ClientOperation,
     ListOperation,
     Pause,
-    VersionsOperation,
     operation_of,
 )
 from dida.client.replicas import ReplicaDirectory
@@ -37,7 +36,7 @@ from dida.replication.outputs import Answer, Output
 from dida.replication.replica import Replica
 from dida.versions import Version
 from dida.wire import grammar
-from dida.wire.messages import Reply, Request
+from dida.wire.messages import ListRecords, Reply, Request, Versions
 from dida.worker.runtime.run_storage import RunStorage
 
 ADDRESS = StorageAddress(1, "memory", Address("memory", 1))
@@ -48,15 +47,18 @@ _T = TypeVar("_T")
 
 
 @implementer(IStorage)
-class View(Storage):
-    """The storage as one client sees it."""
+class MemoryStorage(Storage):
+    """A storage with the newest `max_versions` of each record; `records` are written first."""
 
     deadline = 10.0
 
-    def __init__(self, node: _Node, seen: CausalContext, ids: RequestIds) -> None:
-        self.node = node
-        self._seen = seen
-        self._ids = ids
+    def __init__(self, records: Mapping[str, object] | None = None, max_versions: int = 10) -> None:
+        self.node = _Node(max_versions)
+        self._seen = CausalContext()
+        self._ids = RequestIds("memory")
+        self._runs = 0
+        for key, value in (records or {}).items():
+            self.write(key, encode(value, f"the value for {key!r}"))
 
     def call(self, request: Request) -> Any:
         node = self.node
@@ -65,16 +67,6 @@ class View(Storage):
             return node.now
         return node.carry_out(operation_of(request, node.replicas, self._seen, node.now + self.deadline, self._ids))
 
-
-class MemoryStorage(View):
-    """A storage with the newest `max_versions` of each record; `records` are written first."""
-
-    def __init__(self, records: Mapping[str, object] | None = None, max_versions: int = 10) -> None:
-        super().__init__(_Node(max_versions), CausalContext(), RequestIds("memory"))
-        self._runs = 0
-        for key, value in (records or {}).items():
-            self.write(key, encode(value, f"the value for {key!r}"))
-
     @property
     def records(self) -> dict[str, list[tuple[Version, str]]]:
         """All records: key to (version, value), newest first."""
@@ -82,7 +74,9 @@ class MemoryStorage(View):
         found: dict[str, list[tuple[Version, str]]] = {}
         start: str | None = ""
         while start is not None:
-            page = node.carry_out(ListOperation(node.replicas, self._seen, start, node.now + self.deadline))
+            page = node.carry_out(
+                ListOperation(node.replicas, self._seen, node.now + self.deadline, ListRecords(from_=start))
+            )
             found.update(page.records)
             start = page.next
         return found
@@ -94,8 +88,8 @@ class MemoryStorage(View):
 
     def versions(self, key: str) -> list[tuple[Version, str]]:
         """Return the kept versions of a record, newest first."""
-        node = self.node
-        return node.carry_out(VersionsOperation(node.replicas, self._seen, key, node.now + self.deadline))
+        versions: list[tuple[Version, str]] = self.call(Versions(key))
+        return versions
 
     def new_run(self) -> Meta:
         """Return the meta record of a new run."""

@@ -58,13 +58,11 @@ class Run:
         rng, now = self.chains.rng, self.chains.cluster.now
         key, value = rng.choice(KEYS), f"{self.name}.{self.calls}"
         roll, ends, replicas = rng.random(), now + DEADLINE, self.chains.replicas
-        operation: ClientOperation[Any] = ReadOperation(replicas, self.seen, key, ends)
+        operation: ClientOperation[Any] = ReadOperation(replicas, self.seen, ends, Read(key))
         if roll < 0.3:
-            operation = WriteOperation(replicas, self.seen, key, ends, value, ids=self._update())
+            operation = WriteOperation(replicas, self.seen, ends, Write(key, value), self._update())
         elif roll < 0.6 and key in self.values:
-            operation = SwapOperation(
-                replicas, self.seen, key, ends, UpdateIf, (self.values[key], value), ids=self._update()
-            )
+            operation = SwapOperation(replicas, self.seen, ends, UpdateIf(key, self.values[key], value), self._update())
         elif (known := self.seen.known(key, None)) is not None:
             self.values[key] = known.value
             self.next()

@@ -60,7 +60,7 @@ def test_swaps_go_to_the_coordinator_once_there_is_one():
 
     def asked():
         swaps = (
-            SwapOperation(replicas, CausalContext(), str(key), 9, UpdateIf, ("a", "b"), ids=RequestIds("s"))
+            SwapOperation(replicas, CausalContext(), 9, UpdateIf(str(key), "a", "b"), RequestIds("s"))
             for key in range(50)
         )
         return {expect_try(swap).member.replica for swap in swaps}
@@ -192,18 +192,18 @@ def test_the_lowest_open_number() -> None:
 
 
 def read(seen: CausalContext | None = None, version: Version | None = None, members: Any = FOUR) -> ReadOperation:
-    return ReadOperation(ReplicaDirectory(members), seen or CausalContext(), "13", 10.0, version)
+    return ReadOperation(ReplicaDirectory(members), seen or CausalContext(), 10.0, Read("13", version))
 
 
 def write(ids: RequestIds | None = None, seen: CausalContext | None = None, members: Any = FOUR) -> WriteOperation:
     return WriteOperation(
-        ReplicaDirectory(members), seen or CausalContext(), "13", 10.0, "v", ids=ids or RequestIds("s")
+        ReplicaDirectory(members), seen or CausalContext(), 10.0, Write("13", "v"), ids or RequestIds("s")
     )
 
 
 def update_if(seen: CausalContext | None = None) -> SwapOperation:
     return SwapOperation(
-        ReplicaDirectory(FOUR), seen or CausalContext(), "13", 10.0, UpdateIf, ("old", "new"), ids=RequestIds("s")
+        ReplicaDirectory(FOUR), seen or CausalContext(), 10.0, UpdateIf("13", "old", "new"), RequestIds("s")
     )
 
 
