@@ -1,13 +1,13 @@
 """The puppetmaster's commands as values: one class per command, made from the words of one line.
 
-A class names its usage line, a help text, and the parser of each word. What a command does is not here: see
-`dida.puppetmaster.commands`.
+A class names its usage line and a help text. What a command does is not here: see `dida.puppetmaster.commands`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from difflib import get_close_matches
+from functools import partial
 from typing import Any, ClassVar
 
 import attrs
@@ -22,17 +22,10 @@ from dida.versions import Version
 
 @frozen
 class Command:
-    """One command. The words of `usage` are the fields, in the same order."""
+    """One command. The words of `usage` are the fields, in the same order; a last one with `…` takes all the rest."""
 
     usage: ClassVar[str] = ""
     about: ClassVar[str] = ""
-    parsers: ClassVar[tuple[Callable[[str], Any], ...]] = ()
-    rest: ClassVar[bool] = False
-    """Whether the last field takes all remaining words, joined by one blank."""
-
-
-def _topic(word: str) -> str:
-    return command_class(word).usage.split()[0]
 
 
 @frozen
@@ -49,7 +42,6 @@ class SchedulerCommand(NodeCommand):
     usage: ClassVar[str] = "scheduler ID URL"
     about: ClassVar[str] = "start the scheduler"
     role: ClassVar[str] = "scheduler"
-    parsers = (fields.node_id, fields.address, fields.scheduler_mode)
     mode: str = ""
     """`standby` allows it beside another scheduler. Scripts in the wild have a number here, which is ignored."""
 
@@ -59,7 +51,6 @@ class StorageCommand(NodeCommand):
     usage: ClassVar[str] = "storage ID URL [GOSSIP_DELAY]"
     about: ClassVar[str] = "start a storage node; the delay is in milliseconds"
     role: ClassVar[str] = "storage"
-    parsers = (fields.node_id, fields.address, fields.milliseconds)
     gossip_delay: int = 0
 
 
@@ -68,7 +59,6 @@ class WorkerCommand(NodeCommand):
     usage: ClassVar[str] = "worker ID URL [GOSSIP_DELAY]"
     about: ClassVar[str] = "start a worker; the delay is in milliseconds"
     role: ClassVar[str] = "worker"
-    parsers = (fields.node_id, fields.address, fields.milliseconds)
     gossip_delay: int = 0
 
 
@@ -77,14 +67,12 @@ class HttpCommand(NodeCommand):
     usage: ClassVar[str] = "http ID URL"
     about: ClassVar[str] = "start a gateway: runs and records over HTTP"
     role: ClassVar[str] = "http"
-    parsers = (fields.node_id, fields.address)
 
 
 @frozen
 class ClientCommand(Command):
     usage: ClassVar[str] = "client INPUT APP_FILE"
     about: ClassVar[str] = "run an application"
-    parsers = (str, str)
     input: str
     file: str
 
@@ -93,8 +81,6 @@ class ClientCommand(Command):
 class RunCommand(Command):
     usage: ClassVar[str] = "run INPUT OPERATOR…"
     about: ClassVar[str] = "run these operators one after the other, without an application file"
-    parsers = (str, fields.operator_names)
-    rest = True
     input: str
     operators: tuple[str, ...]
 
@@ -103,7 +89,6 @@ class RunCommand(Command):
 class MapCommand(Command):
     usage: ClassVar[str] = "map APP_FILE FILE_OF_INPUTS"
     about: ClassVar[str] = "run an application once per line of a file"
-    parsers = (str, str)
     file: str
     inputs: str
 
@@ -112,7 +97,6 @@ class MapCommand(Command):
 class ShowCommand(Command):
     usage: ClassVar[str] = "show RUN"
     about: ClassVar[str] = "report the steps of a run: workers, times, records read and written"
-    parsers = (fields.node_id,)
     run: str
 
 
@@ -120,7 +104,6 @@ class ShowCommand(Command):
 class CancelCommand(Command):
     usage: ClassVar[str] = "cancel RUN"
     about: ClassVar[str] = "cancel a run; its writes remain"
-    parsers = (fields.node_id,)
     run: str
 
 
@@ -128,7 +111,6 @@ class CancelCommand(Command):
 class PopulateCommand(Command):
     usage: ClassVar[str] = "populate DATA_FILE [--csv]"
     about: ClassVar[str] = "write each key,value line of a file into the storage"
-    parsers = (str, fields.data_format)
     file: str
     form: str = ""
 
@@ -137,7 +119,6 @@ class PopulateCommand(Command):
 class StatusCommand(Command):
     usage: ClassVar[str] = "status [--json]"
     about: ClassVar[str] = "show the state of every node"
-    parsers = (fields.json_flag,)
     json: bool = False
 
 
@@ -145,7 +126,6 @@ class StatusCommand(Command):
 class ListServerCommand(Command):
     usage: ClassVar[str] = "listServer ID [--json]"
     about: ClassVar[str] = "list the records of one storage node"
-    parsers = (fields.node_id, fields.json_flag)
     id: str
     json: bool = False
 
@@ -154,7 +134,6 @@ class ListServerCommand(Command):
 class ListGlobalCommand(Command):
     usage: ClassVar[str] = "listGlobal [--json]"
     about: ClassVar[str] = "list the records of the whole system"
-    parsers = (fields.json_flag,)
     json: bool = False
 
 
@@ -162,8 +141,92 @@ class ListGlobalCommand(Command):
 class ListRunsCommand(Command):
     usage: ClassVar[str] = "runs [--json]"
     about: ClassVar[str] = "list the runs that the scheduler knows, newest first"
-    parsers = (fields.json_flag,)
     json: bool = False
+
+
+@frozen
+class ReadCommand(Command):
+    usage: ClassVar[str] = "read KEY [VERSION]"
+    about: ClassVar[str] = "show a record: its newest version, or VERSION"
+    key: str
+    version: Version | None = None
+
+
+@frozen
+class WriteCommand(Command):
+    usage: ClassVar[str] = "write KEY VALUE"
+    about: ClassVar[str] = "write a new version of a record"
+    key: str
+    value: str
+
+
+@frozen
+class UpdateIfCommand(Command):
+    usage: ClassVar[str] = "updateif KEY OLD NEW"
+    about: ClassVar[str] = "write NEW if the record's value is OLD"
+    key: str
+    old: str
+    new: str
+
+
+@frozen
+class ReplaceCommand(Command):
+    usage: ClassVar[str] = "replace KEY VERSION NEW"
+    about: ClassVar[str] = "write NEW if VERSION is the record's newest version"
+    key: str
+    version: Version
+    new: str
+
+
+@frozen
+class CreateCommand(Command):
+    usage: ClassVar[str] = "create KEY VALUE"
+    about: ClassVar[str] = "write a record unless it exists"
+    key: str
+    value: str
+
+
+@frozen
+class DeleteCommand(Command):
+    usage: ClassVar[str] = "delete KEY [VERSION]"
+    about: ClassVar[str] = "delete a record; with VERSION, only if that is the newest"
+    key: str
+    version: Version | None = None
+
+
+@frozen
+class CommitCommand(Command):
+    usage: ClassVar[str] = "commit JSON"
+    about: ClassVar[str] = "change several records atomically if all version checks hold"
+    transaction: NewTransaction
+
+
+@frozen
+class VersionsCommand(Command):
+    usage: ClassVar[str] = "versions KEY"
+    about: ClassVar[str] = "list the retained versions of a record, newest first"
+    key: str
+
+
+@frozen
+class ListCommand(Command):
+    usage: ClassVar[str] = "list [PREFIX]"
+    about: ClassVar[str] = "list the records whose keys begin with PREFIX"
+    prefix: str = ""
+
+
+@frozen
+class WatchCommand(Command):
+    usage: ClassVar[str] = "watch KEY"
+    about: ClassVar[str] = "print a record's changes from now on; PREFIX* watches many"
+    key: str
+
+
+@frozen
+class UnwatchCommand(Command):
+    usage: ClassVar[str] = "unwatch KEY"
+    about: ClassVar[str] = "stop watching KEY"
+    key: str
 
 
 @frozen
@@ -176,7 +239,13 @@ class DebugCommand(Command):
 class CrashCommand(Command):
     usage: ClassVar[str] = "crash ID"
     about: ClassVar[str] = "kill a node at once, without clean-up"
-    parsers = (fields.node_id,)
+    id: str
+
+
+@frozen
+class StopCommand(Command):
+    usage: ClassVar[str] = "stop ID"
+    about: ClassVar[str] = "shut a node down gracefully"
     id: str
 
 
@@ -184,7 +253,6 @@ class CrashCommand(Command):
 class PauseCommand(Command):
     usage: ClassVar[str] = "pause ID"
     about: ClassVar[str] = "stop a node's process (SIGSTOP) until resume"
-    parsers = (fields.node_id,)
     id: str
 
 
@@ -192,7 +260,6 @@ class PauseCommand(Command):
 class ResumeCommand(Command):
     usage: ClassVar[str] = "resume ID"
     about: ClassVar[str] = "continue a paused node (SIGCONT)"
-    parsers = (fields.node_id,)
     id: str
 
 
@@ -200,7 +267,6 @@ class ResumeCommand(Command):
 class SlowCommand(Command):
     usage: ClassVar[str] = "slow ID MS"
     about: ClassVar[str] = "set a node's gossip delay, in milliseconds"
-    parsers = (fields.node_id, fields.milliseconds)
     id: str
     milliseconds: int
 
@@ -209,121 +275,14 @@ class SlowCommand(Command):
 class RestartCommand(Command):
     usage: ClassVar[str] = "restart ID [--fresh]"
     about: ClassVar[str] = "kill a node, if it runs, and start it again; --fresh: with an empty data folder"
-    parsers = (fields.node_id, fields.fresh)
     id: str
     fresh: bool = False
-
-
-@frozen
-class StopCommand(Command):
-    usage: ClassVar[str] = "stop ID"
-    about: ClassVar[str] = "shut a node down gracefully"
-    parsers = (fields.node_id,)
-    id: str
-
-
-@frozen
-class ReadCommand(Command):
-    usage: ClassVar[str] = "read KEY [VERSION]"
-    about: ClassVar[str] = "show a record: its newest version, or VERSION"
-    parsers = (str, fields.version)
-    key: str
-    version: Version | None = None
-
-
-@frozen
-class WriteCommand(Command):
-    usage: ClassVar[str] = "write KEY VALUE"
-    about: ClassVar[str] = "write a new version of a record"
-    parsers = (str, str)
-    key: str
-    value: str
-
-
-@frozen
-class UpdateIfCommand(Command):
-    usage: ClassVar[str] = "updateif KEY OLD NEW"
-    about: ClassVar[str] = "write NEW if the record's value is OLD"
-    parsers = (str, str, str)
-    key: str
-    old: str
-    new: str
-
-
-@frozen
-class ReplaceCommand(Command):
-    usage: ClassVar[str] = "replace KEY VERSION NEW"
-    about: ClassVar[str] = "write NEW if VERSION is the record's newest version"
-    parsers = (str, fields.version, str)
-    key: str
-    version: Version
-    new: str
-
-
-@frozen
-class CreateCommand(Command):
-    usage: ClassVar[str] = "create KEY VALUE"
-    about: ClassVar[str] = "write a record unless it exists"
-    parsers = (str, str)
-    key: str
-    value: str
-
-
-@frozen
-class CommitCommand(Command):
-    usage: ClassVar[str] = "commit JSON"
-    about: ClassVar[str] = "change several records atomically if all version checks hold"
-    parsers = (parse_transaction,)
-    transaction: NewTransaction
-
-
-@frozen
-class DeleteCommand(Command):
-    usage: ClassVar[str] = "delete KEY [VERSION]"
-    about: ClassVar[str] = "delete a record; with VERSION, only if that is the newest"
-    parsers = (str, fields.version)
-    key: str
-    version: Version | None = None
-
-
-@frozen
-class VersionsCommand(Command):
-    usage: ClassVar[str] = "versions KEY"
-    about: ClassVar[str] = "list the retained versions of a record, newest first"
-    parsers = (str,)
-    key: str
-
-
-@frozen
-class ListCommand(Command):
-    usage: ClassVar[str] = "list [PREFIX]"
-    about: ClassVar[str] = "list the records whose keys begin with PREFIX"
-    parsers = (str,)
-    prefix: str = ""
-
-
-@frozen
-class WatchCommand(Command):
-    usage: ClassVar[str] = "watch KEY"
-    about: ClassVar[str] = "print a record's changes from now on; PREFIX* watches many"
-    parsers = (str,)
-    key: str
-
-
-@frozen
-class UnwatchCommand(Command):
-    usage: ClassVar[str] = "unwatch KEY"
-    about: ClassVar[str] = "stop watching KEY"
-    parsers = (str,)
-    key: str
 
 
 @frozen
 class ExpectCommand(Command):
     usage: ClassVar[str] = "expect KEY VALUE…"
     about: ClassVar[str] = "wait until a record has a value; fails after 10 s"
-    parsers = (str, str)
-    rest = True
     key: str
     value: str
 
@@ -332,8 +291,6 @@ class ExpectCommand(Command):
 class ExpectRunCommand(Command):
     usage: ClassVar[str] = "expect-run LAST done OUTPUT…"
     about: ClassVar[str] = "wait for a run's end; or: expect-run NUMBER failed REASON"
-    parsers = (fields.client_number, fields.outcome, str)
-    rest = True
     which: int
     """The number of the client command, from 1; 0: the last one before this."""
     state: str
@@ -345,7 +302,6 @@ class ExpectRunCommand(Command):
 class WaitCommand(Command):
     usage: ClassVar[str] = "wait MS"
     about: ClassVar[str] = "sleep before the next command"
-    parsers = (fields.milliseconds,)
     milliseconds: int
 
 
@@ -353,7 +309,6 @@ class WaitCommand(Command):
 class HelpCommand(Command):
     usage: ClassVar[str] = "help [COMMAND]"
     about: ClassVar[str] = "show this list, or more about one command"
-    parsers = (_topic,)
     topic: str = ""
 
 
@@ -363,45 +318,28 @@ class QuitCommand(Command):
     about: ClassVar[str] = "stop the nodes started here, and end the session"
 
 
-COMMANDS: tuple[type[Command], ...] = (
-    SchedulerCommand,
-    StorageCommand,
-    WorkerCommand,
-    HttpCommand,
-    ClientCommand,
-    RunCommand,
-    MapCommand,
-    ShowCommand,
-    CancelCommand,
-    PopulateCommand,
-    StatusCommand,
-    ListServerCommand,
-    ListGlobalCommand,
-    ListRunsCommand,
-    ReadCommand,
-    WriteCommand,
-    UpdateIfCommand,
-    ReplaceCommand,
-    CreateCommand,
-    DeleteCommand,
-    CommitCommand,
-    VersionsCommand,
-    ListCommand,
-    WatchCommand,
-    UnwatchCommand,
-    DebugCommand,
-    CrashCommand,
-    StopCommand,
-    PauseCommand,
-    ResumeCommand,
-    SlowCommand,
-    RestartCommand,
-    ExpectCommand,
-    ExpectRunCommand,
-    WaitCommand,
-    HelpCommand,
-    QuitCommand,
+COMMANDS: tuple[type[Command], ...] = tuple(
+    kind for kind in globals().values() if isinstance(kind, type) and issubclass(kind, Command) and kind.usage
 )
+"""The classes above, in the order in which `help` lists them."""
+_PARSERS: dict[str, Callable[[str], Any]] = {
+    "id": fields.node_id,
+    "run": fields.node_id,
+    "address": fields.address,
+    "mode": fields.scheduler_mode,
+    "gossip_delay": fields.milliseconds,
+    "milliseconds": fields.milliseconds,
+    "operators": fields.operator_names,
+    "form": fields.data_format,
+    "json": partial(fields.flag, "--json"),
+    "fresh": partial(fields.flag, "--fresh"),
+    "version": fields.version,
+    "transaction": parse_transaction,
+    "which": fields.client_number,
+    "state": fields.outcome,
+    "topic": lambda word: command_class(word).usage.split()[0],
+}
+"""The parser of a word, by the name of its field. Other fields are text."""
 _BY_NAME = {kind.usage.split()[0].lower(): kind for kind in COMMANDS}
 _ELSEWHERE = {
     "exit": "quit",
@@ -440,10 +378,10 @@ def command_of(name: str, words: Sequence[str]) -> Command:
     kind = command_class(name)
     given = sorted(words, key=lambda word: word.startswith("--") and "[--" in kind.usage)  # the flag may stand anywhere
     places = attrs.fields(kind)
-    if kind.rest and len(given) > len(places):
+    if kind.usage.endswith("…") and len(given) > len(places):
         given[len(places) - 1 :] = [" ".join(given[len(places) - 1 :])]
     least = sum(a.default is attrs.NOTHING for a in places)
     if not least <= len(given) <= len(places):
         plural = "" if len(given) == 1 else "s"
         raise UserError(f"expected {kind.usage}, got {len(given)} word{plural} after {name}")
-    return kind(*(parse(word) for parse, word in zip(kind.parsers, given, strict=False)))
+    return kind(*(_PARSERS.get(place.name, str)(word) for place, word in zip(places, given, strict=False)))

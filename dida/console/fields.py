@@ -12,7 +12,6 @@ MAX_ID = 100
 """Longest node id, in characters."""
 MAX_MILLISECONDS = 86_400_000
 """Longest wait or gossip delay, in milliseconds."""
-JSON = "--json"
 
 
 def node_id(word: str) -> str:
@@ -36,10 +35,10 @@ def milliseconds(word: str) -> int:
     return int(word)
 
 
-def fresh(word: str) -> bool:
-    """Return True for `--fresh`."""
-    if word != "--fresh":
-        raise UserError(f"unexpected {shown(word)}: only --fresh may follow")
+def flag(name: str, word: str) -> bool:
+    """Return True for the flag of that name."""
+    if word != name:
+        raise UserError(f"unexpected {shown(word)}: only {name} may follow")
     return True
 
 
@@ -88,10 +87,3 @@ def operator_names(words: str) -> tuple[str, ...]:
         if not is_class_name(name):
             raise UserError(f"invalid class name {shown(name)}: write it as in the operator's file")
     return names
-
-
-def json_flag(word: str) -> bool:
-    """Accept the flag that asks for JSON."""
-    if word != JSON:
-        raise UserError(f"unexpected {shown(word)}: only {JSON} may follow")
-    return True

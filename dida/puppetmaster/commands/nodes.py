@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from dida.console.commands import (
     CrashCommand,
+    HttpCommand,
     NodeCommand,
     PauseCommand,
     RestartCommand,
     ResumeCommand,
+    SchedulerCommand,
     SlowCommand,
     StopCommand,
+    StorageCommand,
+    WorkerCommand,
 )
 from dida.console.script import Line
 from dida.console.style import ODD
@@ -38,7 +40,7 @@ def begin_start(context: Context, line: Line, command: NodeCommand) -> None:
     context.work.begin(line, start())
 
 
-class StartNode(Action[NodeCommand]):
+class StartNode(Action[SchedulerCommand | StorageCommand | WorkerCommand | HttpCommand]):
     """`scheduler`, `storage`, `worker`: start a node. At once, unless the id was used before."""
 
     def at_once(self, context: Context) -> bool:
@@ -79,30 +81,16 @@ class Stop(Action[StopCommand]):
         context.say(node_line("stopped", node))
 
 
-_Switch = TypeVar("_Switch", PauseCommand, ResumeCommand)
-
-
-class _PauseOrResume(Action[_Switch]):
-    paused: bool
+class PauseOrResume(Action[PauseCommand | ResumeCommand]):
+    """`pause`, `resume`: stop a node's process, or continue it."""
 
     def check(self, state: ScriptState) -> None:
         state.node(self.command.id)
 
     async def run(self, context: Context) -> None:
-        await context.cluster.pause(self.command.id, self.paused)
-        context.say(node_line("paused" if self.paused else "resumed", context.cluster.nodes[self.command.id]))
-
-
-class Pause(_PauseOrResume[PauseCommand]):
-    """`pause`: stop a node's process."""
-
-    paused = True
-
-
-class Resume(_PauseOrResume[ResumeCommand]):
-    """`resume`: continue a node's process."""
-
-    paused = False
+        paused = isinstance(self.command, PauseCommand)
+        await context.cluster.pause(self.command.id, paused)
+        context.say(node_line("paused" if paused else "resumed", context.cluster.nodes[self.command.id]))
 
 
 class Slow(Action[SlowCommand]):

@@ -9,7 +9,15 @@ from typing import Any, TypeVar
 from attrs import astuple
 
 from dida.console import commands
-from dida.console.commands import PopulateCommand, ReadCommand
+from dida.console.commands import (
+    CreateCommand,
+    DeleteCommand,
+    PopulateCommand,
+    ReadCommand,
+    ReplaceCommand,
+    UpdateIfCommand,
+    WriteCommand,
+)
 from dida.console.commits import conflict_text
 from dida.console.data_files import Row, parse_data
 from dida.console.tables import counted, printable
@@ -28,11 +36,11 @@ ACCESS_TIME = 10.0
 
 _Command = TypeVar("_Command", bound=commands.Command)
 _UPDATES: dict[type[commands.Command], tuple[type[messages.Request], str]] = {
-    commands.WriteCommand: (messages.Write, "written"),
-    commands.UpdateIfCommand: (messages.UpdateIf, "updated"),
-    commands.ReplaceCommand: (messages.Replace, "replaced"),
-    commands.CreateCommand: (messages.Create, "created"),
-    commands.DeleteCommand: (messages.Delete, "deleted"),
+    WriteCommand: (messages.Write, "written"),
+    UpdateIfCommand: (messages.UpdateIf, "updated"),
+    ReplaceCommand: (messages.Replace, "replaced"),
+    CreateCommand: (messages.Create, "created"),
+    DeleteCommand: (messages.Delete, "deleted"),
 }
 """Each update's request, which has the command's fields, and the word that reports it."""
 
@@ -90,7 +98,7 @@ class Read(_OnRecords[ReadCommand]):
         context.say(printable(f"read     {record.key} {record.version} -> {record.value}"))
 
 
-class Update(_OnRecords[commands.Command]):
+class Update(_OnRecords[WriteCommand | UpdateIfCommand | ReplaceCommand | CreateCommand | DeleteCommand]):
     """Any update. If its condition does not hold, the record is shown; that does not count as a failure."""
 
     async def run(self, context: Context) -> None:
