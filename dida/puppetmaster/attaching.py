@@ -11,13 +11,13 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from attrs import define, field, frozen
-from twisted.internet.defer import Deferred, DeferredList
 
 from dida.addresses import Address, node_id
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unreachable, UserError
 from dida.pcs.gateway_link import GatewayLink, link_to
 from dida.pcs.messages import ROLES, Elsewhere, NodeEntry, Nodes
 from dida.protocols.links import ReconnectingClient
+from dida.puppetmaster.line_work import all_of
 from dida.wire import grammar
 from dida.wire.messages import Member, Ok, Request, Status, System
 from dida.wire.whole import KnownNode, KnownNodes
@@ -96,22 +96,13 @@ class RunningSystem:
         wave = list(dict.fromkeys(self._named))
         while wave and len(asked) < MAX_NODES:
             asked.update(wave)
-            replies = await self._all([self._meet(address) for address in wave])
+            replies = await all_of([self._meet(address) for address in wave])
             known = [found for each in replies for found in self._take(each)]
             candidates = self._candidates - self._tables.keys() - asked
-            await self._all([self._ask_candidate(address) for address in candidates])
+            await all_of([self._ask_candidate(address) for address in candidates])
             known += self._beside()
             wave = [address for address in dict.fromkeys(known) if address not in asked]
         self._match()
-
-    async def _all(self, work: Iterable[Any]) -> list[Any]:
-        results = []
-        for success, result in await DeferredList([Deferred.fromCoroutine(each) for each in work], consumeErrors=True):
-            if not success:
-                failure: Any = result
-                raise failure.value
-            results.append(result)
-        return results
 
     # --- one node after the other ---------------------------------------------------------------
 

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
-
-from twisted.internet.defer import Deferred, DeferredList
 
 from dida.chains.records import short_id
 from dida.console.style import cut
@@ -13,7 +10,7 @@ from dida.console.tables import counted, progress_bar
 from dida.errors import DidaError, UserError, plain
 from dida.puppetmaster.client_runs import ClientRuns
 from dida.puppetmaster.cluster import Cluster
-from dida.puppetmaster.line_work import Output
+from dida.puppetmaster.line_work import Output, all_of
 from dida.puppetmaster.nodes import Event
 
 AT_ONCE = 100
@@ -56,12 +53,8 @@ class Batch:
         """Start all runs; return when they have ended."""
         self._began = self._cluster.reactor.seconds()
         self._show_progress()
-        work = [Deferred.fromCoroutine(self._run_some()) for _ in range(min(AT_ONCE, self.size))]
         try:
-            for success, result in await DeferredList(work, consumeErrors=True):
-                if not success:
-                    problem: Any = result
-                    raise problem.value
+            await all_of(self._run_some() for _ in range(min(AT_ONCE, self.size)))
         finally:
             self.begun.happen()
         if self.failed > MAX_FAILURES:

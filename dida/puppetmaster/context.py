@@ -30,9 +30,10 @@ class Context:
     _lines: dict[int, Line] = field(factory=dict)
     """By `id` of a node command, as equal commands may stand on several lines."""
 
-    def say(self, text: str) -> None:
-        """Print a line."""
-        self.output.say(text)
+    def say(self, *lines: str) -> None:
+        """Print lines."""
+        for text in lines:
+            self.output.say(text)
 
     def named_by(self, command: NodeCommand, line: Line) -> None:
         """Remember the line that has named a node."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
-from typing import Any, Protocol
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Protocol, TypeVar, cast
 
 from attrs import define, field
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
@@ -14,6 +14,7 @@ from dida.console.style import BAD, Page
 from dida.console.tables import counted, numbered, printable
 from dida.errors import DidaError, plain
 
+_T = TypeVar("_T")
 _log = Logger()
 
 
@@ -119,3 +120,12 @@ def copied(work: Deferred[Any]) -> Deferred[None]:
 
     work.addBoth(done)
     return copy
+
+
+async def all_of(work: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
+    """Run coroutines concurrently and return their results. An error is raised only once all have ended."""
+    outcomes = await DeferredList([Deferred.fromCoroutine(each) for each in work], consumeErrors=True)
+    for success, result in outcomes:
+        if not success:
+            raise cast(Any, result).value
+    return [result for _, result in outcomes]

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, cast
-
-from attrs import Factory, define
-from twisted.internet.defer import Deferred, DeferredList
+from functools import partial
+from itertools import chain
 
 from dida.client.storage_client import StorageClient
 from dida.console.data_files import Row
 from dida.console.tables import numbered, printable
 from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME, DidaError, UserError, plain
 from dida.puppetmaster.console_storage import going_on
+from dida.puppetmaster.line_work import all_of
 
 AT_ONCE = 256
 """Records written at a time."""
@@ -30,40 +29,28 @@ async def populate(storage_client: StorageClient, path: str, rows: Sequence[Row]
     A record counts when all living replicas of its group have it, so that no crash behind it loses it. When one could
     not be written in its time, no further ones are begun.
     """
-    work = _Populate(storage_client, _by_key(rows))
-    lanes = [Deferred.fromCoroutine(work.lane()) for _ in range(min(AT_ONCE, len(rows)))]
-    for success, result in await DeferredList(lanes, consumeErrors=True):
-        if not success:
-            raise cast(Any, result).value
-    missing = [row for row in rows if row.line not in work.written]
-    if missing:
-        raise UserError(_told(path, rows, missing, work.problems))
+    rest = _by_key(rows)
+    written: set[int] = set()
+    problems: dict[int, str] = {}
+    given_up = False
 
-
-@define
-class _Populate:
-    storage_client: StorageClient
-    rest: Iterator[list[Row]]
-    written: set[int] = Factory(set)
-    problems: dict[int, str] = Factory(dict)
-    """The problem of each line whose record is not written."""
-    given_up: bool = False
-
-    async def lane(self) -> None:
+    async def lane() -> None:
         """Write the rows of one key, then those of the next key that is left."""
-        for rows in self.rest:
-            for row in rows:
-                if self.given_up:
-                    return
-                try:
-                    await self._write(row)
-                    self.written.add(row.line)
-                except DidaError as problem:
-                    self.problems[row.line] = plain(problem)
-                    self.given_up = self.given_up or problem.code in OUT_OF_REACH
+        nonlocal given_up
+        for row in chain.from_iterable(rest):
+            if given_up:
+                return
+            try:
+                await going_on(partial(storage_client.write, row.key, row.value, "all"))
+                written.add(row.line)
+            except DidaError as problem:
+                problems[row.line] = plain(problem)
+                given_up = given_up or problem.code in OUT_OF_REACH
 
-    async def _write(self, row: Row) -> None:
-        await going_on(lambda: self.storage_client.write(row.key, row.value, "all"))
+    await all_of(lane() for _ in range(min(AT_ONCE, len(rows))))
+    missing = [row for row in rows if row.line not in written]
+    if missing:
+        raise UserError(_told(path, rows, missing, problems))
 
 
 def _by_key(rows: Sequence[Row]) -> Iterator[list[Row]]:

@@ -9,7 +9,6 @@ import termios
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import IO
 
 from dida.console.editing import MAX_HISTORY, MAX_TYPED
 from dida.console.style import PLAIN, Page, Style
@@ -111,13 +110,12 @@ class HistoryFile:
         """Append a line, unless it is blank."""
         if self._usable and line.strip():
             try:
-                with self._open(self.path, os.O_APPEND) as file:
+                with open(
+                    os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "w", encoding="utf-8"
+                ) as file:
                     file.write(f"{line}\n")
             except OSError as problem:
                 self._trouble(problem)
-
-    def _open(self, path: str, flag: int) -> IO[str]:
-        return open(os.open(path, os.O_WRONLY | os.O_CREAT | flag, 0o600), "w", encoding="utf-8")
 
     def _trouble(self, problem: OSError) -> None:
         self._usable = False

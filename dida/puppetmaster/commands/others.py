@@ -55,8 +55,7 @@ class Help(Action[HelpCommand]):
 
     async def run(self, context: Context) -> None:
         page = context.output.page
-        for text in guide.help_lines(self.command.topic, page.width, page.paint):
-            context.say(text)
+        context.say(*guide.help_lines(self.command.topic, page.width, page.paint))
 
 
 class Quit(Action[QuitCommand]):

@@ -9,8 +9,6 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from twisted.internet.defer import Deferred, DeferredList
-
 from dida.console.commands import ListGlobalCommand, ListRunsCommand, ListServerCommand, StatusCommand
 from dida.console.style import ODD, STRONG
 from dida.console.tables import (
@@ -28,6 +26,7 @@ from dida.console.tables import (
 from dida.errors import DidaError, UserError, plain
 from dida.puppetmaster.commands.base import Action
 from dida.puppetmaster.context import Context
+from dida.puppetmaster.line_work import all_of
 from dida.puppetmaster.nodes import Node
 from dida.puppetmaster.refusals import no_records
 from dida.puppetmaster.script_state import ScriptState
@@ -45,14 +44,13 @@ class Status(Action[StatusCommand]):
         nodes = context.cluster.nodes.named()
         if not nodes:
             raise UserError("no node was started yet")
-        answers = await DeferredList([Deferred.fromCoroutine(_state_of(context, node)) for node in nodes])
-        states: list[NodeState] = [state for _, state in answers]
+        states = await all_of(_state_of(context, node) for node in nodes)
         if self.command.json:
             _say_json(context, nodes=[_state_object(state) for state in states])
             return
         groups = len({state.members["group"] for state in states if "group" in state.members}) > 1
         page = context.output.page
-        _say_all(context, status_lines(states, page.width, page.paint, groups))
+        context.say(*status_lines(states, page.width, page.paint, groups))
 
 
 class ListServer(Action[ListServerCommand]):
@@ -81,8 +79,8 @@ class ListGlobal(Action[ListGlobalCommand]):
 
     async def run(self, context: Context) -> None:
         nodes = context.cluster.nodes.reachable("storage")
-        answers = await DeferredList([Deferred.fromCoroutine(_held_by(context, node)) for node in nodes])
-        held_by = {node.id: answer for node, (_, answer) in zip(nodes, answers, strict=True)}
+        answers = await all_of(_held_by(context, node) for node in nodes)
+        held_by = {node.id: answer for node, answer in zip(nodes, answers, strict=True)}
         silent = {id: plain(answer) for id, answer in held_by.items() if isinstance(answer, DidaError)}
         found = {id: answer[0] for id, answer in held_by.items() if not isinstance(answer, DidaError)}
         groups = {id: answer[1] for id, answer in held_by.items() if not isinstance(answer, DidaError)}
@@ -118,7 +116,7 @@ class ListRuns(Action[ListRunsCommand]):
         if self.command.json:
             _say_json(context, runs=runs)
         else:
-            _say_all(context, runs_table(runs, page.width, page.paint) if runs else ["  none"])
+            context.say(*runs_table(runs, page.width, page.paint) if runs else ["  none"])
 
 
 async def _state_of(context: Context, node: Node) -> NodeState:
@@ -149,12 +147,7 @@ def _state_object(state: NodeState) -> dict[str, Any]:
 
 def _say_records(context: Context, rows: list[list[str]]) -> None:
     page = context.output.page
-    _say_all(context, table(rows, page.width, page.paint, newest_rows(rows)) if len(rows) > 1 else ["  none"])
-
-
-def _say_all(context: Context, lines: list[str]) -> None:
-    for text in lines:
-        context.say(text)
+    context.say(*table(rows, page.width, page.paint, newest_rows(rows)) if len(rows) > 1 else ["  none"])
 
 
 def _say_json(context: Context, **members: object) -> None:
