@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -26,12 +26,12 @@ IDENTIFY_TIMEOUT = 2.0
 """Seconds for a node to say which project it belongs to."""
 
 with_url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
+with_form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
 
 
 def asks(command: F) -> F:
     """Give a command the options of all that ask a running system."""
-    form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
-    return with_url(form(command))
+    return with_url(with_form(command))
 
 
 def urls_of(given: str | None) -> list[str]:
@@ -92,10 +92,8 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
     return found
 
 
-@contextmanager
-def system(url: str | None, **options: Any) -> Iterator[Client]:
+def system(url: str | None, **options: Any) -> Client:
     """Connect to the system for one command. `options`: those of `dida.connect`."""
     from dida.client.sync import connect
 
-    with connect(*urls_of(url), **options) as client:
-        yield client
+    return connect(*urls_of(url), **options)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dida.cli.connection import asks, system
-from dida.cli.output import emit, warn
+from dida.cli.output import as_table, emit, warn
 from dida.cli.queues import warn_of_missing
 from dida.client.project import CONFIG, project_around
 from dida.errors import UserError
@@ -64,8 +64,6 @@ def _code_in(folder: Path) -> Path:
 
 
 def _show(found: list[DeploymentInfo], form: str) -> None:
-    from dida.console.tables import table
-
     rows = [["version", "deployed", "files", "bytes", "state"]]
     for each in found:
         when = f"{(datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=each.deployed)).astimezone():%Y-%m-%d %H:%M:%S}"
@@ -75,7 +73,7 @@ def _show(found: list[DeploymentInfo], form: str) -> None:
     emit(
         form,
         {"current": next((each.version for each in found if each.current), None), "deployments": found},
-        lambda page: table(rows, page.width, page.paint, right=(2, 3)) if found else ["nothing is deployed"],
+        as_table(rows, (2, 3)) if found else lambda page: ["nothing is deployed"],
         [each["version"] for each in found],
         "deployments",
     )

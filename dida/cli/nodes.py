@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dida.cli.connection import asks, system
-from dida.cli.output import emit, page
+from dida.cli.connection import asks, system, with_url
+from dida.cli.output import as_table, emit, page
 from dida.errors import NO_SUCH_NODE, DidaError
 from dida.text import escape_controls
 
@@ -49,7 +49,7 @@ def status(url: str | None, form: str) -> None:
 
 
 @click.command()
-@click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
+@with_url
 def top(url: str | None) -> None:
     """Monitor nodes and recent runs until Ctrl-C."""
     from dida.console.tables import runs_table
@@ -70,29 +70,19 @@ def top(url: str | None) -> None:
 @asks
 def workers(url: str | None, form: str) -> None:
     """List workers and their active steps (verb: workers)."""
-    from dida.console.tables import table
-
     with system(url) as d:
         found = d.workers()
     rows = [["worker", "active", "ever", "url", "state"]]
     for each in found:
         state = "leaving" if each["leaving"] else "ready" if each["reachable"] else "silent"
         rows.append([each["id"], str(each["active"]), str(each["assigned"]), each["url"], state])
-    emit(
-        form,
-        {"workers": found},
-        lambda page: table(rows, page.width, page.paint, right=(1, 2)),
-        [each["id"] for each in found],
-        "workers",
-    )
+    emit(form, {"workers": found}, as_table(rows, (1, 2)), [each["id"] for each in found], "workers")
 
 
 @click.command()
 @asks
 def operators(url: str | None, form: str) -> None:
     """List the operators that the workers have (verb: operators)."""
-    from dida.console.tables import table
-
     with system(url) as d:
         found = d.operators()
     rows = [["operator", "workers", "file"]]
@@ -104,7 +94,7 @@ def operators(url: str | None, form: str) -> None:
     emit(
         form,
         {"operators": found},
-        lambda page: [*table(rows, page.width, page.paint), *(["", *problems] if problems else [])],
+        lambda page: [*as_table(rows)(page), *(["", *problems] if problems else [])],
         [each["operator"] for each in found],
         "operators",
     )

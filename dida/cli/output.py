@@ -53,3 +53,10 @@ def emit(
 def displayed(value: str) -> str:
     """Return a user's value for standard output: exact in a pipe, with control characters escaped on a terminal."""
     return escape_controls(value) if sys.stdout.isatty() else value
+
+
+def as_table(rows: Sequence[Sequence[str]], right: Sequence[int] = ()) -> Callable[[Page], list[str]]:
+    """Return the `lines` of a table for `emit`. The first row is the head; `right` are the columns of numbers."""
+    from dida.console.tables import table
+
+    return lambda page: table(rows, page.width, page.paint, right=right)

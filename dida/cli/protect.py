@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from dida.cli.connection import system, urls_of, with_url
-from dida.cli.output import FORMS, emit
+from dida.cli.connection import system, urls_of, with_form, with_url
+from dida.cli.output import emit
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission
 from dida.protocols.clock import utc
@@ -34,7 +34,6 @@ file = click.option(
     envvar="DIDA_TOKENS",
     help="token file",
 )
-form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
 
 
 @click.group()
@@ -95,7 +94,7 @@ def renew(ids: tuple[str, ...], days: int, folder: Path) -> None:
 
 @ca.command()
 @folder
-@form
+@with_form
 def show(folder: Path, form: str) -> None:
     """List the certificates in a folder."""
     from dida.security.authority import issued_in
@@ -143,7 +142,7 @@ def new_(permission: str, name: str, days: int | None, file: Path) -> None:
 
 @token.command("list")
 @file
-@form
+@with_form
 def list_(file: Path, form: str) -> None:
     """List tokens, without their secrets."""
     from dida.security import tokens

@@ -9,7 +9,7 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.inputs import TakesNumbers, argument_text
-from dida.cli.output import emit, warn
+from dida.cli.output import as_table, emit, warn
 from dida.cli.runs import chain_of, with_deadline, with_priority, with_queue
 
 if TYPE_CHECKING:
@@ -18,10 +18,8 @@ if TYPE_CHECKING:
 
 
 def _emit(form: str, found: Mapping[str, Any], rows: list[list[str]], member: str = "") -> None:
-    from dida.console.tables import table
-
     names = [row[0] for row in rows[1:] if row[0]]
-    emit(form, found, lambda page: table(rows, page.width, page.paint) if names else ["  none"], names, member)
+    emit(form, found, as_table(rows) if names else lambda page: ["  none"], names, member)
 
 
 def _rate(per_second: float) -> str:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from dida.cli.connection import asks, system
 from dida.cli.inputs import TakesNumbers, TakesValues, argument_text
-from dida.cli.output import displayed, emit, warn
-from dida.errors import NO_SUCH_RECORD, DidaError, plain
+from dida.cli.output import as_table, displayed, emit, warn
+from dida.errors import NO_SUCH_RECORD, DidaError, NoSuchRecord, plain
 from dida.text import escape_controls
 from dida.versions import Version
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 
 class _VersionType(click.ParamType[Version]):
@@ -33,13 +36,14 @@ def _written(form: str, key: str, version: Version, value: str | None) -> None:
     emit(form, members, lambda page: [escape_controls(f"{key} {version}")], [str(version)])
 
 
-def _refused(url: Any, key: str, version: Version | None, expected: str) -> None:
-    """Say what is there instead, and end with status 1."""
+def _swapped(d: Client, form: str, key: str, version: Version | None, value: str | None, expected: str) -> None:
+    """Report a conditional update. If it was refused, say what is there instead, and end with status 1."""
+    if version is not None:
+        _written(form, key, version, value)
+        return
     try:
-        record = url.storage.read(key)
-    except DidaError as problem:
-        if problem.code != NO_SUCH_RECORD:
-            raise
+        record = d.storage.read(key)
+    except NoSuchRecord:
         raise click.ClickException(f"there is no record {key}: nothing was changed") from None
     raise click.ClickException(f"{key} {record.version} is {record.value}, not {expected}: nothing was changed")
 
@@ -93,10 +97,7 @@ def cas(key: str, values: tuple[str, ...], version: Version | None, create: bool
             written, expected = d.storage.replace(key, version, new), str(version)
         else:
             written, expected = d.storage.update_if_value_is(key, values[0], new), values[0]
-        if written is None:
-            _refused(d, key, version, expected)
-        else:
-            _written(form, key, written, new)
+        _swapped(d, form, key, written, new, expected)
 
 
 def _pair(word: str, usage: str) -> tuple[str, str]:
@@ -163,11 +164,7 @@ def delete(key: str, version: Version | None, url: str | None, form: str) -> Non
     Its older versions stay readable for a while.
     """
     with system(url) as d:
-        deleted = d.storage.delete(key, version)
-        if deleted is None:
-            _refused(d, key, version, str(version))
-        else:
-            _written(form, key, deleted, None)
+        _swapped(d, form, key, d.storage.delete(key, version), None, str(version))
 
 
 @click.command(cls=TakesNumbers)
@@ -175,15 +172,13 @@ def delete(key: str, version: Version | None, url: str | None, form: str) -> Non
 @asks
 def history(key: str, url: str | None, form: str) -> None:
     """List a record's versions, newest first (verb: versions)."""
-    from dida.console.tables import table
-
     with system(url) as d:
         versions = d.storage.versions(key)
     if not versions:
         raise DidaError(NO_SUCH_RECORD, key)
     found = {"key": key, "versions": [{"version": version, "value": value} for version, value in versions]}
     rows = [["version", "value"], *([str(version), value] for version, value in versions)]
-    emit(form, found, lambda page: table(rows, page.width, page.paint), [v for _, v in versions], "versions")
+    emit(form, found, as_table(rows), [v for _, v in versions], "versions")
 
 
 @click.command("list", cls=TakesNumbers)
@@ -192,8 +187,6 @@ def history(key: str, url: str | None, form: str) -> None:
 @asks
 def list_(prefix: str, limit: int, url: str | None, form: str) -> None:
     """List the records whose keys begin with PREFIX (verb: list)."""
-    from dida.console.tables import table
-
     records: list[dict[str, Any]] = []
     with system(url) as d:
         start: str | None = ""
@@ -205,7 +198,7 @@ def list_(prefix: str, limit: int, url: str | None, form: str) -> None:
     emit(
         form,
         {"records": records, **({"next": start} if start is not None else {})},
-        lambda page: table(rows, page.width, page.paint),
+        as_table(rows),
         [record["key"] for record in records],
         "records",
     )
