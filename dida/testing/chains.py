@@ -371,7 +371,7 @@ def kind_of(operator: Operator, folder: str) -> type[Any]:
     if not isinstance(operator, str):
         return operator if isinstance(operator, type) else definition_of(operator).kind
     within = os.path.join(os.path.abspath(folder), "")
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         imported = str(getattr(module, "__dict__", {}).get("__file__")).startswith(within) and not name.startswith(
             PREFIX
         )

@@ -39,7 +39,7 @@ def forget_stale(folder: str) -> None:
     away.
     """
     prefix = name_of(folder) + "."
-    modules = [(name, module) for name, module in list(sys.modules.items()) if name.startswith(prefix)]
+    modules = [(name, module) for name, module in sys.modules.copy().items() if name.startswith(prefix)]
     for name, module in [(name, module) for name, module in modules if _is_stale(module)]:
         if sys.modules.get(name) is module:  # else another thread imports it anew
             sys.modules.pop(name, None)

@@ -1,6 +1,7 @@
 """Operator classes by name out of a folder."""
 
 import ast
+import gc
 import os
 import sys
 from collections.abc import Callable
@@ -487,3 +488,24 @@ def test_one_syntax_tree_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(lambda number: text.tree(), range(8)))
     assert overlapped == [False] * 8
+
+
+def test_another_thread_imports_while_the_modules_are_listed(tmp_path, monkeypatch):
+    """On Python 3.11 any allocation may start the collector, and with it let another thread run."""
+    for number in range(3000):  # more than Python keeps spare tuples for
+        monkeypatch.setitem(sys.modules, f"filler{number}", sys)
+    folder = OperatorFolder(str(tmp_path))
+
+    def another_thread(phase, info):
+        if phase == "start" and sys.modules.pop("imported_meanwhile", None) is None:
+            sys.modules["imported_meanwhile"] = sys
+
+    threshold = gc.get_threshold()
+    gc.callbacks.append(another_thread)
+    gc.set_threshold(10)
+    try:
+        assert folder.operators() == {}
+    finally:
+        gc.set_threshold(*threshold)
+        gc.callbacks.remove(another_thread)
+        sys.modules.pop("imported_meanwhile", None)
