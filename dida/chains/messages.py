@@ -357,10 +357,11 @@ class Adopt(Request, frozen=True, kw_only=True):
 
 def aged(report: Request, ago: float) -> Request:
     """Return a report as it is sent so many seconds after its event: an age is the same on every machine."""
-    if not isinstance(report, Adopt | Completed | Ended | Failed):
+    if isinstance(report, Adopt):
+        report = replace(report, late=round(min(report.late + ago, MAX_AGO), 3))
+    elif not isinstance(report, (Completed, Ended, Failed)):
         return report
-    changes: dict[str, Any] = {"late": round(min(report.late + ago, MAX_AGO), 3)} if isinstance(report, Adopt) else {}
-    return replace(report, ago=round(min(report.ago + ago, MAX_AGO), 3), **changes)
+    return replace(report, ago=round(min(report.ago + ago, MAX_AGO) * 1e3) / 1e3)
 
 
 def adoption(report: Request, request: Execute, ago: float) -> Adopt:

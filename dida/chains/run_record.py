@@ -159,10 +159,12 @@ class RunRecord:
     @property
     def bytes(self) -> int:
         """About the memory that its outcome takes, in bytes."""
-        steps = sum(len(step.output) + len(step.why) + 300 + 300 * len(step.records) for step in self.steps)
-        named = len(self.client_id) + len(self.application)
-        printed = sum(map(len, self.printed.values())) + len(self.traceback) + 200 * len(self.values)
-        return len(self.input) + len(self.reason) + named + printed + 1000 + 600 * len(self.chain) + steps
+        size = len(self.input) + len(self.reason) + len(self.client_id) + len(self.application) + len(self.traceback)
+        for step in self.steps:
+            size += len(step.output) + len(step.why) + 300 + 300 * len(step.records)
+        for text in self.printed.values():
+            size += len(text)
+        return size + 200 * len(self.values) + 1000 + 600 * len(self.chain)
 
     def is_of(self, input: str, operators: Sequence[str], application: str) -> bool:
         """Return True if the run was started for that request."""
@@ -185,9 +187,9 @@ class RunRecord:
 
     def keep_values(self, known: Iterable[KnownValue]) -> None:
         """Keep the beginnings of some values, for people."""
-        for key, version, value in ((each.key, each.version, each.value) for each in known):
+        for each in known:
             if len(self.values) < MAX_VALUES:
-                self.values[key, version] = _cut(value, MAX_SHOWN)
+                self.values[each.key, each.version] = _cut(each.value, MAX_SHOWN)
 
     @property
     def executed(self) -> list[Step]:
@@ -264,6 +266,8 @@ def _told(step: Step) -> dict[str, object]:
 
 def _named(run: RunRecord) -> dict[str, object]:
     """What its client has named, and what only some runs have."""
+    if not (run.client_id or run.application or run.traceparent or run.code or run.retried or run.more):
+        return {}
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
     if run.retried and run.state == GOING_ON and run.retried[0] not in run.confirmed:
         names["last_error"] = run.retried[2]

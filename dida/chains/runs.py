@@ -356,8 +356,8 @@ class Runs(RunIndex):
         self._learn_epoch(run, epoch, position)
         run.carried[position] = carried
         run.keep_values(carried.known)
-        if position - 1 in run.carried:  # if the run goes back that far, it reads by versions
-            run.carried[position - 1] = run.carried[position - 1]._replace(known=())
+        if (before := run.carried.get(position - 1)) and before.known:  # if it goes back, it reads by versions
+            run.carried[position - 1] = before._replace(known=())
         if round > run.round:
             self._go_back(run, position, round)
         if position in run.confirmed:

@@ -372,7 +372,7 @@ class LineServer(Protocol):
 
     def _reply(self, tag: str | None, request: Request, answer: Answer, ignored: Sequence[str]) -> None:
         """Reply now, or when the answer comes."""
-        if isinstance(answer, Deferred | LateReply):
+        if isinstance(answer, (Deferred, LateReply)):
             self._await(tag, request, answer, ignored)
         elif answer is not None:
             if self.visit is not None and isinstance(answer, Error) and answer.code == errors.FORBIDDEN:

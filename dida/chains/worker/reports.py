@@ -140,8 +140,10 @@ class Outcomes:
 
 def _most_carried(request: Execute) -> int:
     """Return an upper limit for the length of the input, what the run knows, and what it has kept of its journal."""
-    kept = 8 * len(str(request.kept)) if request.kept else 0
-    return 8 * len(request.input) + kept + sum(8 * (len(each.key) + len(each.value) + 50) for each in request.known)
+    size = len(request.input) + (len(str(request.kept)) if request.kept else 0)
+    for each in request.known:
+        size += len(each.key) + len(each.value) + 50
+    return 8 * size
 
 
 def _most_bytes(chain: tuple[Assignment, ...]) -> int:

@@ -129,7 +129,7 @@ class StepMachine:
             mark=outcome.mark,
         )
         if outcome.stop or request.next + 1 == request.size:
-            yield from self._end_run(replace(request, chain=chain), outcome.stop)
+            yield from self._end_run(replace(request, chain=chain, left=self._budget.left(now)), outcome.stop)
             return None
         following = replace(
             request,
@@ -182,12 +182,13 @@ class StepMachine:
         return following
 
     def _end_run(self, done: Execute, stop: bool) -> Work[None]:
-        accesses = (access for step in done.chain[: done.next + 1] for access in step.records)
-        written = {access.version.replica: access.key for access in accesses if access.how == "written"}
+        steps = done.chain[: done.next + 1]
+        written = {each.version.replica: each.key for step in steps for each in step.records if each.how == "written"}
         try:
             if written:
                 yield Secure(done, written, min(self._budget.granted, SECURE_SECONDS))
-            yield Report(self._worker.outcomes.ended(done, self._printed(), stop), self._now(done))
+                done = self._now(done)
+            yield Report(self._worker.outcomes.ended(done, self._printed(), stop), done)
             return
         except DidaError as problem:
             failed = StepFailed(

@@ -232,13 +232,13 @@ class ReportQueue:
         if isinstance(reply, DidaError) and reply.code != errors.LINE_TOO_LONG:
             self._unacknowledged(report)
             return
-        if isinstance(reply, DidaError | Error):
+        if isinstance(reply, (DidaError, Error)):  # a union would be built anew for every report
             self.undelivered += 1
             what = verb_of(type(report.message))
             text = "{what} of run {run} did not get to {to}: {code} {why}"
             run, why = report.request.meta.run, " ".join(reply.words)
             _log.warn(text, what=what, run=run, to=report.to.address, code=reply.code, why=why)
-        elif isinstance(report.message, Ended | Failed) and not reply.words:
+        elif isinstance(report.message, (Ended, Failed)) and not reply.words:
             self._keep(report.to.address, report)
         scheduler = report.to
         scheduler.in_flight -= 1
