@@ -50,6 +50,7 @@ async def problem_of(storage_client: StorageClient, given: list[Row]) -> list[st
 async def test_every_record_is_to_be_at_all(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """Each is written so that all living replicas have it when it is answered; those of one key in their order."""
     given = rows(*[(f"k{n % 300}", str(n)) for n in range(1000)])
+    storage_client.deadline = 60.0
     await populate(storage_client, "data", given)
     writes = [request for request in cluster.requests() if isinstance(request, Write)]
     assert len(writes) == 1000

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from dida.chains import messages as chain_messages
 from dida.errors import BAD_REQUEST, BadRequest, DidaError, UnknownVerb
 from dida.pcs import messages as control_messages
+from dida.permissions import Permission
 from dida.replication import messages as peer_messages
 from dida.versions import Version
 from dida.wire import grammar, messages, runs
@@ -83,14 +84,16 @@ def test_a_word_written_as_json_is_that_word(key: str, value: str) -> None:
 
 @given(st.sampled_from(KINDS), st.data())
 def test_blanks_and_unknown_members_change_nothing(kind: type[Request], data: st.DataObject) -> None:
-    """Between the tokens of a line any run of blanks and tabs may stand; unknown members are ignored."""
+    """Between the tokens of a line any run of blanks and tabs may stand; unknown members are ignored, unless the
+    verb is strict."""
     request = data.draw(strategies.requests(kind))
     line = grammar.encode(request, "t").decode()
     tokens = grammar._TOKEN.findall(line)
     if not tokens[-1].startswith("{"):
         tokens.append("{}")
     known = json.loads(tokens[-1])
-    tokens[-1] = json.dumps({**known, "of a later version": [1, {"x": None}]})
+    refused = kind.strict and kind.permission is not Permission.NODE
+    tokens[-1] = json.dumps(known if refused else {**known, "of a later version": [1, {"x": None}]})
     blanks = st.text(" \t", min_size=1, max_size=3)
     spaced = "".join(data.draw(blanks) + token for token in tokens) + data.draw(blanks)
     assert grammar.decode(spaced.encode(), vocabulary(kind)) == ("t", request)

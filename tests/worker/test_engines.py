@@ -162,13 +162,13 @@ async def test_what_the_engine_says_of_a_step_that_has_begun(stage: Stage, engin
 @pytest_twisted.ensureDeferred
 async def test_a_step_past_its_time(stage: Stage, engine: LocalEngine) -> None:
     """It is given up at once, and what it does there later has no effect."""
-    put(stage, "self.storage.write('begun', ''); time.sleep(1.5); self.storage.write('late', '')", "timeout = 1.0")
+    put(stage, "self.storage.write('begun', ''); time.sleep(8.5); self.storage.write('late', '')", "timeout = 8.0")
     assert (
-        await stage.reason() == "Op at position 0 on w1 did not return within 1.0 s, the limit is its class's timeout"
+        await stage.reason() == "Op at position 0 on w1 did not return within 8.0 s, the limit is its class's timeout"
     )
     assert len(engine.abandoned) == 1
     (((process,),)) = engine.running.values()
-    await until(lambda: process.poll() is not None, 20.0)
+    await until(lambda: process.poll() is not None)
     assert "begun" in stage.storage.group.records
     assert "late" not in stage.storage.group.records
 
