@@ -23,7 +23,8 @@ from zope.interface import provider
 
 from tests.support.schedulers import System
 from tools.harness import secured
-from tools.harness.nodes import ROOT, NodeProcess, free_port
+from tools.harness.forked import ForkServer
+from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
 
 settings.register_profile("default", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("ci", settings.get_profile("default"), derandomize=True, print_blob=True)
@@ -92,6 +93,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 @pytest.fixture(scope="session", autouse=True)
 def _all_set_up() -> None:
     """The reactor has its own readers; and what was there before the tests is not searched for garbage after each."""
+    NodeProcess.forks = ForkServer(environment())
     pytest_twisted.blockon(_one_turn())
     gc.collect()
     gc.freeze()

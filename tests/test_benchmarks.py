@@ -27,6 +27,14 @@ MOST_WRITE = 8.0
 MOST_CHAIN = 25.0
 """The time of a chain in terms of a line's way through three bare nodes and back: some 8."""
 TURNS = 3
+
+
+@pytest.fixture(autouse=True)
+def _whole_processes(monkeypatch):
+    """Benchmarks measure start times, memory and the CPU time of their own children."""
+    monkeypatch.setattr(processes.NodeProcess, "forks", None)
+
+
 SLOW = """
 import time
 from dida.protocols.lines import LineServer

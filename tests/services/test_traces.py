@@ -166,6 +166,6 @@ def test_a_silent_collector_does_not_delay_shutdown(tmp_path, monkeypatch, reque
         with dida.connect(f"localhost:{whole.port}") as d:
             d.run("a", ["threaded"]).result()
         for node in (whole.worker, whole.scheduler):
-            node.process.terminate()
+            node.ask_to_end()
             with silent.accept()[0]:  # it does try to send its last spans
                 node.wait_end()

@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
+from tools.harness.forked import Forked, ForkServer
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.secured import prepare
 
@@ -96,6 +97,9 @@ def _limited(descriptors: int) -> tuple[str, ...]:
 class NodeProcess:
     """`twistd -n COMMAND OPTION…` as a separate process, its output in a file."""
 
+    forks: ClassVar[ForkServer | None] = None
+    process: subprocess.Popen[bytes] | Forked
+
     def __init__(
         self,
         command: str,
@@ -112,6 +116,9 @@ class NodeProcess:
         self._output = folder / f"{command}-{port}.output"
         prepare(command, options)
         with self._output.open("wb") as output:
+            if self.forks is not None and not descriptors and self.forks.suits(environment(more)):
+                self.process = self.forks.start(["-n", command, *options], folder, output.fileno())
+                return
             self.process = subprocess.Popen(
                 [*(_limited(descriptors) if descriptors else ()), *TWISTD, "-n", command, *options],
                 cwd=folder,
