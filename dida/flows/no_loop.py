@@ -7,8 +7,10 @@ for the loop and the current task, and using either ends the flow.
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from traceback import walk_stack
 from typing import Any, NoReturn
 
 
@@ -22,7 +24,19 @@ class _StandIn:
         return self._name
 
     def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("__"):  # debuggers and `inspect` probe for these
+            raise AttributeError(name)
+        if _is_bystander():
+            raise RuntimeError("no running event loop")
         self._on_use()
+
+
+def _is_bystander() -> bool:
+    """Return True within a finalizer or a log handler: they run in the flow's thread, but are not its code."""
+    return any(
+        frame.f_code.co_name == "__del__" or frame.f_globals.get("__name__") in ("logging", "weakref")
+        for frame, _ in walk_stack(inspect.currentframe())
+    )
 
 
 @contextmanager

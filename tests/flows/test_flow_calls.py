@@ -1,5 +1,7 @@
 import ast
 import asyncio
+import logging
+import weakref
 from contextlib import suppress
 from datetime import timedelta
 
@@ -272,3 +274,39 @@ def test_a_flows_source_is_parsed_under_the_lock_of_all_syntax_trees(monkeypatch
         patch.setattr(ast, "parse", lambda text: held.append(AST_LOCK.locked()) or parse(text))
         forgotten_await(log, "log")
     assert held == [True]
+
+
+def close_later(*ignored):
+    """What HTTP clients do when they are collected, and some log handlers."""
+    with suppress(RuntimeError):
+        asyncio.get_running_loop().call_soon(print)
+
+
+class Forgotten:
+    def __del__(self):
+        close_later()
+
+
+class Shipping(logging.Handler):
+    emit = close_later
+
+
+@pytest.mark.parametrize(
+    "bystander",
+    [
+        Forgotten,
+        lambda: weakref.finalize(set(), close_later),
+        lambda: Shipping().handle(logging.makeLogRecord({})),
+        lambda: hasattr(asyncio.current_task(), "__wrapped__"),
+    ],
+    ids=["finalizer", "weakref", "log handler", "introspection"],
+)
+def test_code_that_only_shares_the_thread_of_a_flow_may_look_for_a_loop(dida_client, bystander):
+    """The garbage collector runs the finalizers of any operator's objects in whichever thread triggers it."""
+
+    @dida.flow
+    async def innocent(flow) -> str:
+        bystander()
+        return "done"
+
+    assert dida_client.call(innocent) == "done"
