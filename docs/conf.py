@@ -1,6 +1,5 @@
 """The documentation as a site, built by Sphinx with MyST: `make docs`."""
 
-import re
 import sys
 from pathlib import Path
 
@@ -21,14 +20,3 @@ autodoc_type_aliases = {"Concern": "Concern"}
 html_theme = "furo"
 html_title = "DIDA"
 html_copy_source = False
-
-
-def _result_of_call(app, what, name, member, options, signature, returns):
-    """Show what a `driven` method returns to its caller, not the generator that it is written as."""
-    found = re.fullmatch(r"[~\w.]*Generator\[[^,]*, [^,]*, (.*)\]", returns or "")
-    return (signature, found[1]) if found and hasattr(member, "__wrapped__") else None
-
-
-def setup(app):
-    """Called by Sphinx."""
-    app.connect("autodoc-process-signature", _result_of_call)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection
 from functools import wraps
+from types import GenericAlias
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
 from dida.addresses import Address, ProxiedAddress
@@ -23,9 +25,17 @@ T_co = TypeVar("T_co", covariant=True)
 class Blocking:
     """Marks the classes whose `driven` methods block."""
 
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _declare(cls, lambda result: result)
+
 
 class Awaited:
     """Marks those whose `driven` methods are awaited."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _declare(cls, lambda result: GenericAlias(Awaitable, result))
 
 
 class _Method(Protocol[P, T_co]):
@@ -43,6 +53,18 @@ def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
         return self._drive(call(self, *args, **kwargs))
 
     return cast("_Method[P, T_co]", method)
+
+
+def _declare(kind: type, returns: Callable[[str], object]) -> None:
+    """Give a class its own copies of the `driven` methods, for which `help` and `inspect` show what callers get."""
+    for name, shared in inspect.getmembers(kind, inspect.isfunction):
+        declared = str(shared.__annotations__.get("return")) if hasattr(shared, "__wrapped__") else ""
+        if declared.startswith("Call["):
+            method: Any = driven(inspect.unwrap(shared))
+            result = returns(declared.removeprefix("Call[").removesuffix("]"))
+            method.__annotations__ = {**shared.__annotations__, "return": result}
+            method.__signature__ = inspect.signature(shared).replace(return_annotation=result)
+            setattr(kind, name, method)
 
 
 class Driver(ABC):

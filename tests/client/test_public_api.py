@@ -2,15 +2,19 @@
 
 import json
 import pickle  # noqa: TID251 - only what this test has pickled
+import pydoc
 import shutil
 import subprocess
 import sys
+from collections.abc import Awaitable
 from pathlib import Path
+from typing import get_type_hints
 
 import pytest
 
 import dida
 from dida import errors
+from dida.client import awaited, sync
 from dida.client.outcomes import may_have_begun
 
 CODES = [code for name, code in vars(errors).items() if name.isupper() and isinstance(code, str)]
@@ -60,3 +64,12 @@ def test_an_application_passes_strict_type_checks(checker, tmp_path):
         [sys.executable, "-m", *checker, "app.py"], cwd=tmp_path, capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("method", "result"),
+    [(sync.Run.result, dida.Outcome), (sync.Client.purge_queue, int), (awaited.Run.cancel, Awaitable[bool])],
+)
+def test_help_shows_what_a_method_returns_to_its_caller(method, result):
+    assert "Call[" not in pydoc.render_doc(method)
+    assert get_type_hints(method)["return"] == result
