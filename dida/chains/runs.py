@@ -664,6 +664,7 @@ class Runs(RunIndex):
             merge_into(run.after, after)
         if not reason:
             run.state, self.done, self.failed = DONE, self.done + 1, self.failed - 1
+            run.epoch = self.seal(run)  # as in the storage: it has a journal there, though no step has told its records
         if run.id in self._ended:
             self._bytes += run.bytes - before
 

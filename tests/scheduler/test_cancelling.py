@@ -49,6 +49,7 @@ async def test_a_step_that_has_committed_has_succeeded(system, positions, stop, 
     assert (told.words, [step["output"] for step in told.object["steps"]]) == (result, [f"out{n}" for n in positions])
     assert system.storage.group.fenced[run] > FIRST
     runs = system.scheduler.runs
+    assert runs[run].updated, "its journal is released"
     assert (runs.done, runs.failed, runs._bytes) == (result[0] == "done", result[0] == "failed", runs[run].bytes)
 
 
