@@ -2,6 +2,7 @@
 
 An atomic step that has committed has succeeded, and only the storage knows whether one has. So the run ends at once,
 but nobody hears how until the storage is fenced against its later updates and has listed the earlier ones.
+That list also tells whether a retry would repeat an update. A retry's steps have other ids, which are not fenced.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
+from dida.timestamps import merged
 
 PATIENCE = 2.0
 """The most seconds for which a cancellation waits for the storage."""
@@ -61,7 +63,7 @@ class Cancelling:
         try:
             known = not self._storage.replicas.unknown
             shards = await self._storage.fence(run.id, self._runs.seal(run), seconds) if known else []
-            updates = (update for shard in shards for update in shard.updates if update.journal.verb != "n")
+            updates = [update for shard in shards for update in shard.updates if update.journal.verb != "n"]
             found = {each.journal.call // MAX_CALLS: outcome for each in updates if (outcome := outcome_of(each))}
         except (DidaError, Hole, CancelledError):
             self._runs.amend(run, run.reason + UNSURE)
@@ -70,6 +72,9 @@ class Cancelling:
                 done = found[last][1] or last + 1 == len(run.chain)
                 outputs = {position: outcome[0] for position, outcome in found.items()}
                 self._runs.amend(run, "" if done else _reason(run, last + 1), outputs, [each.after for each in shards])
+            if known and (at := run.failed_at) is not None:
+                run.untouched = all(each.journal.call // MAX_CALLS < at for each in updates)
+                run.after = merged(run.after, *(each.after for each in shards))  # a retry starts from it
         finally:
             self._tell(run)
 

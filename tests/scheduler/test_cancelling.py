@@ -7,8 +7,10 @@ import pytest_twisted
 from twisted.internet.defer import Deferred
 
 from dida.chains.journal import MAX_CALLS
-from dida.errors import Unavailable
-from dida.wire.messages import FIRST, Journal, Ok
+from dida.errors import BadRequest, Unavailable
+from dida.wire.durable import Retry
+from dida.wire.messages import FIRST, Fenced, Journal, Ok
+from tests.support.ledgers import StoredLedger
 from tests.support.schedulers import Silent
 
 
@@ -69,3 +71,54 @@ async def test_nobody_hears_of_the_cancellation_before_the_storage_has_answered(
     told = await system.ask(f'result {run} {{"detail": true}}')
     assert told.object["phase"] == "cancelled"
     assert told.words[1].endswith("position 0; the storage did not say whether that step has written")
+    assert not system.scheduler.runs[run].untouched
+
+
+def write(system, run, position, verb="w"):
+    """Store what an update of a step that is not atomic leaves, or a note."""
+    id, journal = f"{run}:{position + 10}", Journal(FIRST.number, FIRST.by, position * MAX_CALLS + 1, 0, verb)
+    system.storage.group.results[id], system.storage.group.journals[id] = Ok(("1.1",)), ("key", journal)
+
+
+@pytest.mark.parametrize(
+    ("commits", "writes", "steps"),
+    [
+        ((), (), []),
+        ((), ((0, "n"),), []),
+        ((0,), (), ["out0"]),
+        ((1,), ((0, "w"),), ["", "out1"]),
+        ((), ((0, "w"),), None),
+        ((), ((1, "w"),), None),
+        ((0,), ((1, "w"),), None),
+    ],
+)
+@pytest_twisted.ensureDeferred
+async def test_a_retry_needs_no_fresh_if_nothing_that_it_repeats_has_written(system, commits, writes, steps):
+    """Steps whose start was not reported yet count too. The retry has an id that is neither fenced nor cancelled."""
+    run, stored = await started(system, "A B C"), StoredLedger()
+    for position in commits:
+        commit(system, run, position)
+    for position, verb in writes:
+        write(system, run, position, verb)
+    await system.ask(f"cancel {run}")
+    if steps is None:
+        with pytest.raises(BadRequest, match="--fresh"):
+            stored.ledger.take_over(system.scheduler.runs[run], Retry(run))
+        return
+    stored.ledger.take_over(system.scheduler.runs[run], Retry(run))
+    assert stored.advance() == [run]
+    job = stored.jobs.all[run]
+    assert [step.output for step in job.steps] == steps
+    assert job.child not in (run, *system.storage.group.fenced)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_retry_sees_what_the_steps_before_have_written(system, monkeypatch):
+    run = await started(system, "A")
+
+    async def fence(*arguments):
+        return [Fenced(after={"s1": 7})]
+
+    monkeypatch.setattr(system.scheduler.storage_client, "fence", fence)
+    await system.ask(f"cancel {run}")
+    assert system.scheduler.runs[run].after == {"s1": 7}
