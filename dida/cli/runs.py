@@ -86,16 +86,12 @@ def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], 
 
 
 def _report(outcome: Outcome, tree: Mapping[str, Any], page: Page) -> list[str]:
-    from dida.console.flow_tree import tree_lines
     from dida.console.run_report import Outcome as Shown
     from dida.console.run_report import run_report
-    from dida.console.style import cut
-    from dida.console.tables import printable
     from dida.wire.grammar import structure
 
     text = outcome.output or outcome.reason
-    lines = run_report(outcome.state, text, structure(outcome.members, Shown), page.width)
-    return lines + [cut(printable(line), page.width) for line in tree_lines(tree)]
+    return run_report(outcome.state, text, structure(outcome.members, Shown), page.width, tree)
 
 
 def _children(d: Client, run: str, **page: Any) -> Mapping[str, Any]:

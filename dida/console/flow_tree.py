@@ -39,13 +39,20 @@ def tree_lines(flow: Mapping[str, Any], indent: str = "  ") -> Iterator[str]:
     """Draw what `load_tree` has returned."""
     children = flow.get("children", ())
     hidden = flow.get("total", 0) - len(children)
-    for child in children:
-        last = child is children[-1] and hidden <= 0
-        yield f"{indent}{'└─' if last else '├─'} {_described(child)}"
-        yield from tree_lines(child, indent + ("   " if last else "│  "))
+    notes = []
     if hidden > 0:
         counts = ", ".join(f"{count} {phase}" for phase, count in flow["counts"].items())
-        yield f"{indent}└─ … {hidden} more ({flow['total']} in all: {counts})"
+        notes.append(f"… {hidden} more ({flow['total']} in all: {counts})")
+    unread = flow.get("unread", ())
+    notes += [f"signal {name}  received, not read" for name in unread]
+    if more := flow.get("unread_total", 0) - len(unread):
+        notes.append(f"… {more} more names of unread signals")
+    for child in children:
+        last = child is children[-1] and not notes
+        yield f"{indent}{'└─' if last else '├─'} {_described(child)}"
+        yield from tree_lines(child, indent + ("   " if last else "│  "))
+    for number, note in enumerate(notes, 1):
+        yield f"{indent}{'└─' if number == len(notes) else '├─'} {note}"
 
 
 def _described(child: Mapping[str, Any]) -> str:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import groupby
+from typing import Any
 
 from attrs import frozen
 
 from dida.chains.records import Step, short_id
+from dida.console.flow_tree import tree_lines
 from dida.console.style import cut, wrapped
 from dida.console.tables import WIDTH, printable, table
 from dida.records import Access
@@ -42,10 +44,15 @@ class Outcome:
     flow: bool = False
 
 
-def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDTH) -> list[str]:
-    """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended."""
+def run_report(
+    state: str, text: str, outcome: Outcome, width: int | None = WIDTH, tree: Mapping[str, Any] | None = None
+) -> list[str]:
+    """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended.
+
+    `tree` is what `load_tree` has returned, if the run has a flow.
+    """
     ended = state != "going on"
-    label = outcome.phase if outcome.queue else state if ended else "running"
+    label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
     lines = [f"run      {short_id(outcome.run)}  {label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
     lines += _paragraph("input", outcome.input, width)
     if outcome.queue:
@@ -66,20 +73,29 @@ def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDT
     if outcome.rounds:
         times = "once" if outcome.rounds == 1 else f"{outcome.rounds} times"
         lines += _paragraph("went back", f"{times}, because updates were lost with a storage node", width)
-    if outcome.flow and not outcome.steps:
-        return lines
-    if not outcome.steps:
+    if not (outcome.flow or outcome.steps):
         return [*lines, "  no step has succeeded" if ended else "  no step has ended yet"]
-    first = outcome.steps[0].start
+    return lines + _steps(outcome, tree or {}, width)
+
+
+def _steps(outcome: Outcome, tree: Mapping[str, Any], width: int | None) -> list[str]:
+    """Return the table of steps. The tree is under the row of its flow, which has one even if it has not returned."""
+    flow = tree.get("step")
+    drawn = [cut(printable(line), width) for line in tree_lines(tree, INDENT if flow else "  ")]
+    if not (flow or outcome.steps):
+        return drawn
+    first = outcome.steps[0].start if outcome.steps else 0.0
     again = any(step.attempt > 1 for step in outcome.steps)
     rows = [["", "operator", "worker", "start ms", "took ms", *(["attempt"] if again else []), "output"]]
     for position, step in enumerate(outcome.steps):
         start = f"+{max(0.0, step.start - first) * 1000:.1f}"
         attempt = [str(step.attempt)] if again else []
         rows.append([str(position), step.operator, step.worker, start, f"{step.ms:.1f}", *attempt, step.output or '""'])
+    if flow and flow["position"] >= len(outcome.steps):
+        rows.append([str(flow["position"]), flow["operator"], *[""] * (len(rows[0]) - 3), f"({outcome.phase})"])
     head, *shown = table(_right(rows, *range(3, len(rows[0]) - 1)), width)
-    lines.append(head)
-    for line, step in zip(shown, outcome.steps, strict=True):
+    lines = [head]
+    for position, (line, step) in enumerate(zip(shown, outcome.steps, strict=False)):
         lines.append(line)
         if step.why:
             lines += _paragraph("why", step.why, width, INDENT)
@@ -87,7 +103,9 @@ def run_report(state: str, text: str, outcome: Outcome, width: int | None = WIDT
             lines += _paragraph(how, ", ".join(_record(touch, width) for touch in touches), width, INDENT)
         if step.printed:
             lines += _paragraph("printed", step.printed, width, INDENT)
-    return lines
+        if flow and flow["position"] == position:
+            lines, drawn = lines + drawn, []
+    return lines + shown[len(outcome.steps) :] + drawn
 
 
 def _record(touch: Access, width: int | None) -> str:

@@ -194,7 +194,9 @@ def runs_table(runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, pal
     rows = [["run", "state", "ms", "input", "operators"]]
     for run in runs:
         ms = "" if run["state"] == "going on" else f"{run['ms']:.{0 if run['ms'] >= 100 else 1}f}"
-        state = run["phase"] if run.get("durable") else run["state"].replace("going on", "running")
+        state = run["state"].replace("going on", "running")
+        if run.get("durable") or run.get("phase") == "cancelled":
+            state = run["phase"]
         rows.append([short_id(run["run"]), state, ms, run["input"], " ".join(run["operators"])])
     for member in ("queue", "waiting_for"):
         cells = [run.get(member, "") for run in runs]

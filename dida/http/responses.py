@@ -145,11 +145,19 @@ class Child:
     end: float | None
 
 
+class FlowStep:
+    position: int
+    operator: str
+
+
 class ChildList(_Paged):
     run: str
     total: int
     counts: dict[str, int]
     owed: int
+    step: FlowStep | None
+    unread: list[str] | None
+    unread_total: int | None
     children: list[Child]
 
 

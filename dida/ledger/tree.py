@@ -15,6 +15,8 @@ from dida.wire.durable import Tree
 from dida.wire.flows import Event
 
 MAX_NAMED = 3
+MAX_UNREAD = 10
+"""The most names of unread signals in a reply."""
 _Item = tuple[Issued | Memo, Event | Issued | None, str]
 """A call, wait or compensation, what has ended it, and its phase."""
 
@@ -65,7 +67,22 @@ def tree(flows: Flows, job: Job, request: Tree) -> dict[str, Any]:
         "owed": sum(map(len, flows.debts.get(job.id, {}).values())),
         "children": [{"number": number, **_shown(flows, *items[number])} for number in numbers[: request.limit]],
         **({"next": numbers[-1]} if len(numbers) > request.limit else {}),
+        **(_unread(history) | _step(job, history) if history else {}),
     }
+
+
+def _unread(history: History) -> dict[str, Any]:
+    names = dict.fromkeys(each.name[:200] for each in history.signals.values() if isinstance(each, Event))
+    return {"unread": list(islice(names, MAX_UNREAD)), "unread_total": len(names)} if names else {}
+
+
+def _step(job: Job, history: History) -> dict[str, Any]:
+    """Return the step of a chain that the history belongs to. A flow that has returned has its history's start."""
+    if len(job.operators) == 1 or history.start is None:
+        return {}
+    returned = (at for at in reversed(range(len(job.steps))) if job.steps[at].start == history.start.time)
+    at = len(job.steps) if job.flow else next(returned, None)
+    return {} if at is None else {"step": {"position": at, "operator": job.operators[at]}}
 
 
 def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:

@@ -80,3 +80,8 @@ def test_a_run_that_goes_on() -> None:
         "  no step has ended yet",
     ]
     assert run_report("going on", "", Outcome(run="r3-x", input="23", steps=STEPS[:1]), 80)[3].startswith("  0")
+
+
+def test_a_cancelled_plain_run_is_called_cancelled() -> None:
+    outcome = Outcome(run="r1-x", phase="cancelled")
+    assert run_report("failed", "cancelled, at A at position 0", outcome)[0] == "run      r1-x  cancelled, 0.0 ms"

@@ -108,6 +108,11 @@ def test_run_line_on_a_narrow_terminal() -> None:
     assert line == "run      r1-cyx6   13 three_increme… -> 4  w1 w1 w1  38.6 ms"
 
 
+def test_a_cancelled_plain_run_is_listed_as_cancelled() -> None:
+    run = {"run": "r1", "state": "failed", "phase": "cancelled", "ms": 1.0, "input": "x", "operators": ["A"]}
+    assert runs_table([run])[1].split()[1] == "cancelled"
+
+
 def test_runs() -> None:
     """A row per run; one that goes on has no time yet, one that failed stands out."""
     runs = [

@@ -193,7 +193,8 @@ class Show(Action[ShowCommand]):
         self._say_report(context, await context.runs.result(self.command.run))
 
     def _say_report(self, context: Context, result: RunResult) -> None:
-        outcome = grammar.structure(result.members, Outcome)
+        phase = wire.final_phase(result.state, "" if result.done else result.text)
+        outcome = grammar.structure({"phase": phase, **result.members}, Outcome)
         for each in run_report(result.state, result.text, outcome, context.output.page.width):
             context.say(each)
 

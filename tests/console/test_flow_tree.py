@@ -1,0 +1,85 @@
+"""A flow's tree in the report of its run, from the ledger's rows to the text."""
+
+import pytest
+from attrs import evolve
+
+from dida.chains.records import Step
+from dida.chains.run_index import RunIndex
+from dida.chains.run_record import outcome
+from dida.console.flow_tree import load_tree
+from dida.console.run_report import Outcome, run_report
+from dida.ledger.views import Views
+from dida.wire.durable import Signal, Tree
+from dida.wire.flows import Command
+from dida.wire.grammar import structure
+from tests.support.ledgers import StoredLedger
+
+
+class Approval:
+    """A chain whose flow `approve` waits for the signal `approved`."""
+
+    def __init__(self, *chain):
+        self.stored = stored = StoredLedger()
+        stored.around.catalog.is_flow = lambda name, code="": name == "approve"
+        self.id = stored.submit(operators=chain)
+        self.job = stored.jobs.all[self.id]
+        stored.advance()
+        if chain[0] != "approve":
+            self.finish()
+        self.apply(Command("wait", name="approved"))
+
+    def apply(self, command):
+        self.stored.jobs.apply(self.job, command, "w1")
+        self.stored.advance(1)
+
+    def finish(self):
+        self.stored.jobs.on_step(
+            self.job, Step(self.job.operator, "w1", "out", 1.0, self.stored.wall - 0.5), False, True
+        )
+        self.stored.advance(1)
+
+    def lines(self):
+        self.stored.jobs.unsaved.clear()
+        run = Views(self.stored.ledger, RunIndex("x", 10, 10**6, 10)).of(self.job)
+        tree = load_tree(self.id, lambda run, **page: self.stored.answer(Tree(run, **page)).object)
+        shown = structure({**outcome(run, detail=True), "steps": []}, Outcome)
+        return run_report(run.state, run.reason, evolve(shown, steps=tuple(run.steps)), 80, tree)
+
+    def rows(self):
+        return [" ".join(line.split()[:2]) for line in self.lines() if line.split()[0] in (*"012", "└─", "├─")]
+
+
+def test_a_tree_is_drawn_under_the_row_of_its_flow():
+    """While the flow waits, once it has returned, and when the chain has ended."""
+    run, rows = Approval("record", "approve", "mail"), ["0 record", "1 approve", "└─ signal"]
+    assert run.rows() == rows
+    run.apply(Command("return", value="1"))
+    assert run.rows() == rows
+    run.finish()
+    assert run.rows() == [*rows, "2 mail"]
+
+
+def test_a_flow_that_has_failed_keeps_its_row():
+    run = Approval("record", "approve", "mail")
+    run.apply(Command("raise", value="raised"))
+    assert run.rows() == ["0 record", "1 approve", "└─ signal"]
+    assert run.lines()[-2].split() == ["1", "approve", "(failed)"]
+
+
+@pytest.mark.parametrize(("chain", "rows"), [(("approve",), []), (("approve", "mail"), ["0 approve"])])
+def test_a_waiting_flow_has_a_row_unless_it_is_the_whole_run(chain, rows):
+    assert Approval(*chain).rows() == [*rows, "└─ signal"]
+
+
+def test_unread_signals_are_listed():
+    """Each name once, ten at most, and without control characters."""
+    run = Approval("approve")
+    for number, name in enumerate(("aproved", "read", "aproved")):
+        run.stored.answer(Signal(run.id, name, "true", f"s{number}"))
+    run.apply(Command("take", name="s1"))
+    assert run.lines()[-2:] == ["  ├─ signal approved  waiting", "  └─ signal aproved  received, not read"]
+    for number in range(20):
+        run.stored.answer(Signal(run.id, f"\x1b[2J{number}", "true"))
+    assert "\x1b" not in "".join(run.lines())
+    assert len(run.rows()) == 12
+    assert run.lines()[-1] == "  └─ … 11 more names of unread signals"
