@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import click
+
+from dida.errors import UserError
 
 _FOLDER = click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 
@@ -43,14 +46,48 @@ def _warn(id: str, older: str) -> None:
 def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> None:
     """Restore the backup in FILE to a new data FOLDER.
 
-    Start one node with it, and the rest of its group with empty directories.
+    Start one node with it, and the rest of its group with empty directories. In a project, FOLDER is the node's
+    directory under the data directory, such as data/s1.
     """
     from dida.disk import archive
+    from dida.pcs.launch import data_folder
 
+    root = _project_data(folder)
+    if root is not None and os.path.realpath(root) == os.path.realpath(folder):
+        target = data_folder(str(folder), id or archive.owner_of(file)["id"])
+        raise UserError(f"{folder} holds the directories of all the project's nodes: restore to {target}")
     made = archive.restore(file, folder, id, replica)
     click.echo(f"{folder} has {made.records:,} records, for storage {made.id} (--replica {made.replica})")
     _also(made.ledger)
-    click.echo("start that node with --data, and the rest of its group with empty directories")
+    click.echo(_next_step(folder, None if root is None else Path(data_folder(root, made.id))))
+
+
+def _project_data(folder: Path) -> str | None:
+    """Return the data root of the project around `folder`, or else around the working directory, if it has one."""
+    from dida.client.project import CONFIG, Project, load
+
+    for start in (Path(os.path.abspath(folder)), Path.cwd()):
+        for place in (start, *start.parents):
+            if os.path.isfile(place / CONFIG):
+                try:
+                    data = load(place / CONFIG, Project).data
+                except (UserError, OSError):
+                    return None  # must not stop a recovery; dida up reports it
+                return data and os.path.relpath(place / os.path.expanduser(data))
+    return None
+
+
+def _next_step(folder: Path, expected: Path | None) -> str:
+    """Say how to start a restored node. `expected` is where `dida up` looks for it; None outside a project."""
+    from dida.disk.folder import storage_folders
+
+    if expected is None:
+        return "start that node with --data, and the rest of its group with empty directories"
+    if os.path.realpath(folder) != os.path.realpath(expected):
+        return f"to use it in this project, move any old data aside, move it to {expected}, and run dida up"
+    if others := [str(path) for path in storage_folders(expected.parent) if path != expected]:
+        return f"move {', '.join(others)} out of {expected.parent} if in its group, and run dida up"
+    return "run dida up"
 
 
 @click.group()

@@ -92,8 +92,10 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
     State and logs are kept in .dida.
     """
     from dida.client.declared import Declared
+    from dida.pcs.data_root import check_data_root
 
     project = _settings(flags, memory)
+    check_data_root(project.data)
     declared = Declared(project)
     options = node_options(project, CONFIG)
     folder = Path(FOLDER).absolute()

@@ -30,6 +30,7 @@ from dida.disk.folder import (
     check_format,
     put_aside,
     size_of,
+    storage_folders,
     sync_folder,
 )
 from dida.disk.log import ALIGNMENT, Rot, path_of
@@ -103,7 +104,9 @@ def _identity(folder: Path) -> dict[str, Any]:
             return {what: found[what] for what in ("id", "replica", "cluster")} | shard
     except (OSError, ValueError, LookupError, TypeError):
         pass
-    raise UserError(f"{folder} is not the data folder of a storage node")
+    below = " or ".join(map(str, storage_folders(folder)[:3]))
+    hint = f": did you mean {below}?" if below else ""
+    raise UserError(f"{folder} is not the data folder of a storage node{hint}")
 
 
 def backup(folder: Path, file: Path) -> Saved:
@@ -161,14 +164,21 @@ def _settle(ghost: Ghost) -> None:
     ghost.component, ghost.view, ghost.base, ghost.noted, ghost.promised = "", None, {}, None, (0, "")
 
 
-def restore(file: Path, folder: Path, id: str | None = None, replica: int | None = None) -> Saved:
-    """Make the data folder of a node that begins with a backup, alone; by default of the node that it is from."""
+def owner_of(file: Path) -> dict[str, Any]:
+    """Return the identity of the node that a backup is from; UserError if the file is not a backup."""
     with _explained(file), closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)) as connection:
         try:
-            owner = json.loads(connection.execute("SELECT value FROM state WHERE what = 'owner'").fetchone()[0])
+            owner: dict[str, Any] = json.loads(
+                connection.execute("SELECT value FROM state WHERE what = 'owner'").fetchone()[0]
+            )
         except (sqlite3.DatabaseError, TypeError, ValueError):
             raise UserError(f"{file} is not a backup") from None
-    connection.close()
+    return owner
+
+
+def restore(file: Path, folder: Path, id: str | None = None, replica: int | None = None) -> Saved:
+    """Make the data folder of a node that begins with a backup, alone; by default of the node that it is from."""
+    owner = owner_of(file)
     check_format(file, owner.get("format", FORMAT))
     with _explained(file), loaded(file, Config(), NOBODY, 0.0) as whole:
         store = whole.recovery.ghost.state.store

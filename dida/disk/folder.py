@@ -36,6 +36,21 @@ def check_format(path: Path | str, found: object) -> None:
         raise UserError(f"{path} was written by another release of dida (format {found}, not {known})")
 
 
+def storage_id(path: Path) -> str | None:
+    """Return the id of the storage node that owns a directory; None if it has no readable identity of one."""
+    try:
+        found = json.loads((path / IDENTITY).read_bytes())
+        return str(found["id"]) if found["role"] == "storage" else None
+    except (OSError, ValueError, LookupError, TypeError):
+        return None
+
+
+def storage_folders(root: Path) -> list[Path]:
+    """Return the storage nodes' directories in `root`, without those that were put aside."""
+    found = (path.parent for path in root.glob(f"*/{IDENTITY}"))
+    return sorted(path for path in found if (id := storage_id(path)) and not path.name.startswith(f"{id}."))
+
+
 class InUse(UserError):
     """Another process has the folder."""
 

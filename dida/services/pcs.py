@@ -23,6 +23,8 @@ from twisted.python import usage
 from twisted.python.failure import Failure
 
 from dida.addresses import Address, node_id
+from dida.errors import UserError
+from dida.pcs.data_root import check_data_root
 from dida.pcs.launch import node_option
 from dida.pcs.log_folder import LogFolder
 from dida.pcs.node import PcsNode
@@ -106,6 +108,10 @@ def _shared(options: Options) -> list[str]:
 
 
 def makeService(options: Options, reactor: Any = None) -> NodeService:
+    try:
+        check_data_root(options["data"])
+    except UserError as problem:
+        fail(options.command, str(problem))
     reactor = default_reactor(reactor, options)
     logs: str = options["logs"]
     try:

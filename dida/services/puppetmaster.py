@@ -13,6 +13,7 @@ from twisted.logger import ILogObserver
 
 from dida.addresses import Address
 from dida.errors import UserError
+from dida.pcs.data_root import check_data_root
 from dida.pcs.launch import node_option
 from dida.puppetmaster.session import DEFAULT_LOGS, Session
 from dida.services import security
@@ -118,6 +119,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         if getattr(sys, name) is None:
             fail(options.command, f"a console needs both standard input and standard output: {name} is closed")
     try:
+        check_data_root(options["data"])
         security.protect(options, "puppetmaster")
     except UserError as problem:
         fail(options.command, str(problem))

@@ -21,6 +21,7 @@ from dida.replication.entries import Noted
 from dida.replication.keys import stored_key
 from dida.replication.messages import Member, View
 from dida.replication.store import Entry
+from dida.services import pcs, puppetmaster
 from dida.storage.node import StorageNode
 from dida.wire.durable import ChangeQueue
 from tests.support.ledgers import StoredLedger
@@ -159,3 +160,63 @@ def test_a_rescue_names_its_shard_and_all_messages_count_the_ledger(
     assert f"it also has {rest}\n" in dida("backup", tmp_path / "s2", file).output
     with pytest.raises(UserError, match="belongs to shard 2 of 2"):
         DataFolder(str(tmp_path / "s2"), "storage", "s2", shard="1 of 2")
+
+
+@pytest.fixture
+def project(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working directory: a project with a backup, and no data yet."""
+    monkeypatch.chdir(tmp_path)
+    Path("dida.toml").write_text('data = "data"')
+    dida("backup", folder, "m.bak")
+    return tmp_path
+
+
+@pytest.mark.parametrize(("cwd", "root"), [(".", "data"), ("below", "../data")])
+def test_restore_refuses_the_data_root_of_a_project(
+    cwd: str, root: str, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It names the node's directory, and makes nothing."""
+    Path("below").mkdir()
+    monkeypatch.chdir(cwd)
+    for flags, id in (((), "s1"), (("--id", "s2"), "s2")):
+        result = dida("restore", project / "m.bak", root, *flags)
+        assert (result.exit_code, result.output.endswith(f": restore to {root}/{id}\n")) == (2, True), result.output
+    assert not Path(root).exists()
+
+
+def test_restore_in_a_project_ends_with_dida_up(project: Path) -> None:
+    """The hint includes whatever must be moved first."""
+    assert dida("restore", "m.bak", "data/s1").output.endswith("\nrun dida up\n")
+    assert dida("restore", "m.bak", "data/new").output.endswith("move it to data/s1, and run dida up\n")
+    Path("data/new").rename("data/s2")
+    shutil.rmtree("data/s1")
+    assert "move data/s2 out of data if in its group, and run dida up" in dida("restore", "m.bak", "data/s1").output
+    Path("dida.toml").write_text("broken")
+    assert "start that node with --data" in dida("restore", "m.bak", "other").output
+
+
+def test_a_data_root_in_place_of_a_node_directory(project: Path) -> None:
+    """The error names the storage nodes' directories in it."""
+    dida("restore", "m.bak", "data/s1")
+    DataFolder("data/sc1", "scheduler", "sc1").close()
+    for words in (("backup", "data", "new.bak"), ("data", "show", "data")):
+        assert dida(*words).output == "dida: data is not the data folder of a storage node: did you mean data/s1?\n"
+
+
+def test_nothing_starts_nodes_in_the_directory_of_a_storage_node(
+    folder: Path, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would start empty, beside the records."""
+    shutil.copytree(folder, "data")
+    monkeypatch.setattr("dida.cli.local.claim", lambda folder: pytest.fail("it would start"))
+    said = "data is the data directory of storage s1, not the parent of the nodes' directories"
+    said += ": move its files to data/s1"
+    result = dida("up")
+    assert (result.exit_code, result.output) == (2, f"dida: {said}\n")
+    for service in (pcs, puppetmaster):
+        options = service.Options()
+        options.parseOptions(["--data", "data"])
+        with pytest.raises(SystemExit, match=said):
+            service.makeService(options, Clock())
+    Path("data/s1").mkdir()
+    assert "move the directories in it elsewhere, then its files to data/s1" in dida("up").output
