@@ -122,6 +122,13 @@ class _Coded(DidaError):
         super().__init__(self.code, *words, object=object)
 
 
+class _Named(_Coded):
+    """An error whose words are a name, then a separate remark about it."""
+
+    def __str__(self) -> str:
+        return plain(self)
+
+
 class BadRequest(_Coded, code=BAD_REQUEST):
     """The request is invalid; nothing was done."""
 
@@ -145,15 +152,15 @@ class NoSuchVersion(_Coded, code=NO_SUCH_VERSION):
     """That version was discarded, or never existed."""
 
 
-class NoSuchRun(_Coded, code=NO_SUCH_RUN):
+class NoSuchRun(_Named, code=NO_SUCH_RUN):
     """The scheduler does not know the run."""
 
 
-class IdInUse(_Coded, code=ID_IN_USE):
+class IdInUse(_Named, code=ID_IN_USE):
     """The run's key belongs to a run with different arguments."""
 
 
-class NoSuchOperator(_Coded, code=NO_SUCH_OPERATOR):
+class NoSuchOperator(_Named, code=NO_SUCH_OPERATOR):
     """No reachable worker has the operator."""
 
 

@@ -134,7 +134,7 @@ class Client(BaseClient, Awaited):
 
     def run(
         self,
-        input: str,
+        input: object,
         operators: Sequence[Operator],
         key: str | None = None,
         application: str = "",
@@ -143,6 +143,7 @@ class Client(BaseClient, Awaited):
         """Start a run. `key` is an idempotency key: repeating it returns the same run.
 
         `deadline`: seconds in which the run must end, waiting included; by default the scheduler's applies.
+        An input that is not a `str` is sent as JSON.
         """
         return self._drive(self._run(self._talk.run(input, operators, key, application, deadline)))
 

@@ -13,6 +13,7 @@ from dida.client.driver import driven
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
+from dida.errors import UserError
 from dida.functions.encoding import codec, encode
 from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.messages import Ok, Request
@@ -75,6 +76,8 @@ def submit(
     """Start a run of one function."""
     from dida.functions.definition import encode_call  # slow to import, and the CLI does without
 
+    if isinstance(target, list | tuple):
+        raise UserError("call and submit take one operator: for a chain, write run(input, [operator, ...])")
     input, result = encode_call(target, args, kwargs)
     run = yield from talk.start(talk.request(input, [target], None, "", wait))
     run.result = result
@@ -167,7 +170,18 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
     """What all clients have in common."""
 
     def options(self, **options: Unpack[RunOptions]) -> Self:
-        """Return a client whose runs have these options. It shares this one's connections."""
+        """Return a client whose runs have these options. It shares this one's connections.
+
+        - `key`: an idempotency key; repeating it returns the same run.
+        - `deadline`: seconds, or a timedelta, in which the run must end.
+        - `application`: a name by which listings find the run.
+        - `durable`: store the run before acknowledging it. The next four imply this.
+        - `queue`: the queue that admits the run.
+        - `queue_key`: runs with the same one share their queue's per-key limit.
+        - `priority`: higher priorities start first.
+        - `delay`: time before the run may start: seconds, a timedelta, or a text such as "10m".
+        - `wait_parked`: if False, waiting for a parked flow ends as for a failed run; by default it waits for a retry.
+        """
         other = copy(self)
         other._talk = with_options(self._talk, options)
         return other

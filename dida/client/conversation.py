@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from copy import copy
 from itertools import chain, count, repeat
+from types import FunctionType
 from typing import Any, TypeVar
 from warnings import warn
 
@@ -44,6 +45,7 @@ from dida.errors import (
     Unreachable,
     UserError,
 )
+from dida.functions.encoding import encode
 from dida.functions.transactions import Backoff
 from dida.permissions import Permission
 from dida.placement import Shards
@@ -277,7 +279,7 @@ class Conversation:
 
     def request(
         self,
-        input: str,
+        input: object,
         operators: Sequence[Operator],
         key: str | None,
         application: str,
@@ -291,14 +293,16 @@ class Conversation:
         application = application or self.options.get("application", "")
         if deadline is not None and not (isinstance(deadline, int | float) and 0.001 <= deadline <= MAX_DEADLINE):
             raise BadRequest(f"a run's deadline must be between 0.001 and {MAX_DEADLINE} seconds: {deadline!r}")
+        first = input[0] if isinstance(input, list | tuple) and input else input
+        if isinstance(first, type | FunctionType) or not (callable(operators) or isinstance(operators, Iterable)):
+            raise BadRequest("the input comes first, then a list of operators: write run(input, [operator, ...])")
         if isinstance(operators, str):
             raise BadRequest(f'operators are a list of names, not a string: write ["{operators}"]')
         if callable(operators):
             raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
-        if not isinstance(input, str):
-            raise BadRequest(f"a run's input is a string, not {type(input).__name__}: use call or submit")
+        text = input if isinstance(input, str) else encode(input, "the input")
         id = key if key is not None else f"{self._ids.session}:{next(self._numbers)}"
-        texts = plain(input, *self.names(operators))
+        texts = plain(text, *self.names(operators))
         return Run(
             texts[0],
             tuple(texts[1:]),
@@ -314,7 +318,7 @@ class Conversation:
         )
 
     def run(
-        self, input: str, operators: Sequence[Operator], key: str | None, application: str, deadline: float | None
+        self, input: object, operators: Sequence[Operator], key: str | None, application: str, deadline: float | None
     ) -> Call[Started]:
         """Start a run; the arguments are those of `request`."""
         return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))

@@ -155,13 +155,13 @@ class Client(BaseClient, driver.Blocking):
 
     def run(
         self,
-        input: str,
+        input: object,
         operators: Sequence[Operator],
         key: str | None = None,
         application: str = "",
         deadline: float | None = None,
     ) -> Run:
-        """Start a run without waiting for it.
+        """Start a run without waiting for it. An input that is not a `str` is sent as JSON.
 
         `key` is an idempotency key: repeating it returns the same run. `deadline` limits the run in seconds,
         not counting time in a durable queue; the default is the scheduler's.

@@ -2,11 +2,13 @@
 
 import asyncio
 from dataclasses import make_dataclass
+from pathlib import Path
 
 import pytest
 
 from dida import errors
 from dida.client import awaited, sync
+from dida.client.calls import RunOptions
 from dida.client.conversation import Conversation
 from dida.security.client import Access
 from dida.wire.messages import Error, Ok, System
@@ -103,7 +105,40 @@ def test_map_explains_wrong_arguments(kind, inputs, operators, message):
         mapped(kind, inputs, operators)
 
 
-def test_run_explains_an_input_that_is_not_a_string():
+def test_run_encodes_its_input_as_map_does():
+    """Text passes through, other values become JSON, and what cannot is refused."""
+    sent = []
+    driver = Scripted(lambda run: sent.append(run.input) or Ok(("r1",)))
+    client = sync.Client(driver.talk, drive=driver)
+    for input in ("a", 1, make_dataclass("Order", ["size"])(2)):
+        client.run(input, ["A", "B"])
+    assert sent == ["a", "1", '{"size":2}']
+    with pytest.raises(errors.InvalidValue, match="cannot encode the input"):
+        client.run(object(), ["A"])
+    for arguments in ((mail, ["a"]), (mail, "a"), (["A", "B"], 1), ([mail], {"to": "a"})):
+        with pytest.raises(errors.BadRequest, match=r"write run\(input, \[operator"):
+            client.run(*arguments)
+
+
+@pytest.mark.parametrize("method", ["call", "submit"])
+def test_a_chain_in_place_of_a_function_points_to_run(method):
+    """The advice is a call that works."""
     driver = Scripted(None)
-    with pytest.raises(errors.BadRequest, match="a run's input is a string, not int: use call or submit"):
-        sync.Client(driver.talk, drive=driver).run(1, ["A"])
+    with pytest.raises(errors.UserError, match=r"for a chain, write run\(input, \[operator"):
+        getattr(sync.Client(driver.talk, drive=driver), method)([mail, mail], 1)
+
+
+def test_an_error_separates_its_subject_from_its_explanation():
+    """As on the command line."""
+    driver = Scripted(lambda run: Error("no-such-operator", ("recrod", "did you mean record?")))
+    with pytest.raises(errors.NoSuchOperator) as caught:
+        sync.Client(driver.talk, drive=driver).call("recrod", 1)
+    assert str(caught.value) == errors.plain(caught.value) == "no-such-operator: recrod: did you mean record?"
+    assert str(errors.NoSuchVersion("13", "4.1")) == "no-such-version: 13 4.1"
+
+
+@pytest.mark.parametrize("name", RunOptions.__annotations__)
+def test_every_run_option_is_documented(name):
+    """In `help` and in the reference."""
+    assert f"`{name}`" in sync.Client.options.__doc__
+    assert f"| `{name}` |" in (Path(__file__).parents[2] / "docs/reference/functions.md").read_text()
