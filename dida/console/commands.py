@@ -352,6 +352,11 @@ _ELSEWHERE = {
     "history": "versions",
 }
 """What other consoles call a command."""
+_IN_SHELL = (
+    *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
+    *("drain", "top", "backup", "restore", "data", "init", "completion", "ca", "token", "shell"),
+)
+"""The commands of `dida` that the console lacks."""
 _ALSO = {"wait_interval": "wait"}
 """What scripts in the wild call a command."""
 
@@ -369,6 +374,10 @@ def command_class(name: str) -> type[Command]:
     if kind is None:
         near = " or ".join(_BY_NAME[each].usage.split()[0] for each in _near(name.lower()))
         hint = f"did you mean {near}?" if near else "help lists the commands"
+        if (word := name.lower()) in _IN_SHELL:
+            hint = f"use dida {word} in a shell"
+            if near[:-1] == word or near == word[:-1]:  # one letter from a command of the console
+                hint = f"did you mean {near}? If not, {hint}"
         raise UserError(f"unknown command {shown(name)}: {hint}")
     return kind
 

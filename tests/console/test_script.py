@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dida.addresses import Address
+from dida.cli import main
 from dida.console import commands
 from dida.console.data_files import parse_data, parse_inputs
 from dida.console.script import first_members, in_order, parse_command, parse_script
@@ -86,6 +87,8 @@ def test_forms(text: str, command: commands.Command | None) -> None:
         ("run 13", "expected run INPUT OPERATOR…, got 1 word after run"),
         ("updateif 13 1", "expected updateif KEY OLD NEW, got 2 words after updateif"),
         ("get 13", "unknown command 'get': did you mean read?"),
+        ("retry r2", "unknown command 'retry': use dida retry in a shell"),
+        ("workers w1", "unknown command 'workers': did you mean worker? If not, use dida workers in a shell"),
         ("stop", "expected stop ID, got 0 words after stop"),
         ("wai", "unknown command 'wai': did you mean wait?"),
         ("scheduler sc1 localhost:2000 soon", "unexpected 'soon' after the scheduler's URL"),
@@ -279,3 +282,11 @@ def test_a_word_with_balanced_quotes_is_literal():
 
 def test_the_format_of_populate_may_come_first():
     assert parse_command("populate --csv f") == parse_command("populate f --csv") != parse_command("populate f")
+
+
+@pytest.mark.parametrize("word", [word for words in main.COMMANDS.values() for word in words])
+def test_a_command_of_dida_is_pointed_to(word: str) -> None:
+    """Unless the console has it too, under that name or another."""
+    if word not in {"get", "put", "history", *(kind.usage.split()[0] for kind in commands.COMMANDS)}:
+        with pytest.raises(UserError, match=f"^unknown command '{word}': .*use dida {word} in a shell"):
+            parse_command(f"{word} r2")

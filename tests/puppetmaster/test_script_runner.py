@@ -669,6 +669,14 @@ async def test_endless_run_is_expected(tmp_path: Path) -> None:
 
 
 @pytest_twisted.ensureDeferred
+async def test_status_shows_a_paused_node(scene: Scene) -> None:
+    """The table says paused; the JSON keeps the state that programs know."""
+    await scene.play(NODES + "pause w1\nstatus\nstatus --json\n")
+    assert [line.split()[3] for line in scene.said if line.startswith("  w1 ")] == ["paused"]
+    assert [node["state"] for node in json.loads(scene.said[-1])["nodes"] if node["id"] == "w1"] == ["ready"]
+
+
+@pytest_twisted.ensureDeferred
 async def test_pause_slow_and_restart(scene: Scene) -> None:
     """pause, resume, slow and restart reach the node through its PCS, in the order of the script."""
     await scene.play(

@@ -9,6 +9,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from attrs import evolve
+
 from dida.console.commands import ListGlobalCommand, ListRunsCommand, ListServerCommand, StatusCommand
 from dida.console.style import ODD, STRONG
 from dida.console.tables import (
@@ -49,8 +51,10 @@ class Status(Action[StatusCommand]):
             _say_json(context, nodes=[_state_object(state) for state in states])
             return
         groups = len({state.members["group"] for state in states if "group" in state.members}) > 1
+        paused = {node.id for node in nodes if node.paused and node.there}
+        rows = [evolve(state, state="paused") if state.id in paused else state for state in states]
         page = context.output.page
-        context.say(*status_lines(states, page.width, page.paint, groups))
+        context.say(*status_lines(rows, page.width, page.paint, groups))
 
 
 class ListServer(Action[ListServerCommand]):
