@@ -46,6 +46,8 @@ class NextView:
     """That of the view whose members were chosen last."""
     awaited: tuple[str, ...] = ()
     """The ids of members of the last view without which this node does not begin yet."""
+    _outranked: float = -FOREVER
+    """When a node with a newer view on its disk was last present."""
 
     def members(self, needed: bool, now: float) -> tuple[Member, ...] | None:
         """Return the members of the view after the one in force.
@@ -122,6 +124,10 @@ class NextView:
         if now - self.joining.view_met < 2 * self.context.config.ping_timeout:
             return None
         waited = now - max(started, self.joining.view_met)
+        if self._is_outranked(now):
+            self._outranked = now
+        elif not self.context.config.majority:  # the node with the newer view may only be restarting
+            waited = min(waited, now - self._outranked)
         late = waited >= self.context.config.start_deadline
         if self.joining.ghost is not None and self.joining.ghost.view is not None:
             return self._former_members(self.joining.ghost, waited, now)
@@ -156,6 +162,12 @@ class NextView:
         if self.context.config.majority and not more_than_half(members, self.lists()):
             return None
         return tuple(members)
+
+    def _is_outranked(self, now: float) -> bool:
+        """Return True if a node is present whose disk has a newer view than this one's."""
+        mine = self.joining.ghost.view if self.joining.ghost is not None else None
+        views = (join.ghost for join, at in self.joining.ghosts.values() if now - at < FRESH)
+        return any(view is not None and (mine is None or view.rank > mine.rank) for view in views)
 
     def _former_members(self, mine: Ghost, waited: float, now: float) -> tuple[Member, ...] | None:
         """Return the members of the view with which a group goes on that has stopped as a whole; None: not yet, or

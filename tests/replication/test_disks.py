@@ -222,6 +222,29 @@ def test_the_deadline_begins_when_the_node_can_ask() -> None:
     assert disks.value(two, "key") == "value"
 
 
+@pytest.mark.parametrize("returns", [True, False])
+def test_an_older_disk_waits_anew_when_a_newer_one_goes_away(returns: bool) -> None:
+    """s1 has heard that s2 has a newer view, and both wait for s3. A restart of s2 must not make s1 begin at once."""
+    disks = Disks(3, start_deadline=3.0)
+    one, two, three = disks.nodes
+    disks.crash(one)
+    assert disks.serve(two, three)
+    disks.write(two, "newer")
+    disks.crash(two, three)
+    disks.start(one)
+    disks.run(1.5)
+    disks.start(two)
+    disks.run(2.0)
+    disks.crash(two)
+    assert not disks.serve(one, within=2.0)
+    if returns:
+        disks.start(two)
+        assert disks.serve(one, two, within=6.0)
+        assert disks.value(one, "newer") == "value"
+    else:
+        assert disks.serve(one, within=3.0)
+
+
 def test_less_than_half_of_a_majority_waits_for_ever() -> None:
     disks = Disks(majority=True)
     one, two, three = disks.nodes
