@@ -191,9 +191,12 @@ def _window(url: str) -> Iterator[int]:
 
 def _renderers(pid: int) -> list[int]:
     """Return the processes below `pid` that show pages."""
-    below = [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    found = [child for child in below if "--type=renderer" in Path(f"/proc/{child}/cmdline").read_text()]
-    return found + [one for child in below for one in _renderers(child)]
+    try:
+        below = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        found = [pid] if "--type=renderer" in Path(f"/proc/{pid}/cmdline").read_text() else []
+    except OSError:  # it has just ended
+        return []
+    return found + [one for child in below for one in _renderers(int(child))]
 
 
 def _paced(system: Chains, port: int, seconds: float) -> Iterator[None]:

@@ -166,7 +166,7 @@ async def test_a_step_past_its_time(stage: Stage, engine: LocalEngine) -> None:
     assert (
         await stage.reason() == "Op at position 0 on w1 did not return within 8.0 s, the limit is its class's timeout"
     )
-    assert len(engine.abandoned) == 1
+    await until(lambda: len(engine.abandoned) == 1)
     (((process,),)) = engine.running.values()
     await until(lambda: process.poll() is not None)
     assert "begun" in stage.storage.group.records

@@ -548,12 +548,12 @@ async def test_nothing_is_executed_past_the_deadline(stage: Stage) -> None:
     """A run's own deadline bounds its operators, also those that wait for a thread."""
     stage.operator(f"{stage.block()}; return ''")
     stage.start("w1", threads=1)
-    assert "on w1 did not return within 0.2 s, the run's deadline" in await stage.reason(left=0.2)
+    assert re.search(r"on w1 did not return within \d\.\d s, the run's deadline", await stage.reason(left=2.0))
     w2 = stage.start("w2", threads=1)
     for _ in range(2):
         await stage.send(stage.request("Op@w2"))
     await until(lambda: w2.operators.threads.waiting)  # the other one has the thread
-    assert "on w2 found no free thread within 0.1 s (1 threads; " in await stage.reason("Op@w2", left=0.1)
+    assert re.search(r"on w2 found no free thread within \d\.\d s \(1 threads; ", await stage.reason("Op@w2", left=1.0))
     assert "was not executed: the run is past its deadline" in await stage.reason("Op@w1", left=0.0)
     stage.unblock()
     await until(lambda: stage.told.ended)

@@ -28,6 +28,7 @@ class ForkServer:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._environment = _lasting(environment)
+        self._network = _network()
         self._control: socket.socket | None = None
         self._lock = Lock()
         self._unread = b""
@@ -35,8 +36,8 @@ class ForkServer:
         self._news: dict[tuple[int, str], int] = {}
 
     def suits(self, environment: Mapping[str, str]) -> bool:
-        """Return True if a process with that environment can be forked here."""
-        return _lasting(environment) == self._environment
+        """Return True if a process with that environment, in the caller's network, can be forked here."""
+        return _lasting(environment) == self._environment and _network() == self._network
 
     def start(self, words: Sequence[str], folder: Path, output: int) -> Forked:
         """Start `twistd WORDS` in a new session, writing to the descriptor `output`."""
@@ -93,6 +94,11 @@ class Forked:
         if (code := self.poll(timeout)) is None:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
         return code
+
+
+def _network() -> str:
+    namespace = Path("/proc/thread-self/ns/net")
+    return str(namespace.readlink()) if namespace.is_symlink() else ""
 
 
 def _lasting(environment: Mapping[str, str]) -> dict[str, str]:

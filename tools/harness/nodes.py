@@ -180,7 +180,8 @@ class NodeProcess:
     def signal(self, number: int) -> None:
         """Send a signal, SIGSTOP and SIGCONT for instance."""
         if self.process.poll() is None:
-            os.kill(self.process.pid, number)
+            with suppress(ProcessLookupError):  # the fork server has just reaped it
+                os.kill(self.process.pid, number)
 
     def pause(self) -> None:
         """SIGSTOP"""
