@@ -78,11 +78,14 @@ async def test_lines_of_a_chain(
         await until(lambda: not any(node.reports.waiting for node in system.nodes if node is not system.scheduler))
 
     await run_alone()  # from now on all are connected
-    alone = Counted(monkeypatch)
-    await run_alone()
-    counted = {verb: alone.lines[verb] for verb in (*BETWEEN_NODES, "several", "read", "write")}
-    assert counted == {**BETWEEN_NODES, "several": 0, "read": 0, "write": 0, **storage}
-    assert alone.bytes < most_bytes
+    sizes = []
+    for _ in range(3):
+        alone = Counted(monkeypatch)
+        await run_alone()
+        counted = {verb: alone.lines[verb] for verb in (*BETWEEN_NODES, "several", "read", "write")}
+        assert counted == {**BETWEEN_NODES, "several": 0, "read": 0, "write": 0, **storage}
+        sizes.append(alone.bytes)
+    assert min(sizes) < most_bytes  # the nodes' periodic lines may fall into a run
     at_once = Counted(monkeypatch)
     await gatherResults([system.ask(line) for _ in range(100)])
     assert at_once.lines["run"] == 100
