@@ -27,7 +27,7 @@ from dida.simulate.node import Node
 from dida.simulate.plan import NEVER, Plan
 from dida.simulate.runs import SimulatedRuns
 from dida.simulate.verdict import Verdict, check_note, goes_on, invariants, quiet
-from dida.timestamps import covers
+from dida.timestamps import covers, merged
 from dida.wire.messages import Reply
 
 START_WITHIN = 10.0
@@ -197,7 +197,8 @@ def _has_heir(cluster: Cluster, node: Node) -> bool:
     assert node.replica is not None
     have = node.replica.state.log.have
     others = [other.replica for other in cluster.nodes.values() if other is not node and other.replica]
-    return any(other.context.view and covers(other.state.log.have, have) for other in others)
+    states = [other.state for other in others if other.context.view]
+    return any(covers(merged(state.final_counts, state.log.have), have) for state in states)
 
 
 def _place(problem: BaseException) -> str:
