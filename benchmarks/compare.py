@@ -145,7 +145,7 @@ def main(words: Sequence[str]) -> int:
         pairs = list(pairs_of(row, given))
         old, new = (Turn(*map(median, zip(*turns, strict=True))) for turns in zip(*pairs, strict=True))
         speed = median(after.rate / before.rate for before, after in pairs)
-        low, ratio, high = quantiles(after.cpu / before.cpu for before, after in pairs)
+        low, ratio, high = quantiles((after.cpu / before.cpu for before, after in pairs), method="inclusive")
         print(
             f"{row:<15} {old.rate:>9,.0f} {new.rate:>9,.0f} {speed:>6.2f}"
             f" {old.cpu:>10.2f} {new.cpu:>10.2f} {ratio:>6.2f}  {low:.2f} to {high:.2f}",
