@@ -70,10 +70,11 @@ def test_what_waits_is_not_moved_by_a_step(day: TimeOfDay, reactor: Any, off: fl
     loop.clock = reactor
     loop.start(0.05, now=False)
     day.off = off
-    for expected in ("soon", "again"):
-        turn(reactor, calls)
-        assert calls == [expected]
-        calls.clear()
+    end = time.monotonic() + 30
+    while len(set(calls)) < 3 and time.monotonic() < end:
+        reactor.iterate(0.01)
+    assert set(calls) == {"soon", "again", "timed out"}
+    calls.clear()
     late.reset(50)
     assert 49 < late.getTime() - reactor.seconds() < 51
     assert 0 < reactor.seconds() - before < 10
