@@ -383,8 +383,8 @@ def _cancellation(run: Run, wait: float) -> str:
 
     try:
         outcome = run.outcome(wait)
-    except DidaError as problem:  # only ended runs are dropped
-        return f"run {run.id} has ended" if problem.code == NO_SUCH_RUN else requested(run.id, problem.object)
+    except DidaError as problem:
+        return requested(run.id, problem)
     return ended(run.id, final_phase(outcome.state, outcome.reason))
 
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from dida.console.tables import printable
+from dida.errors import NO_SUCH_RUN, DidaError
 
 CANCEL_WAIT = 1.0
 """Seconds for which they wait for the run to end."""
@@ -17,8 +15,11 @@ def ended(run: str, phase: str) -> str:
     return f"run {run} {_ENDS.get(phase, 'is cancelled')}"
 
 
-def requested(run: str, status: Mapping[str, Any]) -> str:
-    """Return the line for a run that goes on; `status` has the details of its `timed-out` reply."""
+def requested(run: str, problem: DidaError) -> str:
+    """Return the line for a run whose outcome did not come. A `timed-out` error has its status."""
+    if problem.code == NO_SUCH_RUN:  # only ended runs are dropped
+        return f"run {run} has ended"
+    status = problem.object
     text = f"run {run}: cancellation requested, waiting for {status.get('waiting_for', 'its step to end')}"
     if status.get("flow") and status.get("phase") != "compensating":
         text += "; a second cancel, 10 s or more after the first, stops the flow"

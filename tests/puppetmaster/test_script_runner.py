@@ -556,6 +556,7 @@ async def test_the_story_of_a_run(scene: Scene) -> None:
         (ok("failed", "cancelled, at A at position 0"), "run r1 is cancelled"),
         (ok("done", "24"), "run r1 was done before it could be cancelled"),
         (ok("failed", "A raised"), "run r1 failed before it could be cancelled"),
+        (Error("no-such-run", ("r1",)), "run r1 has ended"),
         (
             Error("timed-out", ("still running",), {"phase": "compensating", "waiting_for": "the compensation refund"}),
             "run r1: cancellation requested, waiting for the compensation refund",

@@ -210,7 +210,7 @@ class Cancel(Action[CancelCommand]):
         try:
             reply = await scheduler.ask(wire.Result(run, timeout=CANCEL_WAIT, detail=True))
         except DidaError as problem:
-            context.say(requested(run, problem.object))
+            context.say(requested(run, problem))
         else:
             state, text = reply.words[:2]
             context.say(ended(run, state if state == wire.DONE else wire.final_phase(state, text)))
