@@ -64,17 +64,15 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
 
 def _project_data(folder: Path) -> str | None:
     """Return the data root of the project around `folder`, or else around the working directory, if it has one."""
-    from dida.client.project import CONFIG, Project, load
+    from dida.client.project import Project, config_around, load
 
-    for start in (Path(os.path.abspath(folder)), Path.cwd()):
-        for place in (start, *start.parents):
-            if os.path.isfile(place / CONFIG):
-                try:
-                    data = load(place / CONFIG, Project).data
-                except (UserError, OSError):
-                    return None  # must not stop a recovery; dida up reports it
-                return data and os.path.relpath(place / os.path.expanduser(data))
-    return None
+    if (config := config_around(folder)) is None:
+        return None
+    try:
+        data = load(config, Project).data
+    except (UserError, OSError):
+        return None  # must not stop a recovery; dida up reports it
+    return data and os.path.relpath(config.parent / os.path.expanduser(data))
 
 
 def _next_step(folder: Path, expected: Path | None) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -71,7 +72,12 @@ def known_settings(table: Mapping[str, Any], names: Collection[str], where: str)
     return settings
 
 
-def project_around(folder: Path) -> Project:
-    """Return the settings of the folder's project, or else of the project around the working directory."""
+def config_around(folder: Path) -> Path | None:
+    """Return the configuration file of the folder's project, or else of the project around the working directory."""
     places = (each / CONFIG for start in (folder.resolve(), Path.cwd()) for each in (start, *start.parents))
-    return next((load(path, Project) for path in places if path.is_file()), Project())
+    return next((path for path in places if os.path.isfile(path)), None)
+
+
+def project_around(folder: Path) -> Project:
+    """Return the settings in that file, or the defaults if there is none."""
+    return load(path, Project) if (path := config_around(folder)) else Project()
