@@ -266,8 +266,6 @@ def _told(step: Step) -> dict[str, object]:
 
 def _named(run: RunRecord) -> dict[str, object]:
     """What its client has named, and what only some runs have."""
-    if not (run.client_id or run.application or run.traceparent or run.code or run.retried or run.more):
-        return {}
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
     if run.retried and run.state == GOING_ON and run.retried[0] not in run.confirmed:
         names["last_error"] = run.retried[2]
