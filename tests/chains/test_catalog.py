@@ -103,3 +103,14 @@ def test_a_step_whose_only_worker_is_gone() -> None:
         new = runs.on_reassign(run.id, 0, ("w2",), reachable, 2.0, sure=True)
         assert new.worker == expected
     assert {id: load.active for id, load in runs.policy.loads.items()} == {"w1": 0, "w2": 0, "w3": 1}
+
+
+def test_answers_follow_the_lists():
+    """What all lists share is not found at a worker without a list, and a forgotten list takes its flows along."""
+    lists = Catalog()
+    lists.on_list("w1", ["A", "checkout"], flows=["checkout"])
+    assert lists.all_found(["A"], WORKERS)
+    assert not lists.all_found(["A"], {"w2": WORKERS["w2"]})
+    assert lists.has_flow(["checkout"], "")
+    lists.on_unknown("w1")
+    assert not lists.has_flow(["checkout"], "")
