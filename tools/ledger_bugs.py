@@ -88,8 +88,7 @@ def _cursor_begins_now(init: Any, schedules: Schedules, jobs: Jobs) -> None:
 
 
 def _newest_first(backlog: Backlog) -> None:
-    for job in reversed([job for job, ticket in backlog.queued.items() if ticket]):
-        backlog.offer(job)
+    backlog._ready = sorted((priority, -number, ticket, job) for priority, number, ticket, job in backlog._ready)
 
 
 def _keys_are_lost(load: Any, jobs: Jobs) -> None:
