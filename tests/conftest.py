@@ -22,8 +22,7 @@ from twisted.python.failure import Failure
 from zope.interface import provider
 
 from tests.support.schedulers import System
-from tools.harness import secured
-from tools.harness.forked import ForkServer
+from tools.harness import forked, secured
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
 
 settings.register_profile("default", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -93,7 +92,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 @pytest.fixture(scope="session", autouse=True)
 def _all_set_up() -> None:
     """The reactor has its own readers; and what was there before the tests is not searched for garbage after each."""
-    NodeProcess.forks = ForkServer(environment())
+    forked.install(environment())
     pytest_twisted.blockon(_one_turn())
     gc.collect()
     gc.freeze()

@@ -17,6 +17,7 @@ from benchmarks.evaluate import PARTS, where
 from benchmarks.load import Load, LoadFailed, pipelined
 from benchmarks.nodes import KEYS, bare, chains, populate, storage
 from benchmarks.report import Beside, Figure, Row, Target
+from tools.harness import forked
 from tools.harness import nodes as processes
 from tools.harness.netcat import Netcat
 
@@ -32,7 +33,7 @@ TURNS = 3
 @pytest.fixture(autouse=True)
 def _whole_processes(monkeypatch):
     """Benchmarks measure start times, memory and the CPU time of their own children."""
-    monkeypatch.setattr(processes.NodeProcess, "forks", None)
+    monkeypatch.setattr(forked, "template", None)
 
 
 SLOW = """

@@ -205,6 +205,10 @@ _BLOCK = re.compile(r"(?:^`([^`\n]+)`:?\n\n?)?^```(\w+)\n(.*?)^```$", re.DOTALL 
 _DYNAMIC = re.compile(r'\br\d+-[A-Za-z0-9]{6,}\b|\b\d+:[0-9a-z]{10,13}\b|\{(?:"\d+:[0-9a-z]{10,13}!?":\d+,?)*\}')
 """Runs, components, and timestamps."""
 _PORTS = re.compile(r"""(localhost(?:[: ]|", ))(\d{4,5})\b""")
+FORKING = """
+dida() { if [[ $1 =~ ^(up|play)$ ]]; then python -m tools.harness.forked dida "$@"; else command dida "$@"; fi; }
+twistd() { if [[ ${2-} = puppetmaster ]]; then python -m tools.harness.forked twistd "$@"; else command twistd "$@"; fi; }
+"""
 
 
 @frozen
@@ -253,6 +257,8 @@ class Place:
     ports: dict[str, int] = field(factory=dict)
     ids: dict[str, str] = field(factory=dict)
     """Runs, components and timestamps of the documents to those of here."""
+    forking: bool = True
+    """Whether the nodes that a puppetmaster starts are forked, which is faster."""
 
     def here(self, text: str) -> str:
         """The text with the ports of this place."""
@@ -272,7 +278,7 @@ class Place:
         """What shell commands print; they must end well."""
         path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
         process = subprocess.Popen(
-            ["bash", "-eu", "-c", self.here(script)],
+            ["bash", "-eu", "-c", FORKING * self.forking + self.here(script)],
             cwd=self.folder,
             env={**environment(), "PATH": path},
             stdin=subprocess.DEVNULL,
@@ -427,6 +433,7 @@ def test_getting_started(place, pages):
     """The README and the tutorials work in the order printed."""
     # Any node's address is enough for a client, and the gateway's port can be chosen.
     gateway = place.ports["2000"] = free_port()
+    place = evolve(place, forking=pages[0][0] != README)  # one system starts exactly as a user's does
     inside = evolve(place, folder=place.folder / "hello")
     first, *rest = (block for page in pages for block in blocks(*page))
     try:

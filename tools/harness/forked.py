@@ -1,122 +1,221 @@
-"""Node processes forked from one that has already imported Twisted and DIDA. The imports are most of a node's start.
+"""Start DIDA's programs by forking a template process that has already done their imports. Only tests use this.
 
-Only tests use this. Forked nodes share a hash seed, and are not children of the test's process.
+Imports are nine tenths of a node's start. After `install`, `subprocess.Popen` and `reactor.spawnProcess` get their
+process from the template. It is adopted as a child of the caller, so waiting, signals and pipes work as usual. It
+differs from a fresh interpreter in its hash seed and its `sys.modules`.
+
+Any other program, and one with a terminal, another network or other interpreter settings, starts normally.
+`python -m tools.harness.forked PROGRAM ARGUMENT…` runs `dida` or `twistd` from a shell, with its nodes forked.
 """
 
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
+import inspect
 import json
 import os
-import select
+import runpy
+import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from threading import Lock
+from typing import Any, NoReturn
 
-PRELOADED = ("twisted.internet.default", *(f"dida.services.{role}" for role in ("storage", "worker", "scheduler")))
-PATIENCE = 60.0
+PROGRAMS = {
+    "twistd": ["-c", "from twisted.scripts.twistd import run; run()"],
+    "node": ["-m", "dida.pcs.launch"],
+    "dida": ["-m", "dida.cli.main"],
+    "rolling": ["-m", "tools.rolling"],
+}
+PARENTS = {"play", "puppetmaster", "dida-pcs", "tools.rolling"}
+"""A program with one of these words starts nodes itself, and gets a template of its own."""
+ROLES = "storage", "worker", "scheduler", "pcs", "http", "puppetmaster"
+PRELOADED = ("twisted.scripts.twistd", "twisted.internet.default", *(f"dida.services.{role}" for role in ROLES))
+SETTINGS = "PYTHON", "LD_", "LC_", "LANG", "TZ"
+"""Prefixes of the environment variables that an interpreter reads when it starts."""
+PR_SET_CHILD_SUBREAPER = 36
+TIMEOUT = 60.0
+COMMAND_LINE_BYTES = 8192
+
+_prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
+template: Template | None = None
+"""This process's template. A test that needs fresh interpreters patches it to None."""
 
 
-class ForkServer:
-    """Starts `twistd` with the given environment, which the imports may have read."""
+class Template:
+    """The connection to a template. It must be a child of this process, and is started when first needed."""
 
-    def __init__(self, environment: Mapping[str, str]) -> None:
-        self._environment = _lasting(environment)
-        self._network = _network()
-        self._control: socket.socket | None = None
+    def __init__(self, environment: Mapping[str, str], control: socket.socket | None = None) -> None:
+        self._environment = dict(environment)
+        self._context = _context(environment)
+        self._controls = {os.getpid(): control} if control else {}
         self._lock = Lock()
-        self._unread = b""
-        self._started = 0
-        self._news: dict[tuple[int, str], int] = {}
 
-    def suits(self, environment: Mapping[str, str]) -> bool:
-        """Return True if a process with that environment, in the caller's network, can be forked here."""
-        return _lasting(environment) == self._environment and _network() == self._network
-
-    def start(self, words: Sequence[str], folder: Path, output: int) -> Forked:
-        """Start `twistd WORDS` in a new session, writing to the descriptor `output`."""
-        with self._lock, open(os.devnull) as nothing:
-            self._control = self._control or self._connect()
-            number = self._started = self._started + 1
-            line = json.dumps([number, [str(folder), *words]]).encode() + b"\n"
-            socket.send_fds(self._control, [line], [nothing.fileno(), output, output, nothing.fileno()])
-        if (pid := self.news(number, "pid", PATIENCE)) is None:
-            raise OSError("the fork server started no process")
-        return Forked(self, number, pid)
-
-    def news(self, number: int, kind: str, seconds: float) -> int | None:
-        """Return the `pid` of a process, or the status with which it `ended`; None if that does not come in time."""
-        assert self._control is not None
-        ends = time.monotonic() + seconds
-        while (number, kind) not in self._news:
-            left = ends - time.monotonic()
-            with self._lock:
-                if select.select([self._control], [], [], max(0.0, min(left, 0.01)))[0]:
-                    if not (data := self._control.recv(2**16)):
-                        raise OSError("the fork server has ended")
-                    *lines, self._unread = (self._unread + data).split(b"\n")
-                    self._news |= {(int(n), what.decode()): int(value) for n, what, value in map(bytes.split, lines)}
-                elif left <= 0:
-                    break
-        return self._news.get((number, kind))
+    def start(
+        self, words: Sequence[Any], environment: Mapping[str, str] | None, files: Sequence[int], cwd: Any, session: bool
+    ) -> int | None:
+        """Return the pid of a new child with these three standard files; None if it needs a fresh interpreter."""
+        words = [os.fsdecode(word) for word in words]
+        environment = os.environ if environment is None else environment
+        known = words[0] == sys.executable and words[1:3] in PROGRAMS.values()
+        if not known or _context(environment) != self._context or any(map(os.isatty, files)):
+            return None
+        request = json.dumps([words, dict(environment), os.path.abspath(cwd or "."), session]).encode()
+        assert _prctl is not None
+        with self._lock:
+            control = self._controls.get(os.getpid()) or self._controls.setdefault(os.getpid(), self._connect())
+            control.settimeout(TIMEOUT)
+            _prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only briefly: other orphans would stay as zombies
+            try:
+                socket.send_fds(control, [request], files)
+                return int(control.recv(32))
+            finally:
+                _prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
     def _connect(self) -> socket.socket:
-        ours, theirs = socket.socketpair()
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            words = [sys.executable, "-c", f"from {__name__} import main; main()"]
-            server = subprocess.Popen(words, env=self._environment, stdin=theirs, stdout=subprocess.DEVNULL)
-        atexit.register(server.wait, PATIENCE)
+            words = [sys.executable, "-c", "from tools.harness.forked import serve; serve()", " " * COMMAND_LINE_BYTES]
+            os.posix_spawn(words[0], words, self._environment, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
         atexit.register(ours.close)
         return ours
 
 
-class Forked:
-    """The part of `subprocess.Popen` that tests use."""
-
-    def __init__(self, server: ForkServer, number: int, pid: int) -> None:
-        self.pid = pid
-        self.returncode: int | None = None
-        self._server = server
-        self._number = number
-
-    def poll(self, seconds: float = 0.0) -> int | None:
-        if (status := self._server.news(self._number, "ended", seconds)) is not None:
-            self.returncode = os.waitstatus_to_exitcode(status)
-        return self.returncode
-
-    def wait(self, timeout: float = PATIENCE) -> int:
-        if (code := self.poll(timeout)) is None:
-            raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
-        return code
+def install(environment: Mapping[str, str]) -> None:
+    """From now on, fork the programs that have this environment's interpreter settings. Only on Linux."""
+    global template  # noqa: PLW0603 - a process has one
+    if _prctl is not None:
+        template = Template(environment)
+        _intercept()
 
 
-def _network() -> str:
-    namespace = Path("/proc/thread-self/ns/net")
-    return str(namespace.readlink()) if namespace.is_symlink() else ""
+def _context(environment: Mapping[str, str]) -> tuple[object, ...]:
+    settings = {name: value for name, value in environment.items() if name.startswith(SETTINGS)}
+    return os.readlink("/proc/thread-self/ns/net"), settings
 
 
-def _lasting(environment: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if name != "PYTEST_CURRENT_TEST"}
+def _intercept() -> None:
+    """Patch `os.execv`, and the private methods in which the standard library and Twisted create a process."""
+    from twisted.internet.process import Process
+
+    execute, spawn = subprocess.Popen._execute_child, Process._trySpawnInsteadOfFork
+
+    def popen(self: Any, *arguments: Any) -> None:
+        given = inspect.signature(execute).bind(self, *arguments).arguments
+        if template and not any(given[name] for name in ("shell", "preexec_fn", "pass_fds")):
+            ends = given["p2cread"], given["c2pwrite"], given["errwrite"]
+            files = [number if end == -1 else end for number, end in enumerate(ends)]
+            if pid := template.start(given["args"], given["env"], files, given["cwd"], given["start_new_session"]):
+                self.pid, self._child_created = pid, True
+                self._close_pipe_fds(*(given[pipe + end] for pipe in ("p2c", "c2p", "err") for end in ("read", "write")))
+                return
+        execute(self, *arguments)
+
+    def spawn_process(self: Any, *arguments: Any) -> bool:
+        cwd, _, _, _, words, environment, options = arguments
+        files = options.get("fdmap", {})
+        if template and sorted(files) == [0, 1, 2]:
+            self.pid, self.status = template.start(words, environment, [files[n] for n in range(3)], cwd, False), -1
+        return bool(self.pid) or spawn(self, *arguments)
+
+    def execv(path: str, words: list[str], original: Any = os.execv) -> None:
+        if template and words[1:3] == PROGRAMS["twistd"]:
+            _run(words)
+        original(path, words)
+
+    subprocess.Popen._execute_child, Process._trySpawnInsteadOfFork, os.execv = popen, spawn_process, execv
 
 
-def main() -> None:
-    """Be the server, and in each forked process be twistd."""
-    from twisted.scripts.twistd import run
+def _fork_on_request(control: socket.socket) -> list[str]:
+    """Be a template until the connection closes. Return in each new process, with its command line."""
+    global template  # noqa: PLW0603
+    while True:
+        request, files = b"", []
+        with suppress(ConnectionError):
+            request, files, _, _ = socket.recv_fds(control, 2**20, 3)
+        if not request:
+            os._exit(0)
+        if middle := os.fork():
+            for file in files:
+                os.close(file)
+            os.waitpid(middle, 0)
+            continue
+        middle = os.getpid()
+        if os.fork():
+            os._exit(0)
+        while os.getppid() == middle:
+            time.sleep(0.0005)
+        words, environment, cwd, session = json.loads(request)
+        if session:
+            os.setsid()
+        with control:
+            control.send(b"%d" % os.getpid())
+        if PARENTS.isdisjoint(words):
+            template = Template(environment) if "up" in words else None  # `dida up --detach` forks first
+            break
+        ours, control = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        if os.fork():
+            control.close()
+            template = Template(environment, ours)
+            atexit.register(ours.close)
+            break
+        ours.close()
+        os.setsid()  # signals to the program's process group are not for its template
+        for file in files:
+            os.close(file)
+    for number, file in enumerate(files):
+        os.dup2(file, number)
+        os.close(file)
+    os.chdir(cwd)
+    os.environ.clear()
+    os.environ.update(environment)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    return words
 
-    from dida.worker.runtime.fork_server import serve
 
+def _show_as(words: Sequence[str]) -> None:
+    """Overwrite the template's padded command line, which `ps` shows."""
+    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
+    ctypes.memmove(start, b"\0".join(map(os.fsencode, words)).ljust(end - start, b"\0"), end - start - 1)
+
+
+def _run(words: list[str]) -> NoReturn:
+    _, kind, program, *sys.argv[1:] = sys.orig_argv = words
+    if kind == "-c":
+        exec(program, {"__name__": "__main__"})
+    else:
+        sys.modules.pop(program, None)
+        runpy.run_module(program, run_name="__main__", alter_sys=True)
+    sys.exit()
+
+
+def serve() -> None:
+    """Be the first template, and in each new process be its program."""
+    gc.disable()
     for module in PRELOADED:
         import_module(module)
+    _intercept()
     assert "twisted.internet.reactor" not in sys.modules, "all nodes would share one reactor"
+    control = socket.socket(fileno=os.dup(0))
+    with open(os.devnull, "r+") as nothing:
+        for number in range(3):
+            os.dup2(nothing.fileno(), number)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
-    folder, *sys.argv[1:] = serve()
-    os.close(3)
-    os.setsid()
-    os.chdir(folder)
-    run()
+    gc.enable()
+    words = _fork_on_request(control)
+    _show_as(words)
+    _run(words)
+
+
+if __name__ == "__main__":
+    install(os.environ)
+    _run([sys.executable, *PROGRAMS[sys.argv[1]], *sys.argv[2:]])

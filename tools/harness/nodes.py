@@ -15,9 +15,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, TypeVar
 
-from tools.harness.forked import Forked, ForkServer
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.secured import prepare
 
@@ -97,9 +96,6 @@ def _limited(descriptors: int) -> tuple[str, ...]:
 class NodeProcess:
     """`twistd -n COMMAND OPTION…` as a separate process, its output in a file."""
 
-    forks: ClassVar[ForkServer | None] = None
-    process: subprocess.Popen[bytes] | Forked
-
     def __init__(
         self,
         command: str,
@@ -116,9 +112,6 @@ class NodeProcess:
         self._output = folder / f"{command}-{port}.output"
         prepare(command, options)
         with self._output.open("wb") as output:
-            if self.forks is not None and not descriptors and self.forks.suits(environment(more)):
-                self.process = self.forks.start(["-n", command, *options], folder, output.fileno())
-                return
             self.process = subprocess.Popen(
                 [*(_limited(descriptors) if descriptors else ()), *TWISTD, "-n", command, *options],
                 cwd=folder,
@@ -179,9 +172,7 @@ class NodeProcess:
 
     def signal(self, number: int) -> None:
         """Send a signal, SIGSTOP and SIGCONT for instance."""
-        if self.process.poll() is None:
-            with suppress(ProcessLookupError):  # the fork server has just reaped it
-                os.kill(self.process.pid, number)
+        self.process.send_signal(number)
 
     def pause(self) -> None:
         """SIGSTOP"""
