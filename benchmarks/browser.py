@@ -15,18 +15,14 @@ from functools import partial
 from pathlib import Path
 from statistics import mean, median, quantiles
 from threading import Thread
-from typing import TYPE_CHECKING
 
 from benchmarks.bench import Bench
 from benchmarks.entry import gateway
 from benchmarks.nodes import Chains, chains, resident
 from benchmarks.report import Beside, Figure, Row, Target
+from tools.harness.chromium import FLAGS, chromium
 from tools.harness.netcat import ask, object_of
 from tools.harness.nodes import until
-
-if TYPE_CHECKING:
-    from playwright.sync_api import Browser
-
 
 KEPT = 10_000
 """Runs that the scheduler keeps, and the list of runs shows."""
@@ -37,22 +33,12 @@ RATE = 200
 CHAIN = ("AsyncOperator",) * 2
 
 
-@contextmanager
-def _chromium() -> Iterator[Browser]:
-    from playwright.sync_api import sync_playwright
-
-    with sync_playwright() as play:
-        browser = play.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
-        yield browser
-        browser.close()
-
-
 def pages(bench: Bench) -> Iterator[Row]:
     """First paint with all runs there, and the time until the live page has the end of a run, or of a worker."""
     if shutil.which("chromium") is None:
         bench.note("pages are left out: there is no chromium")
         return
-    with chains(1, f"--keep-runs={KEPT}") as system, gateway(system.port) as node, _chromium() as browser:
+    with chains(1, f"--keep-runs={KEPT}") as system, gateway(system.port) as node, chromium() as browser:
         system.at_once(KEPT, CHAIN)
         painted, seen = [], []
         for _ in range(bench.turns):
@@ -175,7 +161,7 @@ def _window(url: str) -> Iterator[int]:
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         words = (
             "--headless=new",
-            "--disable-gpu",
+            *FLAGS,
             "--disable-background-networking",
             "--disable-component-update",
             f"--user-data-dir={folder}",

@@ -46,14 +46,16 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         compileall.compile_dir(ROOT / "dida", quiet=2)  # once, instead of in every node process
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # by a shell's `&`; children would ignore it, too
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    os.environ["PYTHONPATH"] = str(ROOT)  # for the nodes of a PCS that runs inside a test
+    gc.set_threshold(20_000)  # as in a node
     if secured.SECURED:
         secured.begin()
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Use one worker more than there are cores: many tests wait, but each may start ten processes at once."""
+    """Use two workers more than there are cores: many tests wait, but each may start ten processes at once."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return min(cores + 1, MAX_WORKERS)
+    return min(cores + 2, MAX_WORKERS)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -17,7 +17,6 @@ from benchmarks.evaluate import PARTS, where
 from benchmarks.load import Load, LoadFailed, pipelined
 from benchmarks.nodes import KEYS, bare, chains, populate, storage
 from benchmarks.report import Beside, Figure, Row, Target
-from tools.harness import forked
 from tools.harness import nodes as processes
 from tools.harness.netcat import Netcat
 
@@ -28,12 +27,6 @@ MOST_WRITE = 8.0
 MOST_CHAIN = 25.0
 """The time of a chain in terms of a line's way through three bare nodes and back: some 8."""
 TURNS = 3
-
-
-@pytest.fixture(autouse=True)
-def _whole_processes(monkeypatch):
-    """Benchmarks measure start times, memory and the CPU time of their own children."""
-    monkeypatch.setattr(forked, "template", None)
 
 
 SLOW = """

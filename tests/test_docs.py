@@ -206,8 +206,9 @@ _DYNAMIC = re.compile(r'\br\d+-[A-Za-z0-9]{6,}\b|\b\d+:[0-9a-z]{10,13}\b|\{(?:"\
 """Runs, components, and timestamps."""
 _PORTS = re.compile(r"""(localhost(?:[: ]|", ))(\d{4,5})\b""")
 FORKING = """
-dida() { if [[ $1 =~ ^(up|play)$ ]]; then python -m tools.harness.forked dida "$@"; else command dida "$@"; fi; }
-twistd() { if [[ ${2-} = puppetmaster ]]; then python -m tools.harness.forked twistd "$@"; else command twistd "$@"; fi; }
+forked() { python -m tools.harness.forked "$@"; }
+dida() { if [[ $1 =~ ^(up|play)$ ]]; then forked dida "$@"; else command dida "$@"; fi; }
+twistd() { if [[ ${2-} = puppetmaster ]]; then forked twistd "$@"; else command twistd "$@"; fi; }
 """
 
 

@@ -1,6 +1,5 @@
 """A gateway under a sub-path of nginx, with examples/nginx.conf."""
 
-import shutil
 from contextlib import ExitStack
 from urllib.parse import quote
 
@@ -12,6 +11,7 @@ import dida
 from dida.cli.main import main
 from tests.support.programs import needs, private_network, running
 from tests.support.whole import Whole
+from tools.harness.chromium import chromium
 from tools.harness.nodes import ROOT, until
 
 pytestmark = [pytest.mark.system, needs("nginx")]
@@ -86,10 +86,9 @@ def test_streams_are_not_buffered(http):
 
 @needs("chromium")
 def test_the_dashboard_stays_under_the_prefix(http):
-    playwright = pytest.importorskip("playwright.sync_api")
     http.put("/dida/v1/records/stock%2Fpears", json={"value": "seventeen"})
-    with playwright.sync_playwright() as driver:
-        page = driver.chromium.launch(executable_path=shutil.which("chromium")).new_page()
+    with chromium() as browser:
+        page = browser.new_page()
         page.set_default_timeout(30_000)
         urls = []
         page.on("request", lambda request: urls.append(request.url))

@@ -34,7 +34,7 @@ from dida.wire.messages import ListRecords, Status
 from tests.support.desk import Wire
 from tests.support.fakes import Port, refused, until
 from tests.support.stub_node import StubNode
-from tools.harness.nodes import ROOT, free_port
+from tools.harness.nodes import free_port
 
 
 def _reactor() -> Any:
@@ -66,7 +66,7 @@ class UnreadStream(io.BytesIO):
         self._gate.release()
 
 
-STUB = str(ROOT / "tests/support/stub_node.py")
+STUB = sys.executable, "-m", "tests.support.stub_node"
 
 
 def a_start(id: str, role: str = "worker", **members: Any) -> Start:
@@ -80,11 +80,10 @@ def timing() -> Timing:
 
 
 @pytest_twisted.async_yield_fixture
-async def processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, timing: Timing) -> AsyncIterator[Processes]:
+async def processes(tmp_path: Path, timing: Timing) -> AsyncIterator[Processes]:
     """A PCS's processes, all ended afterwards."""
-    monkeypatch.setenv("PYTHONPATH", os.getcwd())
     table = Processes(_reactor(), str(tmp_path), most=4, keep=False, timing=timing)
-    table.command_line = lambda *words, output: [sys.executable, STUB, *words, f"--output={output}"]
+    table.command_line = lambda *words, output: [*STUB, *words, f"--output={output}"]
     table.begin()
     yield table
     await table.end()
@@ -672,12 +671,11 @@ def test_log_folders(tmp_path: Path) -> None:
 
 @pytest.mark.system
 @pytest_twisted.ensureDeferred
-async def test_nothing_is_left_of_an_empty_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nothing_is_left_of_an_empty_table(tmp_path: Path) -> None:
     """A PCS that ends and leaves no node leaves no table; one that keeps its nodes leaves it to the next one."""
-    monkeypatch.setenv("PYTHONPATH", os.getcwd())
     for keep in (False, True):
         table = Processes(_reactor(), str(tmp_path), most=4, keep=keep)
-        table.command_line = lambda *words, output: [sys.executable, STUB, *words, f"--output={output}"]
+        table.command_line = lambda *words, output: [*STUB, *words, f"--output={output}"]
         table.begin()
         pid = table.start(a_start("w1"))
         await row(table, "w1", lambda entry: entry.state == "ready")

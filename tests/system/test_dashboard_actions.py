@@ -10,11 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 from dida.client.sync import connect
 from dida.permissions import OF_PEOPLE
 from dida.security import tokens
+from tools.harness.chromium import chromium
 from tools.harness.nodes import environment, free_port, until
 from tools.harness.secured import SECURED
 
@@ -45,8 +46,7 @@ def system(tmp_path_factory):
         state = json.loads((folder / ".dida/system.json").read_text())
         with (
             connect(*state["urls"], tls=str(folder / ".dida/tls"), token=secrets["admin"]) as client,
-            sync_playwright() as play,
-            play.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"]) as browser,
+            chromium() as browser,
         ):
             client.set_queue("mail", concurrency=2)
             client.set_schedule("nightly", MARKUP, ["reserve"], cron="0 3 * * *")

@@ -18,6 +18,7 @@ from benchmarks.load import pipelined
 from dida.addresses import Address
 from dida.client.sync import Client, connect
 from dida.protocols.clock import time_of_day
+from tools.harness.chromium import chromium
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 from tools.harness.secured import SECURED
 
@@ -67,12 +68,8 @@ def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[System]:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    from playwright.sync_api import sync_playwright
-
-    with sync_playwright() as play:
-        found = play.chromium.launch(executable_path=CHROMIUM, args=["--disable-gpu", "--disable-quic"])
+    with chromium() as found:
         yield found
-        found.close()
 
 
 @pytest.fixture
@@ -245,11 +242,12 @@ def test_axe_finds_nothing(system: System, page: Page, scheme: Literal["light", 
         "/records/seen": done.id,
         "/nodes": "w1",
     }
-    found = {}
+    found, rules = {}, {"runOnly": ["cat.color"]} if scheme == "dark" else {}  # only the colours differ
     for path, text in shown.items():
         page.goto(path)
         page.get_by_text(text).first.wait_for()
-        found[path] = [(each["id"], each["nodes"][0]["html"]) for each in Axe().run(page).response["violations"]]
+        violations = Axe().run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]
+        found[path] = [(each["id"], each["nodes"][0]["html"]) for each in violations]
     assert {path: wrong for path, wrong in found.items() if wrong} == {}
 
 

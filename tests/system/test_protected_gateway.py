@@ -20,6 +20,7 @@ from dida.client.sync import connect
 from dida.permissions import OF_PEOPLE, Permission
 from dida.protocols.clock import monotonic, time_of_day
 from dida.security import tokens
+from tools.harness.chromium import chromium
 from tools.harness.nodes import environment, free_port, until
 from tools.harness.secured import SECURED
 
@@ -140,9 +141,7 @@ def test_all_ports_are_on_loopback(system: System) -> None:
 
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)")
 def test_the_page_asks_for_a_token_once_and_an_admin_ends_a_node(system: System) -> None:
-    from playwright.sync_api import sync_playwright
-
-    with sync_playwright() as play, play.chromium.launch(executable_path=shutil.which("chromium")) as browser:
+    with chromium() as browser:
         page = browser.new_page(base_url=f"https://{system.gateway}", ignore_https_errors=True)
         page.set_default_timeout(30_000)
         page.goto("/records?prefix=nothing")

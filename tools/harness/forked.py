@@ -33,6 +33,7 @@ PROGRAMS = {
     "twistd": ["-c", "from twisted.scripts.twistd import run; run()"],
     "node": ["-m", "dida.pcs.launch"],
     "dida": ["-m", "dida.cli.main"],
+    "stub": ["-m", "tests.support.stub_node"],
     "rolling": ["-m", "tools.rolling"],
 }
 PARENTS = {"play", "puppetmaster", "dida-pcs", "tools.rolling"}
@@ -47,7 +48,6 @@ COMMAND_LINE_BYTES = 8192
 
 _prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
 template: Template | None = None
-"""This process's template. A test that needs fresh interpreters patches it to None."""
 
 
 class Template:
@@ -99,6 +99,7 @@ def install(environment: Mapping[str, str]) -> None:
 
 def _context(environment: Mapping[str, str]) -> tuple[object, ...]:
     settings = {name: value for name, value in environment.items() if name.startswith(SETTINGS)}
+    settings.pop("PYTHONDONTWRITEBYTECODE", None)
     return os.readlink("/proc/thread-self/ns/net"), settings
 
 
@@ -115,7 +116,9 @@ def _intercept() -> None:
             files = [number if end == -1 else end for number, end in enumerate(ends)]
             if pid := template.start(given["args"], given["env"], files, given["cwd"], given["start_new_session"]):
                 self.pid, self._child_created = pid, True
-                self._close_pipe_fds(*(given[pipe + end] for pipe in ("p2c", "c2p", "err") for end in ("read", "write")))
+                self._close_pipe_fds(
+                    *(given[pipe + end] for pipe in ("p2c", "c2p", "err") for end in ("read", "write"))
+                )
                 return
         execute(self, *arguments)
 
@@ -177,6 +180,7 @@ def _fork_on_request(control: socket.socket) -> list[str]:
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(environment)
+    sys.dont_write_bytecode = bool(environment.get("PYTHONDONTWRITEBYTECODE"))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     return words
 

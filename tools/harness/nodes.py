@@ -68,10 +68,11 @@ def on_free_ports(script: str) -> str:
 
 def until(what: str, condition: Callable[[], _T], seconds: float = START_TIME) -> _T:
     """What `condition` gives once it is true; for other processes, whose events can't be awaited."""
-    end = time.monotonic() + seconds
+    began = time.monotonic()
     while not (result := condition()):
-        assert time.monotonic() < end, f"not within {seconds} s: {what}"
-        time.sleep(0.01)  # between two looks
+        waited = time.monotonic() - began
+        assert waited < seconds, f"not within {seconds} s: {what}"
+        time.sleep(min(0.01 + waited / 50, 0.1))  # a long wait leaves the CPU to the nodes
     return result
 
 
