@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import count
+from itertools import count, islice
 from typing import Any
 
 from dida import errors
@@ -204,6 +204,8 @@ class Ledger:
     def _shown(self, backlog: Backlog) -> dict[str, Any]:
         queue, now = backlog.settings, self.around.wall()
         oldest = next((max(job.start, job.not_before) for job, ready in backlog.queued.items() if ready), now)
+        for job in islice(backlog.returning, 1):
+            oldest = min(oldest, job.steps[-1].start + job.steps[-1].ms / 1000)
         return {
             "name": queue.id,
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},

@@ -83,3 +83,12 @@ def test_a_run_that_waits_for_a_slot_after_a_flow_is_not_purged_but_can_be_cance
     run.cancel()
     free()
     assert (run.status()["phase"], log(d)) == ("cancelled", ["-a"])
+
+
+def test_the_wait_for_a_slot_after_a_flow_counts_as_the_oldest_wait(d, slot):
+    run = d.options(queue="q").run("a", [gate, do])
+    d.advance(100)
+    slot()
+    run.signal("go", None)
+    d.advance(7)
+    assert next(queue.oldest_wait for queue in d.queues() if queue.name == "q") == pytest.approx(7, abs=0.1)
