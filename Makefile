@@ -91,7 +91,7 @@ chaos: $(filter $(SCENARIOS),$(SCENARIO))
 else
 chaos:
 	@printf '%s\n\n' "Usage: make chaos SCENARIO=NAME"
-	$(say) "smoke" "short partition, torture and disk runs, as in CI"
+	$(say) "smoke" "short runs of most scenarios, and the tests of the simulator and benchmarks, as in CI"
 	$(say) "torture" "crash, pause and add storage nodes for a minute, then check the history"
 	$(say) "partition" "split the network between five storage nodes (needs root)"
 	$(say) "hosts" "isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)"
@@ -112,10 +112,8 @@ chaos:
 	$(say) "runs" "check that memory stays bounded over 10,000 runs"
 endif
 
-DISK_TESTS := tests/system/test_disks.py tests/system/test_chains.py tests/test_docs.py
 smoke: $(READY)
-	@$(pytest) $(DISK_TESTS) tests/system/test_partition.py tests/system/test_torture.py \
-	    -k "disk or everything or test_partition or test_torture"
+	@$(pytest) --dist load -m smoke
 
 partition: $(READY)
 	@$(BIN)/pytest tests/system/test_partition.py
@@ -154,7 +152,7 @@ chains: $(READY)
 	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_chains.py tests/system/test_lost_writes.py
 
 disks: $(READY)
-	@$(pytest) $(DISK_TESTS) -k "disk or everything"
+	@$(pytest) tests/system/test_disks.py tests/system/test_chains.py tests/test_docs.py -k "disk or everything"
 
 BLACKOUTS ?= 20
 blackouts: $(READY)

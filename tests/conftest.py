@@ -46,14 +46,14 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         compileall.compile_dir(ROOT / "dida", quiet=2)  # once, instead of in every node process
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # by a shell's `&`; children would ignore it, too
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    os.environ["PYTHONPATH"] = str(ROOT)  # for the nodes of a PCS that runs inside a test
+    os.environ.setdefault("PYTHONPATH", str(ROOT))  # for the nodes of a PCS that runs inside a test
     gc.set_threshold(20_000)  # as in a node
     if secured.SECURED:
         secured.begin()
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Use two workers more than there are cores: many tests wait, but each may start ten processes at once."""
+    """Use two more workers than there are cores: many tests wait, but each may start ten processes at once."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return min(cores + 2, MAX_WORKERS)
 
@@ -64,6 +64,8 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         if item.path.parent in SYSTEM_DIRECTORIES or "start_node" in item.fixturenames:
             item.add_marker("system")
+        if item.get_closest_marker("smoke"):
+            item.add_marker("long")
     slow = {item.path for item in items if item.get_closest_marker("system")}
     items.sort(key=lambda item: item.path not in slow)
 
@@ -163,6 +165,12 @@ def _in_reactor() -> set[Any]:
 
 def _one_turn() -> Deferred[None]:
     return task.deferLater(_reactor(), 0)
+
+
+@pytest.fixture
+def fresh_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start the test's programs as users do, instead of forking them."""
+    monkeypatch.setattr(forked, "template", None)
 
 
 @pytest.fixture

@@ -108,7 +108,7 @@ def test_a_millisecond_for_each_request_is_seen(bare_port: int, monkeypatch: pyt
     assert write_time(bare_port, 100) > MOST_WRITE
 
 
-@pytest.mark.system
+@pytest.mark.smoke
 def test_a_load_that_is_refused_is_no_measurement() -> None:
     """A server that answers with errors, or hangs up, gives no figure."""
     with storage(1) as cluster:
@@ -163,7 +163,7 @@ def test_the_table_says_what_was_reached() -> None:
     assert Row(group="read", what="1 × 1", dida=Figure(1, "/s"), beside=(bare_figure,)).reached is None
 
 
-@pytest.mark.system
+@pytest.mark.smoke
 def test_rows_are_chosen_by_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Some rows can be asked for; they are shown, and written down with machine, versions and commit."""
     target = tmp_path / "bench.json"
@@ -179,7 +179,7 @@ def test_rows_are_chosen_by_name(tmp_path: Path, capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium (Debian: chromium)")
-@pytest.mark.system
+@pytest.mark.smoke
 def test_open_pages_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rows for the gateway's pages, with few runs; what holds is that they show them."""
     monkeypatch.setattr(browser, "KEPT", 200)
@@ -209,7 +209,7 @@ def test_all_of_a_run_is_accounted_for() -> None:
     assert nodes.resident(1) > 0
 
 
-@pytest.mark.system
+@pytest.mark.smoke
 def test_two_clones_are_compared(capsys: pytest.CaptureFixture[str]) -> None:
     """Both sides are measured by their own processes; the table has rates and CPU seconds, and the limit is checked."""
     words = ["--with", str(processes.ROOT), "--python", sys.executable, "--starts=1", "--turns=2", "--seconds=0.1"]
@@ -224,7 +224,7 @@ def test_a_clone_without_an_environment_is_refused(tmp_path: Path, capsys: pytes
     assert f"missing environment in {tmp_path}: expected --with FOLDER" in capsys.readouterr().err
 
 
-@pytest.mark.system
+@pytest.mark.smoke
 def test_a_missing_peer_is_left_out_with_the_reason(monkeypatch):
     """Flows are still measured, beginning with one that has to wait for the first election."""
 

@@ -520,7 +520,7 @@ def _healthy(url: str) -> list[dict[str, Any]]:
     return targets if targets and all(each["health"] == "up" for each in targets) else []
 
 
-@pytest.mark.long
+@pytest.mark.smoke
 def test_records_on_disk(place: Place) -> None:
     """All steps of the guide, one after the other."""
     page = DOCS / "howto" / "keep-records.md"

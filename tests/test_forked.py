@@ -32,11 +32,15 @@ def test_other_interpreter_settings_get_a_fresh_process(start_node, port, monkey
 
 @pytest.mark.parametrize("words", [["--version"], ["nonsense"], ["down"]])
 def test_output_and_status_are_those_of_a_fresh_process(words, tmp_path, monkeypatch):
+    asked, start = [], forked.template.start
+    monkeypatch.setattr(forked.template, "start", lambda *words: asked.append(start(*words)) or asked[-1])
+
     def run():
         command = [sys.executable, "-m", "dida.cli.main", *words]
         done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, timeout=120)
         return done.returncode, done.stdout, done.stderr
 
     first = run()
+    assert asked and all(asked)
     monkeypatch.setattr(forked, "template", None)
     assert first == run()

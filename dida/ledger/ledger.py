@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import count, islice
+from itertools import count
 from typing import Any
 
 from dida import errors
@@ -204,7 +204,7 @@ class Ledger:
     def _shown(self, backlog: Backlog) -> dict[str, Any]:
         queue, now = backlog.settings, self.around.wall()
         oldest = next((max(job.start, job.not_before) for job, ready in backlog.queued.items() if ready), now)
-        for job in islice(backlog.returning, 1):
+        for job in backlog.returning:
             oldest = min(oldest, job.steps[-1].start + job.steps[-1].ms / 1000)
         return {
             "name": queue.id,

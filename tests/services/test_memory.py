@@ -84,6 +84,7 @@ def test_the_storage_nodes_of_one_machine_share(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_a_node_stays_within_its_limit(tmp_path: Path) -> None:
     """Under a load of growing writes it refuses them before it takes more than it may, and goes on serving."""
     port = free_port()

@@ -39,7 +39,7 @@ def test_two_hundred_seeds() -> None:
     assert "200 in" in done.stdout
 
 
-@pytest.mark.system
+@pytest.mark.smoke
 def test_one_seed_one_trace() -> None:
     """The same seed gives the same trace, whatever the hash seed of the interpreter."""
 
@@ -55,6 +55,7 @@ def test_one_seed_one_trace() -> None:
     assert printed(durable, "0") == printed(durable, "77")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", QUICK)
 def test_a_bug_is_found(name: str) -> None:
     """The simulator finds a deliberate bug within a few seeds, and without it is content with the same seeds."""

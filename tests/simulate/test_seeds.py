@@ -7,7 +7,7 @@ import pytest
 
 from tools.seeds import main
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.smoke
 
 
 def test_it_goes_on_where_it_was_stopped(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A tiny node for the PCS's tests: run as a script with a node's options, its id says how it behaves."""
+"""A tiny node for the PCS's tests: run with a node's options, its id says how it behaves."""
 
 from __future__ import annotations
 

@@ -285,7 +285,7 @@ def test_the_scheduler_is_killed(system: System) -> None:
 
 
 @pytest.mark.parametrize(
-    "everything", [False, pytest.param(True, marks=pytest.mark.long)], ids=["not the storage", "everything"]
+    "everything", [False, pytest.param(True, marks=pytest.mark.smoke)], ids=["not the storage", "everything"]
 )
 def test_all_are_killed_at_once(tmp_path: Path, everything: bool) -> None:
     """With its runs on disk, a scheduler that dies together with its workers forgets no run that it has accepted: each

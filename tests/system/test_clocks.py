@@ -13,7 +13,7 @@ from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port, until
 from tools.stepping import Stepping
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.smoke
 
 
 def test_a_system_whose_clocks_are_stepped(tmp_path: Path) -> None:

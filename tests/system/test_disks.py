@@ -24,7 +24,7 @@ from tools.harness.nodes import ROOT, until
 from tools.stop_orders import Plan, results
 from tools.torture import Torture, stored_at
 
-pytestmark = [pytest.mark.long, pytest.mark.system]
+pytestmark = pytest.mark.smoke
 
 
 @pytest.fixture

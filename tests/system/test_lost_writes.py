@@ -21,7 +21,7 @@ from tools.harness.clusters import StorageCluster
 from tools.harness.netcat import object_of
 from tools.harness.nodes import NodeProcess, free_port, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.smoke, pytest.mark.timeout(600)]
 
 LONG = bool(os.environ.get("DIDA_LONG"))
 STEPS = 3

@@ -13,7 +13,7 @@ from tests.support.hosts import Hosts, Unmakeable
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import TWISTD, environment, until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.smoke
 
 PORT = 5001
 

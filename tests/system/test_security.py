@@ -351,6 +351,7 @@ def test_open_to_the_network_on_purpose(tmp_path: Path) -> None:
         node.end()
 
 
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_a_node_has_descriptors_and_finds_the_host_of_its_metrics(tmp_path: Path) -> None:
     port, limits = free_port(), resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))

@@ -8,7 +8,7 @@ import pytest
 
 from tools.torture import Torture
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.smoke
 
 
 def test_promises_are_kept_under_crashes_pauses_and_joins(tmp_path: Path) -> None:

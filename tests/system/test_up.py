@@ -30,6 +30,7 @@ def dida(folder: Path, *words: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_one_system_in_a_folder(tmp_path: Path) -> None:
     """A second one is refused while the first still starts; and that can be ended already, at any moment."""
     lock = tmp_path / ".dida/lock"
@@ -182,6 +183,7 @@ def test_a_slow_reader_gets_all_output_of_a_script(tmp_path):
         assert play.stdout.read().splitlines()[-1].startswith(b"played ")
 
 
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_populate_from_a_script(tmp_path):
     """Without --csv a quoted value keeps its quotes, with a note; escape codes are not echoed."""
     (tmp_path / "f").write_bytes(b'city,"Lisbon, PT"\r\nc,\x1b[2J\r\n')

@@ -38,6 +38,7 @@ def test_twenty_nodes(console: Console) -> None:  # noqa: F811
     assert console.nobody_listens()
 
 
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_crash_of_a_node_that_is_starting(console: Console) -> None:  # noqa: F811
     """The node is killed, the others go on without it."""
     script = ONE_OF_EACH + "storage s2 localhost:5002 0\ncrash s2\npopulate four_records\nclient 13 three_increments\n"

@@ -1,10 +1,11 @@
 """Start DIDA's programs by forking a template process that has already done their imports. Only tests use this.
 
 Imports are nine tenths of a node's start. After `install`, `subprocess.Popen` and `reactor.spawnProcess` get their
-process from the template. It is adopted as a child of the caller, so waiting, signals and pipes work as usual. It
-differs from a fresh interpreter in its hash seed and its `sys.modules`.
+process from the template. It is adopted as a child of the caller, so waiting, signals and pipes work as usual. Its
+hash seed, `sys.modules`, resource limits, umask and process group are the template's. A test that depends on them, or
+on a slow start, uses the `fresh_interpreters` fixture.
 
-Any other program, and one with a terminal, another network or other interpreter settings, starts normally.
+Other programs start normally, as do those with a terminal, another network namespace or other interpreter settings.
 `python -m tools.harness.forked PROGRAM ARGUMENT…` runs `dida` or `twistd` from a shell, with its nodes forked.
 """
 
@@ -42,6 +43,8 @@ ROLES = "storage", "worker", "scheduler", "pcs", "http", "puppetmaster"
 PRELOADED = ("twisted.scripts.twistd", "twisted.internet.default", *(f"dida.services.{role}" for role in ROLES))
 SETTINGS = "PYTHON", "LD_", "LC_", "LANG", "TZ"
 """Prefixes of the environment variables that an interpreter reads when it starts."""
+UNSUPPORTED = "shell", "executable", "preexec_fn", "pass_fds", "uid", "gid", "gids"
+"""Arguments of `Popen` that need a fresh process."""
 PR_SET_CHILD_SUBREAPER = 36
 TIMEOUT = 60.0
 COMMAND_LINE_BYTES = 8192
@@ -63,7 +66,7 @@ class Template:
         self, words: Sequence[Any], environment: Mapping[str, str] | None, files: Sequence[int], cwd: Any, session: bool
     ) -> int | None:
         """Return the pid of a new child with these three standard files; None if it needs a fresh interpreter."""
-        words = [os.fsdecode(word) for word in words]
+        words = [os.fsdecode(word) for word in words] if isinstance(words, list | tuple) else [""]
         environment = os.environ if environment is None else environment
         known = words[0] == sys.executable and words[1:3] in PROGRAMS.values()
         if not known or _context(environment) != self._context or any(map(os.isatty, files)):
@@ -77,6 +80,9 @@ class Template:
             try:
                 socket.send_fds(control, [request], files)
                 return int(control.recv(32))
+            except BaseException:
+                self._controls.pop(os.getpid()).close()  # a late reply must not answer the next request
+                raise
             finally:
                 _prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
@@ -91,7 +97,7 @@ class Template:
 
 def install(environment: Mapping[str, str]) -> None:
     """From now on, fork the programs that have this environment's interpreter settings. Only on Linux."""
-    global template  # noqa: PLW0603 - a process has one
+    global template  # noqa: PLW0603 - one per process
     if _prctl is not None:
         template = Template(environment)
         _intercept()
@@ -111,7 +117,7 @@ def _intercept() -> None:
 
     def popen(self: Any, *arguments: Any) -> None:
         given = inspect.signature(execute).bind(self, *arguments).arguments
-        if template and not any(given[name] for name in ("shell", "preexec_fn", "pass_fds")):
+        if template and not any(given[name] for name in UNSUPPORTED):
             ends = given["p2cread"], given["c2pwrite"], given["errwrite"]
             files = [number if end == -1 else end for number, end in enumerate(ends)]
             if pid := template.start(given["args"], given["env"], files, given["cwd"], given["start_new_session"]):
@@ -138,7 +144,7 @@ def _intercept() -> None:
 
 
 def _fork_on_request(control: socket.socket) -> list[str]:
-    """Be a template until the connection closes. Return in each new process, with its command line."""
+    """Serve requests until the connection closes. Return in each new process, with its command line."""
     global template  # noqa: PLW0603
     while True:
         request, files = b"", []
@@ -159,6 +165,7 @@ def _fork_on_request(control: socket.socket) -> list[str]:
         words, environment, cwd, session = json.loads(request)
         if session:
             os.setsid()
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         with control:
             control.send(b"%d" % os.getpid())
         if PARENTS.isdisjoint(words):
@@ -181,7 +188,6 @@ def _fork_on_request(control: socket.socket) -> list[str]:
     os.environ.clear()
     os.environ.update(environment)
     sys.dont_write_bytecode = bool(environment.get("PYTHONDONTWRITEBYTECODE"))
-    signal.signal(signal.SIGINT, signal.default_int_handler)
     return words
 
 
@@ -202,7 +208,7 @@ def _run(words: list[str]) -> NoReturn:
 
 
 def serve() -> None:
-    """Be the first template, and in each new process be its program."""
+    """Run a template; each process forked from it then runs its program."""
     gc.disable()
     for module in PRELOADED:
         import_module(module)
