@@ -429,7 +429,7 @@ class Cluster(Events):
             if verb != "heartbeat":
                 self.say(f"{node.name} -> {name_of(send.url)}  {line.decode()}")
         if target is None or target.replica is None:
-            self.at(self._delay(), lambda: self._give_up(number))
+            self.at(min(self._delay(), send.timeout), lambda: self._give_up(number))
             if target is not None:
                 self.at(self._delay(), lambda: self._connect(node, epoch, target))
             return

@@ -12,7 +12,7 @@ from dida.replication.failpoints import FAILPOINTS
 from dida.replication.gossip import ReplicaState
 from dida.simulate.__main__ import main
 from dida.simulate.scenario import Simulation, plan_of
-from tools.bugs import BUGS, BrokenPatch, seeds_needed
+from tools.bugs import BUGS, LATE, BrokenPatch, seeds_needed
 from tools.deliberate import Bug
 from tools.harness.nodes import ROOT, environment
 
@@ -128,3 +128,9 @@ def test_a_broken_patch_is_not_a_finding():
 
 def test_a_node_that_is_leaving_answers_what_waited_for_its_disk():
     assert Simulation(701386).run() == []
+
+
+def test_a_request_to_a_dead_node_times_out_even_if_the_refusal_is_slow():
+    """As on a real link, the timeout also covers connecting."""
+    plan = {"tellers": "0", "durable": "0", "reset": "0.02", "stale": "0.3", "odd": "0.05"} | LATE
+    assert Simulation(13, plan=plan_of(13, plan)).run() == []
