@@ -86,7 +86,9 @@ async def test_lines_of_a_chain(
         assert counted == {**BETWEEN_NODES, "several": 0, "read": 0, "write": 0, **storage}
         sizes.append(alone.bytes)
     assert min(sizes) < most_bytes  # the nodes' periodic lines may fall into a run
+    for module in ("dida.protocols.lines", "dida.worker.server.node"):
+        monkeypatch.setattr(f"{module}.TURN", 1.0)  # else the processor's speed decides how much shares a line
     at_once = Counted(monkeypatch)
     await gatherResults([system.ask(line) for _ in range(100)])
     assert at_once.lines["run"] == 100
-    assert sum(at_once.lines[verb] for verb in (*BETWEEN_NODES, "several")) <= 100
+    assert sum(at_once.lines[verb] for verb in (*BETWEEN_NODES, "several")) <= 50
