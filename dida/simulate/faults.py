@@ -106,10 +106,11 @@ class Faults:
         self.happened["blackouts"] += 1
         cluster, power = self.cluster, self.rng.random() < 0.5
         lost = self._any_node()
-        if self.rng.random() < 0.3 and not self.plan.only_blackouts and self._is_copied(lost):
+        loses = self.rng.random() < 0.3 and not self.plan.only_blackouts and self._is_copied(lost)
+        spared = self._any_node() if self.plan.spare and self.rng.random() < self.plan.spare else None
+        if loses and lost is not spared:
             self.happened["disks lost"] += 1
             lost.lose_disk()
-        spared = self._any_node() if self.plan.spare and self.rng.random() < self.plan.spare else None
         cluster.say(f"--- all nodes die{f' but {spared.name}' if spared is not None else ''} ---")
         self._halting.clear()
         for node in cluster.nodes.values():

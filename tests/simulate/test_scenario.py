@@ -134,3 +134,10 @@ def test_a_request_to_a_dead_node_times_out_even_if_the_refusal_is_slow():
     """As on a real link, the timeout also covers connecting."""
     plan = {"tellers": "0", "durable": "0", "reset": "0.02", "stale": "0.3", "odd": "0.05"} | LATE
     assert Simulation(13, plan=plan_of(13, plan)).run() == []
+
+
+def test_a_node_that_survives_a_blackout_keeps_its_disk():
+    """This seed picks the same node to survive and to lose its disk."""
+    (bug,) = [bug for bug in BUGS if bug.name == "a restarted group does not wait for old leases"]
+    with bug.in_force():
+        assert Simulation(10, plan=plan_of(10, {"tellers": "0", "durable": "0", **bug.plan})).run() == []
