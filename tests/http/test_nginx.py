@@ -86,6 +86,7 @@ def test_streams_are_not_buffered(http):
 
 @needs("chromium")
 def test_the_dashboard_stays_under_the_prefix(http):
+    pytest.importorskip("playwright.sync_api")
     http.put("/dida/v1/records/stock%2Fpears", json={"value": "seventeen"})
     with chromium() as browser:
         page = browser.new_page()
