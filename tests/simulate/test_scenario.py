@@ -50,7 +50,8 @@ def test_one_seed_one_trace() -> None:
         done = subprocess.run(words, cwd=ROOT, env=there, capture_output=True, text=True, timeout=120, check=True)
         return done.stdout.split()[0]
 
-    assert printed(3, "0") == printed(3, "77") != printed(4, "0")
+    assert len({printed(3, "0"), printed(3, "1"), printed(3, "77")}) == 1
+    assert printed(3, "0") != printed(4, "0")
     durable = next(seed for seed in range(100) if plan_of(seed).durable)
     assert printed(durable, "0") == printed(durable, "77")
 
@@ -60,7 +61,9 @@ def test_one_seed_one_trace() -> None:
 def test_a_bug_is_found(name: str) -> None:
     """The simulator finds a deliberate bug within a few seeds, and without it is content with the same seeds."""
     (bug,) = [bug for bug in BUGS if bug.name == name]
-    assert seeds_needed(bug, 60) is not None
+    found = seeds_needed(bug, 60)
+    assert found is not None
+    assert Simulation(found[0] - 1, plan=plan_of(found[0] - 1, bug.plan)).run() == []
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)

@@ -242,12 +242,11 @@ def test_axe_finds_nothing(system: System, page: Page, scheme: Literal["light", 
         "/records/seen": done.id,
         "/nodes": "w1",
     }
-    found, rules = {}, {"runOnly": ["cat.color"]} if scheme == "dark" else {}  # only the colours differ
+    found = {}
     for path, text in shown.items():
         page.goto(path)
         page.get_by_text(text).first.wait_for()
-        violations = Axe().run(page, options={"resultTypes": ["violations"], **rules}).response["violations"]
-        found[path] = [(each["id"], each["nodes"][0]["html"]) for each in violations]
+        found[path] = [(each["id"], each["nodes"][0]["html"]) for each in Axe().run(page).response["violations"]]
     assert {path: wrong for path, wrong in found.items() if wrong} == {}
 
 
