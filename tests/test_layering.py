@@ -35,7 +35,9 @@ without some of its members: it must be higher than any before, of which nobody 
 
 DATES = {
     "dida.cli.deploy",
+    "dida.functions.comparison",
     "dida.functions.context",
+    "dida.functions.encoding",
     "dida.client.calls",
     "dida.flows.api",
     "dida.testing.client",

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from attrs import define
 
 from dida.wire.deployments import Manifest
+from dida.wire.flows import SEMANTICS
 
 MAX_NAMES = 20_000
 """The most class names that are kept of one worker; a worker with more may have any operator."""
@@ -47,6 +48,8 @@ class Catalog:
         """The operators that any worker has listed, up to MAX_NAMES."""
         self.threads: dict[str, int] = {}
         """Of the workers that can execute durable steps; older releases do not announce theirs."""
+        self.semantics: dict[str, int] = {}
+        """Of the same workers, the newest rules for flows that each one knows."""
         self.engines: dict[str, Collection[str]] = {}
         """Of the workers that can execute deployed code."""
         self.bundles: dict[str, BundleCatalog] = {}
@@ -124,6 +127,10 @@ class Catalog:
         if code:  # if it lacks the flow, the worker's reply parks the run
             return list(self.of(code).modern(workers))
         return [id for id in workers if (known := self._lists.get(id)) and name in known.flows]
+
+    def common_semantics(self) -> int:
+        """Return the rules for a flow that starts now: the newest that every worker knows."""
+        return min([SEMANTICS, *self.semantics.values()])
 
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute durable steps."""

@@ -11,7 +11,7 @@ from dida.chains.run_record import FOREVER, Carried, RunRecord
 from dida.errors import BadRequest
 from dida.wire import grammar
 from dida.wire.messages import FIRST, Epoch, Timestamp
-from dida.wire.runs import GOING_ON
+from dida.wire.runs import GOING_ON, CallInfo
 
 
 class KeptRun(Struct, frozen=True, omit_defaults=True):
@@ -48,6 +48,10 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     """What they have passed on."""
     epoch: Epoch = FIRST
     code: str = ""
+    call: CallInfo | None = None
+    defaults: dict[int, str] = {}
+    retried: tuple[int, int, str] | None = None
+    failures: int = 0
 
 
 def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
@@ -59,6 +63,8 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         start=run.start,
         life=run.life,
         code=run.code,
+        call=run.call,
+        defaults=dict(run.defaults),
         since=run.since,
         client_id=run.client_id,
         application=run.application,
@@ -73,6 +79,8 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
             done=tuple(run.chain[:position]),
             carried=run.carried.get(position - 1, Carried()),
             epoch=run.epoch,
+            retried=run.retried,
+            failures=run.failures,
             round=run.round,
         )
     return replace(
@@ -123,6 +131,10 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         start=kept.start,
         life=kept.life,
         code=kept.code,
+        call=kept.call,
+        defaults=dict(kept.defaults),
+        retried=kept.retried,
+        failures=kept.failures,
         printed={kept.failed_at: kept.printed} if kept.failed_at is not None and kept.printed else {},
         steps=list(kept.steps),
         values={(each.key, each.version): each.value for each in kept.values},

@@ -9,13 +9,26 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
+from dida.functions.link import StepLink
 from dida.permissions import Permission
 from dida.wire import messages
 from dida.wire.deployments import DEPLOYMENT, Inspect
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
-from dida.wire.runs import Cancel, Changes, ClientId, Drain, ListOperators, ListRuns, ListWorkers, Result, Run, Stats
+from dida.wire.runs import (
+    CallInfo,
+    Cancel,
+    Changes,
+    ClientId,
+    Drain,
+    ListOperators,
+    ListRuns,
+    ListWorkers,
+    Result,
+    Run,
+    Stats,
+)
 
 HOP_TIMEOUT = 5.0
 """Time-out for a worker to acknowledge a request, in seconds."""
@@ -49,6 +62,8 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     root: str = ""
     began: float = 0.0
     """These two identify the step's span (`dida.chains.run_record.Lineage`)."""
+    scheduled: float = 0.0
+    """The time of the schedule that its outermost run stands for."""
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -103,6 +118,9 @@ class Execute(Request, frozen=True, kw_only=True):
     parent: Parent | None = None
     code: LifeName = ""
     """The deployment that the run is pinned to; empty: the worker's own folder."""
+    call: CallInfo | None = None
+    failures: Counter = 0
+    """How many attempts at this step have failed before, on any worker. They count against its retries."""
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size
@@ -133,6 +151,11 @@ class Execute(Request, frozen=True, kw_only=True):
         meta = self.meta.of_step(self.next)
         meta.run, meta.position = self.place
         return meta
+
+    def step_link(self) -> StepLink:
+        """Return the link for an attempt at the step."""
+        form = self.call.form if self.call and not self.place[1] else ""
+        return StepLink(self.assignment.attempt, self.start, self.parent.scheduled if self.parent else 0.0, form)
 
     def began_in(self, life: str) -> bool:
         """Return True if that incarnation of a scheduler started the run."""
@@ -332,6 +355,8 @@ class Holding(Request, frozen=True):
     """What operators have reported: run, position, done, total."""
     retries: tuple[tuple[Name, Position, Counter, str], ...] = ()
     """Steps that are being retried: run, position, attempt, and why the previous one failed."""
+    failures: dict[str, Counter] = {}
+    """By run, how many attempts at those steps have failed."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -339,6 +364,15 @@ class Permit(Request, frozen=True):
     usage: ClassVar[str] = "permit RUN"
     about: ClassVar[str] = "from a worker: ok SECONDS until the rate of the run's queue allows another attempt"
     run: Name
+    permission: ClassVar[Permission] = Permission.NODE
+
+
+class Defaults(Request, frozen=True):
+    usage: ClassVar[str] = "defaults RUN TEXT"
+    about: ClassVar[str] = "from a worker: keep the defaults generated for the step at {position}; ok the first TEXT"
+    run: Name
+    text: str
+    position: Position = 0
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -392,6 +426,7 @@ SCHEDULER = (
     Leaving,
     Holding,
     Permit,
+    Defaults,
     Adopt,
     Several,
 )

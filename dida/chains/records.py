@@ -107,6 +107,7 @@ class Assignment(Struct, frozen=True, omit_defaults=True, gc=False):
     """The run's timestamp at the end of the step."""
     mark: Mark = NO_MARK
     """What the run had done by the end of the step."""
+    warnings: tuple[str, ...] = ()
 
 
 @frozen
@@ -123,6 +124,7 @@ class Step:
     """The reason for the worker: the scheduler's counts at each worker."""
     records: tuple[Access, ...] = ()
     printed: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 def steps(
@@ -141,6 +143,7 @@ def steps(
             reasons.get(a.position, ""),
             a.records,
             texts.get(a.position, ""),
+            a.warnings,
         )
         for a in chain
     ]

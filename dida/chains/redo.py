@@ -28,7 +28,8 @@ def rewound(request: Execute, position: int, lost: Iterable[str] = ()) -> Execut
     after = dict(request.chain[position - 1].after if position else request.since)
     meta = replace(request.meta, versions=versions_after(request.chain[:position]), after=after)
     kept = tuple(each for each in request.kept if each[0][1] <= position * MAX_CALLS)
-    return without(replace(request, meta=meta, next=position, kept=kept), lost)
+    failures = request.failures if position == request.next else 0
+    return without(replace(request, meta=meta, next=position, kept=kept, failures=failures), lost)
 
 
 def without(request: Execute, lost: Iterable[str]) -> Execute:

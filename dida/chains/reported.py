@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dida.chains.catalog import Places
-from dida.chains.messages import Adopt, Completed, Ended, Failed, Holding, Reassign, Returned, Superseded
+from dida.chains.messages import Adopt, Completed, Defaults, Ended, Failed, Holding, Reassign, Returned, Superseded
 from dida.chains.run_record import Carried, RunRecord
 from dida.chains.runs import Runs
 from dida.wire.messages import FIRST, Epoch, Ok, Request
@@ -31,9 +31,11 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
                     runs[id].reported = position, done, total
             for id, position, attempt, error in it.retries:
                 if id in runs and (run := runs[id]).retried != (position, attempt, error):
-                    run.retried = position, attempt, error
+                    run.retried, run.failures = (position, attempt, error), it.failures.get(id, 0)
                     runs.changed.note(run.parent.run if run.parent else id)
             return Ok(tuple(held[0] for held in it.steps if not runs.on_holding(it.worker, *held, now)))
+        case Defaults():
+            return Ok((runs.reported(it.run).defaults.setdefault(it.position, it.text),))
         case Returned():
             runs.on_returned(it.run, it.position, it.round, now, it.epoch)
         case Superseded():

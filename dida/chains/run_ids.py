@@ -51,11 +51,17 @@ class RunIds:
         self._short: dict[str, RunRecord] = {}
         """By the part before the hyphen, and by `short_id`; the newest run."""
         self._forgotten: OrderedDict[str, None] = OrderedDict()
+        self._journalled: OrderedDict[str, None] = OrderedDict()
+        """Those that had a journal. The storage refuses their ids for longer, since it does not count the others."""
 
     def in_short(self, name: str) -> RunRecord | None:
         """Return the newest run of a client's id with the short id `r7` (the client's id ends in 7), or `r7-` and
         the next characters."""
         return self._short.get(name)
+
+    def with_key(self, key: str) -> RunRecord | None:
+        """Return the run that has this idempotency key."""
+        return self._named.get(key)
 
     def known(self, id: str, input: str, operators: Sequence[str], application: str) -> str | None:
         """Return the id of the run that the same request has started; id-in-use if another request has the client's
@@ -63,7 +69,7 @@ class RunIds:
         run = self._named.get(id)
         if run is None:
             name = computed(id, input, operators, application)
-            return name if name in self._forgotten else None
+            return name if self.forgotten(name) else None
         if not run.is_of(input, operators, application):
             text = f"run {run.id} has that id, with a different input, chain or application: use another id"
             raise DidaError(ID_IN_USE, id, text)
@@ -71,7 +77,7 @@ class RunIds:
 
     def forgotten(self, run: str) -> bool:
         """Return True if a run is known to have ended, and was dropped."""
-        return run in self._forgotten
+        return run in self._forgotten or run in self._journalled
 
     def keep(self, run: RunRecord) -> None:
         """Remember a run."""
@@ -83,7 +89,7 @@ class RunIds:
     def drop(self, run: RunRecord) -> None:
         """Drop a run that has ended; remember its id for a while, so that it is neither started nor adopted again."""
         self.release(run)
-        self.forget(run.id)
+        self.forget(run.id, run.updated)
 
     def release(self, run: RunRecord) -> None:
         """Let another record of the same run take the place of this one."""
@@ -93,11 +99,12 @@ class RunIds:
             if self._short.get(name) is run:
                 del self._short[name]
 
-    def forget(self, run: str) -> None:
+    def forget(self, run: str, journalled: bool = False) -> None:
         """Remember the id of a run that has ended and is not known any more."""
-        self._forgotten[run] = None
-        if len(self._forgotten) > MAX_FORGOTTEN:
-            self._forgotten.popitem(last=False)
+        ids = self._journalled if journalled else self._forgotten
+        ids[run] = None
+        if len(ids) > MAX_FORGOTTEN:
+            ids.popitem(last=False)
 
 
 def _short_names(run: RunRecord) -> tuple[str, str]:

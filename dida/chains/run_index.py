@@ -27,6 +27,9 @@ class DurableRuns(Protocol):
     def get(self, name: str) -> RunRecord | None:
         """Return the run with that id or short id."""
 
+    def with_key(self, key: str) -> RunRecord | None:
+        """Return the run that has this idempotency key."""
+
     def newest_first(self, first: RunRecord | None, wanted: ListRuns | None) -> Iterator[RunRecord]:
         """Return those that are no newer than `first`; it may leave out some that are not `wanted`."""
 
@@ -106,7 +109,10 @@ class RunIndex:
         runs = self.newest_first()
         if first is not None:  # among runs of the same millisecond, plain ones come first
             runs = dropwhile(lambda run: run.start >= first.start if first.more else run is not first, runs)
-        if self.durable is not None:
+        if hint is not None and hint.key is not None:
+            durable = self.durable.with_key(hint.key) if self.durable else None
+            runs = filter(None, [self.ids.with_key(hint.key) or durable])
+        elif self.durable is not None:
             others = self.durable.newest_first(first, hint)
             runs = merge(runs, others, key=lambda run: -run.start)
         for looked, run in enumerate(runs):

@@ -10,10 +10,11 @@ from attrs import define, field
 
 from dida.chains.messages import Completed, Execute, Parent
 from dida.chains.records import Assignment, KnownValue, Step, steps
+from dida.functions.warnings import MAX_WARNINGS
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch
-from dida.wire.runs import DONE, FAILED, GOING_ON, final_phase
+from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo, final_phase
 
 FOREVER = float("inf")
 SLACK = 0.2
@@ -96,6 +97,11 @@ class RunRecord:
     """The progress that an operator has last reported: position, done, total."""
     retried: tuple[int, int, str] | None = None
     """The retry that a worker has last reported: position, attempt, and the previous attempt's error."""
+    failures: int = 0
+    """How many attempts at that step have failed."""
+    call: CallInfo | None = None
+    defaults: dict[int, str] = field(factory=dict)
+    """Position to the defaults that were generated for the step's input."""
     client: str = ""
     """The session of its client, if that has named it."""
     client_id: str = ""
@@ -218,6 +224,10 @@ class RunRecord:
             self._first_open += 1
         return self.chain[self._first_open] if self._first_open < len(self.chain) else None
 
+    def retry_at(self, position: int) -> tuple[int, int]:
+        """Return the number of the attempt that was last announced for a step, and how many have failed."""
+        return (self.retried[1], self.failures) if self.retried and self.retried[0] == position else (0, 0)
+
     def reopen(self, position: int) -> bool:
         """Take a step as not executed. Return True if it was confirmed."""
         self._first_open = min(self._first_open, position)
@@ -303,7 +313,7 @@ def brief(run: RunRecord) -> dict[str, object]:
 
 
 def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
-    """Return the object of a `result` reply; with `detail` also the start, values and the traceback."""
+    """Return the object of a `result` reply; with `detail` also the start and values."""
     members: dict[str, object] = {
         "run": run.id,
         "input": run.input,
@@ -313,6 +323,8 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
         "rounds": run.round,
         **_named(run),
     }
+    if warnings := [*run.more.get("warnings", ()), *(text for step in run.executed for text in step.warnings)]:
+        members["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
     if detail:
         members |= {"start": run.start, "phase": run.phase}
     if detail and run.state != DONE:
@@ -328,7 +340,7 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
         members |= {"position": failed.position, "operator": failed.operator, "worker": failed.worker}
         if printed := run.printed.get(run.failed_at):
             members["printed"] = printed
-        if detail and run.traceback:
+        if run.traceback:
             members["traceback"] = run.traceback
     return members
 
@@ -337,12 +349,11 @@ def in_progress(run: RunRecord, now: float) -> dict[str, object]:
     """Return the details of an unfinished run. `current` is there while a worker has a step of it."""
     members = {"state": GOING_ON, **outcome(run, detail=True)}
     if (step := run.current) is not None and step.worker and not run.waits and run.phase in ("queued", "running"):
-        reported = run.retried[1] if run.retried and run.retried[0] == step.position else 0
         members["current"] = {
             "position": step.position,
             "operator": step.operator,
             "worker": step.worker,
-            "attempt": max(step.attempt, reported),
+            "attempt": max(step.attempt, run.retry_at(step.position)[0]),
             "ms": round(max(0.0, now - run.progress) * 1000, 3),
         }
     if not run.more and (run.waits or run.unsent or run.phase == "queued"):

@@ -25,7 +25,7 @@ from dida.errors import SUPERSEDED, DidaError, Unavailable
 from dida.metrics import LONG_BOUNDS, Durations
 from dida.timestamps import Timestamp, merge_into
 from dida.wire.messages import FIRST, Epoch
-from dida.wire.runs import DONE, FAILED, GOING_ON
+from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 
 SEAL = 1_000_000
 """How far above the known ones the epoch is that no other scheduler's can exceed."""
@@ -122,6 +122,7 @@ class Runs(RunIndex):
         again: bool = False,
         traceparent: str = "",
         deadline: float | None = None,
+        call: CallInfo | None = None,
     ) -> RunRecord:
         """Start a run and assign its whole route. `workers` are the reachable ones.
 
@@ -152,6 +153,7 @@ class Runs(RunIndex):
             traceparent=traceparent,
             life=self.life,
             code=code,
+            call=call,
         )
         if again:
             self.anew(run)
@@ -207,6 +209,8 @@ class Runs(RunIndex):
             life=self.life if request.parent else request.life,
             parent=kept.parent if kept is not None else None,
             code=request.code,
+            call=request.call,
+            defaults=kept.defaults if kept is not None else {},
             adopted=True,
             start=kept.start if kept is not None else request.start,
             confirmed=dict.fromkeys(range(request.next), request.round),
@@ -298,7 +302,10 @@ class Runs(RunIndex):
         self._certain(run, step.position)
         if run.epoch > FIRST and run.epoch.by != self.life:  # who has begun that one may execute it still
             self.anew(run)
+        attempt, failures = run.retry_at(step.position)
         chain = tuple(run.chain)
+        if attempt > step.attempt:
+            chain = (*chain[: step.position], replace(step, attempt=attempt), *chain[step.position + 1 :])
         before = chain[: step.position]
         after = before[-1].after if before else run.since
         carried = run.carried.get(step.position - 1, Carried())
@@ -326,6 +333,8 @@ class Runs(RunIndex):
             application=run.application,
             parent=run.parent,
             code=run.code,
+            call=run.call,
+            failures=failures,
         )
 
     def on_completed(

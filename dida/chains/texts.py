@@ -15,6 +15,7 @@ from attrs import frozen
 
 from dida.chains.records import MAX_OUTPUT
 from dida.errors import DidaError
+from dida.functions.exception_groups import leaves
 
 MAX_TEXT = 500
 """The most characters of an exception's text."""
@@ -95,10 +96,12 @@ def _from_operator(problem: BaseException) -> TracebackType | None:
 
 
 def raised(problem: BaseException) -> Raised:
-    """Describe an exception, whatever it and its text are like."""
+    """Describe an exception, whatever it and its text are like. A group is described by the first one in it."""
+    cause, *others = leaves(problem)
     try:
-        text = str.__str__(str(problem))
+        text = str.__str__(str(cause))
         text = " ".join(text[: 2 * MAX_TEXT].split())[:MAX_TEXT]
+        text += f" (and {len(others)} more)" if others else ""
     except BaseException:  # noqa: BLE001 - even its text is the author's code
         text = "(without text)"
     try:
@@ -107,5 +110,5 @@ def raised(problem: BaseException) -> Raised:
         ).rstrip()
     except BaseException:  # noqa: BLE001 - likewise
         trace = f"{type(problem).__name__} (without traceback)"
-    kind = bounded(type(problem).__name__, MAX_TEXT)
-    return Raised(kind, bounded(text, MAX_TEXT), bounded(trace, MAX_TRACE), isinstance(problem, DidaError))
+    kind = bounded(type(cause).__name__, MAX_TEXT)
+    return Raised(kind, bounded(text, MAX_TEXT), bounded(trace, MAX_TRACE), isinstance(cause, DidaError))

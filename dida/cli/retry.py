@@ -21,8 +21,11 @@ if TYPE_CHECKING:
 @click.command()
 @click.argument("run", required=False)
 @click.option("--fresh", is_flag=True, help="ignore what was recorded; earlier writes remain and may be repeated")
+@click.option(
+    "--continue", "continue_", is_flag=True, help="resume a flow at its failed call even if it has cleaned up"
+)
 @click.option("--failed", is_flag=True, help="retry all failed runs that match the filters, oldest first")
-@click.option("--dry-run", is_flag=True, help="with --failed: only list the runs")
+@click.option("--dry-run", is_flag=True, help="with --failed: only list the runs that would be retried")
 @with_filters
 @click.option("--limit", type=click.IntRange(1), help="with --failed: only the newest N runs")
 @with_waiting
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
 def retry(
     run: str | None,
     fresh: bool,
+    continue_: bool,
     failed: bool,
     dry_run: bool,
     limit: int | None,
@@ -42,6 +46,8 @@ def retry(
     """Continue a failed run at its failed step (verb: retry)."""
     if failed == (run is not None):
         raise click.UsageError("expected either RUN or --failed")
+    if fresh and continue_:
+        raise click.UsageError("--fresh and --continue are mutually exclusive")
     if not failed and (dry_run or limit or any(filters.values())):
         raise click.UsageError("--dry-run and the filters need --failed")
     if filters["phase"] not in (None, "failed", "cancelled", "parked"):
@@ -49,13 +55,13 @@ def retry(
     with system(url) as connected:
         d = connected.options(wait_parked=False)
         if run is not None:
-            follow(d.find(run).retry(fresh), detach, timeout, form)
+            follow(d.find(run).retry(fresh, continue_=continue_), detach, timeout, form)
             return
         found = _matching(d, {**filters, "phase": filters["phase"] or "failed"}, limit)
         if dry_run:
-            emit_runs(form, {"runs": found})
+            emit_runs(form, {"runs": [each for each in found if _is_accepted(d, each.run, fresh, continue_)]})
         else:
-            _retry_all([d.find(each.run) for each in reversed(found)], fresh, detach, timeout, form)
+            _retry_all([d.find(each.run) for each in reversed(found)], fresh, continue_, detach, timeout, form)
 
 
 def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[RunInfo]:
@@ -80,7 +86,17 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
     return found[:limit]
 
 
-def _retry_all(runs: list[Run], fresh: bool, detach: bool, timeout: float | None, form: str) -> None:
+def _is_accepted(d: Client, run: str, fresh: bool, continue_: bool) -> bool:
+    """Return True if a retry would be accepted. If not, say why."""
+    try:
+        d.find(run).check_retry(fresh, continue_=continue_)
+    except (BadRequest, NoSuchRun) as problem:
+        warn(f"{run} would be refused: {problem.words[-1]}")
+        return False
+    return True
+
+
+def _retry_all(runs: list[Run], fresh: bool, continue_: bool, detach: bool, timeout: float | None, form: str) -> None:
     from dida.console.tables import counted
     from dida.protocols.clock import monotonic
 
@@ -89,7 +105,7 @@ def _retry_all(runs: list[Run], fresh: bool, detach: bool, timeout: float | None
     try:
         for run in runs:
             try:
-                started.append(run.retry(fresh))
+                started.append(run.retry(fresh, continue_=continue_))
                 results[run.id] = {"state": "going on", "phase": "queued"}
             except (BadRequest, NoSuchRun) as problem:
                 results[run.id] = {"state": "failed", "phase": "failed", "reason": problem.words[-1]}

@@ -344,10 +344,11 @@ def emit_runs(form: str, found: Mapping[str, Any]) -> None:
 
 
 @click.command()
-@click.argument("run")
+@click.argument("run", required=False)
+@click.option("--key", "--idempotency-key", "key", help="show the run that has this idempotency key")
 @click.option("--wait", type=click.FloatRange(0), default=0.0, help="seconds to wait for it to finish (default 0)")
 @asks
-def show(run: str, wait: float, url: str | None, form: str) -> None:
+def show(run: str | None, key: str | None, wait: float, url: str | None, form: str) -> None:
     """Show a run's steps, records and output (verb: result).
 
     A flow is shown as a tree, with what it is waiting for.
@@ -355,9 +356,11 @@ def show(run: str, wait: float, url: str | None, form: str) -> None:
     from dida.client.outcomes import Outcome
     from dida.console.flow_tree import load_tree
 
+    if (run is None) == (key is None):
+        raise click.UsageError("expected either RUN or --key KEY")
     with system(url) as d:
         try:
-            outcome = d.find(run).outcome(wait)
+            outcome = d.find(run, key=key).outcome(wait)
         except DidaError as problem:
             if "state" not in problem.object:
                 raise

@@ -70,9 +70,12 @@ class Storage(AsyncListableStorage):
 class Run(BaseRun[R], Awaited):
     """A run."""
 
-    def retry(self, fresh: bool = False) -> Awaitable[Run[R]]:
-        """Continue a failed, cancelled or parked run, and return it. `fresh` ignores what was recorded."""
-        retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, self))
+    def retry(self, fresh: bool = False, *, continue_: bool = False) -> Awaitable[Run[R]]:
+        """Continue a failed, cancelled or parked run, and return it.
+
+        `fresh` ignores what was recorded. `continue_` resumes a flow at its failed call even if it has cleaned up.
+        """
+        retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return retried
 
 
@@ -176,9 +179,16 @@ class Client(BaseClient, Awaited):
             for each in waiting:
                 each.cancel()
 
-    def find(self, run: str) -> Run:
-        """Return a run that was started before, perhaps by another client."""
-        return Run(self._talk, self._drive, Started(run))
+    @overload
+    def find(self, run: str) -> Run: ...
+    @overload
+    def find(self, *, key: str) -> Awaitable[Run]: ...
+    def find(self, run: str | None = None, *, key: str | None = None) -> Run | Awaitable[Run]:
+        """Return an earlier run by its id. With an idempotency key, await the result, which may raise `NoSuchRun`."""
+        calls.check_find(run, key)
+        if key is None:
+            return Run(self._talk, self._drive, Started(run or ""))
+        return self._drive(self._run(self._talk.with_key(key)))
 
     async def __aenter__(self) -> Client:
         return self

@@ -15,7 +15,7 @@ from dida.client.queues import QueuesAndSchedules
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
 from dida.errors import UserError
 from dida.functions.encoding import codec, encode
-from dida.wire.durable import Retry, Signal, Tree
+from dida.wire.durable import Retry, Retryable, Signal, Tree
 from dida.wire.messages import Ok, Request
 from dida.wire.runs import ListRuns, Run
 from dida.wire.settings import Duration, build
@@ -79,7 +79,7 @@ def submit(
     if isinstance(target, list | tuple):
         raise UserError("call and submit take one operator: for a chain, write run(input, [operator, ...])")
     input, result = encode_call(target, args, kwargs)
-    run = yield from talk.start(talk.request(input, [target], None, "", wait))
+    run = yield from talk.start(talk.request(input.text, [target], None, "", wait, form=input.form))
     run.result = result
     return run
 
@@ -98,11 +98,17 @@ def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:
     return (run.result or codec(Any)).decode(outcome.output, f"result of run {run.id}")
 
 
-def retry(talk: Conversation, run: Started, fresh: bool, handle: R) -> Call[R]:
+def retry(talk: Conversation, run: Started, fresh: bool, continue_: bool, handle: R) -> Call[R]:
     """Queue a failed run again, forget its outcome, and return `handle`."""
-    reply = yield from talk.ask_leader(build(Retry, run=run.id, fresh=fresh))
+    reply = yield from talk.ask_leader(build(Retry, run=run.id, fresh=fresh, **{"continue": continue_}))
     run.id, run.outcome, run.request = reply.words[0], None, None
     return handle
+
+
+def check_find(run: str | None, key: str | None) -> None:
+    """Raise TypeError unless exactly one of the arguments of `find` is given."""
+    if (run is None) == (key is None):
+        raise TypeError("find takes either a run's id or key=KEY")
 
 
 def signal(talk: Conversation, run: str, name: str, value: Any, key: str | None) -> Call[None]:
@@ -154,6 +160,11 @@ class BaseRun(Generic[R]):
     def cancel(self) -> Call[bool]:
         """Cancel the run; return False if it had already ended."""
         return self._talk.cancel(self.id)
+
+    @driven
+    def check_retry(self, fresh: bool = False, *, continue_: bool = False) -> Call[None]:
+        """Raise the error with which `retry` would refuse the run, if any. Nothing is changed."""
+        yield from self._talk.ask_leader(build(Retryable, run=self.id, fresh=fresh, **{"continue": continue_}))
 
     @driven
     def signal(self, name: str, value: Any = None, *, key: str | None = None) -> Call[None]:

@@ -51,6 +51,7 @@ from dida.permissions import Permission
 from dida.placement import Shards
 from dida.protocols.tracing import current_traceparent
 from dida.records import Change, Page
+from dida.text import escape_controls
 from dida.timestamps import Timestamp
 from dida.wire.deployments import ListDeployments
 from dida.wire.durable import Tree
@@ -72,6 +73,7 @@ from dida.wire.messages import (
 from dida.wire.runs import (
     DONE,
     MAX_DEADLINE,
+    CallInfo,
     Cancel,
     Changes,
     ListOperators,
@@ -80,6 +82,7 @@ from dida.wire.runs import (
     Result,
     Run,
 )
+from dida.wire.settings import build
 from dida.wire.texts import plain
 from dida.wire.whole import KnownNodes
 
@@ -126,6 +129,14 @@ class Nodes(Struct, eq=False):
     schedulers: list[Address] = []
     others: dict[str, dict[str, str]] = {}
     """Role to the ids and URLs of all but the storage nodes."""
+
+
+def _call_info(operators: Sequence[Operator], form: str) -> CallInfo | None:
+    if not any(map(callable, operators)):
+        return CallInfo(form) if form else None
+    from dida.functions.definition import call_info  # slow to import, and the CLI does without
+
+    return call_info(operators, form)
 
 
 class Conversation:
@@ -285,9 +296,10 @@ class Conversation:
         application: str,
         wait: float = 0.0,
         deadline: float | None = None,
+        form: str = "",
     ) -> Run:
         """Return the request for a run. `key`: the client's id for it, the same each time that it asks; None: a new
-        one. `deadline`: for the whole run, in seconds."""
+        one. `deadline`: for the whole run, in seconds. `form`: how a function's arguments were encoded."""
         key = self.options.get("key") if key is None else key
         deadline = self.options.get("deadline") if deadline is None else deadline
         application = application or self.options.get("application", "")
@@ -302,7 +314,7 @@ class Conversation:
             raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
         text = input if isinstance(input, str) else encode(input, "the input")
         id = key if key is not None else f"{self._ids.session}:{next(self._numbers)}"
-        texts = plain(text, *self.names(operators))
+        texts = plain(text, *self.names(operators := list(operators)))
         return Run(
             texts[0],
             tuple(texts[1:]),
@@ -313,6 +325,7 @@ class Conversation:
             wait=wait,
             run_deadline=deadline,
             traceparent=current_traceparent(),
+            call=_call_info(operators, form),
             client=self._ids.session if self.seen.after and not self._shared else "",
             **{name: self.options[name] for name in DURABLE_OPTIONS if self.options.get(name)},
         )
@@ -459,6 +472,8 @@ class Conversation:
         self.seen.on_reply(reply.object)
         state, text = reply.words[:2]
         run = reply.object.get("run", "")
+        for warning in reply.object.get("warnings", ()):
+            self._warn_once(warning)
         if state == DONE:
             return Outcome(run, "done", text, "", reply.object)
         return Outcome(run, "failed", "", text, reply.object)
@@ -472,6 +487,15 @@ class Conversation:
         """Return a page of runs, newest first: `runs`, and `next` if there are more."""
         reply = yield from self.ask_leader(request)
         return RunPage(reply.object, runs=[RunInfo(run) for run in reply.object.get("runs", ())])
+
+    def with_key(self, key: str) -> Call[Started]:
+        """Return the run that has an idempotency key. Raises no-such-run."""
+        reply = yield from self.ask_leader(build(ListRuns, key=key))
+        if "key" in reply.object.get("ignored", ()):
+            raise BadRequest("the scheduler is too old to find a run by its key: upgrade it")
+        if not reply.object["runs"]:
+            raise DidaError(errors.NO_SUCH_RUN, key, "no run that is still kept has this idempotency key")
+        return Started(reply.object["runs"][0]["run"])
 
     def run_changes(self, number: int | None, wait: float, limit: int = 500) -> Call[Mapping[str, Any]]:
         """Return the runs that have changed after a change: `number` of the newest change, `runs`, and whether there is
@@ -536,7 +560,7 @@ class Conversation:
             import logging  # slow to import
 
             self._warned.add(text)
-            logging.getLogger("dida").warning("dida: warning: %s", text)
+            logging.getLogger("dida").warning("dida: warning: %s", escape_controls(text))
 
     def _avoid(self, silent: Address) -> Call[None]:
         """Ask the other schedulers first from now on. The storage may know of one that has started since."""

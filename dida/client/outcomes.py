@@ -46,7 +46,10 @@ class Outcome(Struct, frozen=True, weakref=True):
 
 
 class RunFailed(errors.Error):
-    """A run failed. `operator`, `position` and `worker` identify the step, and `reason` says why."""
+    """A run failed. `operator`, `position` and `worker` identify the step, and `reason` says why.
+
+    `traceback` is that of the operator's exception. Python prints it below this one's.
+    """
 
     def __init__(self, outcome: Outcome) -> None:
         super().__init__(f"{outcome.id} failed: {outcome.reason}")
@@ -55,6 +58,9 @@ class RunFailed(errors.Error):
         self.operator: str = outcome.members.get("operator", "")
         self.position: int | None = outcome.members.get("position")
         self.worker: str = outcome.members.get("worker", "")
+        self.traceback: str = outcome.members.get("traceback", "")
+        if self.traceback:
+            self.add_note(f"\nOn the worker:\n{self.traceback}")
 
 
 class Started(Struct, eq=False, weakref=True):

@@ -60,6 +60,8 @@ class RunStatus(_Members):
     progress: dict[str, float | None] | None
     output: str | None
     reason: str | None
+    traceback: str | None
+    warnings: list[str] | None
     queue: str | None
     waiting_for: str | None
 

@@ -97,9 +97,12 @@ class Storage(ListableStorage):
 class Run(BaseRun[R], driver.Blocking):
     """A run."""
 
-    def retry(self, fresh: bool = False) -> Run[R]:
-        """Continue a failed, cancelled or parked run, and return it. `fresh` ignores what was recorded."""
-        self._drive(calls.retry(self._talk, self._started, fresh, self))
+    def retry(self, fresh: bool = False, *, continue_: bool = False) -> Run[R]:
+        """Continue a failed, cancelled or parked run, and return it.
+
+        `fresh` ignores what was recorded. `continue_` resumes a flow at its failed call even if it has cleaned up.
+        """
+        self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return self
 
 
@@ -221,9 +224,12 @@ class Client(BaseClient, driver.Blocking):
             for _ in range(threads):
                 todo.put(None)
 
-    def find(self, run: str) -> Run:
-        """Return a run that was started before, perhaps by another client."""
-        return Run(self._talk, self._drive, Started(run))
+    def find(self, run: str | None = None, *, key: str | None = None) -> Run:
+        """Return an earlier run by its id, or by its idempotency key. An unknown key raises `NoSuchRun`."""
+        calls.check_find(run, key)
+        return Run(
+            self._talk, self._drive, Started(run or "") if key is None else self._drive(self._talk.with_key(key))
+        )
 
     def close(self) -> None:
         """Close the connections."""

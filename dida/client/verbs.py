@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dida.errors import BadRequest
+from dida.functions.defaults import KeepDefaults
 from dida.functions.transactions import Backoff, StepCommit
 from dida.records import Committed, Record
 from dida.versions import Version
@@ -23,6 +24,7 @@ VERBS: dict[type[Request], tuple[str, Any]] = {
     Commit: ("commit", Committed),
     StepCommit: ("step_commit", Committed),
     Backoff: ("backoff", float | None),
+    KeepDefaults: ("keep_defaults", str),
 }
 """Each request's method name and result type."""
 CALLS = {name: kind for kind, (name, _) in VERBS.items()}
@@ -56,6 +58,8 @@ def arguments_of(
         return (checks, writes, request.output, request.stop) if isinstance(request, StepCommit) else (checks, writes)
     if type(request) is Backoff:
         return (request.seconds,)
+    if type(request) is KeepDefaults:
+        return texts(request.text, max_line=max_line)
     raise BadRequest(f"this storage does not support {type(request).__name__} requests")
 
 

@@ -61,4 +61,5 @@ def _described(child: Mapping[str, Any]) -> str:
     if child["phase"] == "waiting" and "until" in child:
         parts.append(f"until {calendar.shown(child['until'])}")
     parts.append(f"-> {child['output']}" if "output" in child else child.get("reason"))
+    parts.append("(before the retry)" if child.get("before_retry") else "")
     return "  ".join(filter(None, parts))

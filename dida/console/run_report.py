@@ -42,6 +42,7 @@ class Outcome:
     parent: str = ""
     reason: str = ""
     flow: bool = False
+    warnings: tuple[str, ...] = ()
 
 
 def run_report(
@@ -70,6 +71,8 @@ def run_report(
     lines += [INDENT + printable(line) for line in outcome.traceback.splitlines()]
     if outcome.printed:
         lines += _paragraph("printed", outcome.printed, width)
+    for warning in outcome.warnings:
+        lines += _paragraph("warning", warning, width)
     if outcome.rounds:
         times = "once" if outcome.rounds == 1 else f"{outcome.rounds} times"
         lines += _paragraph("went back", f"{times}, because updates were lost with a storage node", width)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Sized
 from datetime import datetime, timedelta
+from functools import partial, wraps
+from itertools import islice
 from random import Random
-from typing import Any, NoReturn, TypedDict, TypeVar, Unpack, overload
+from typing import Any, NoReturn, TypedDict, TypeVar, Unpack, cast, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 import msgspec
@@ -14,16 +16,20 @@ import msgspec
 from dida.chains.records import MAX_OUTPUT
 from dida.errors import BadRequest, InvalidValue
 from dida.flows.errors import Restart, StepFailed, is_foreign
-from dida.flows.replay import MAX_OPEN, Replay, Task
+from dida.flows.replay import MAX_OPEN, Replay
+from dida.flows.tasks import Task
+from dida.functions.annotations import type_name
 from dida.functions.context import EPOCH
-from dida.functions.definition import Definition, encode_call, name_of
-from dida.functions.encoding import codec, encode, type_name
+from dida.functions.definition import Definition, call_info, encode_call, name_of
+from dida.functions.encoding import codec, encode
+from dida.functions.signature import Input
 from dida.records import MAX_OPERATORS, is_class_name
-from dida.wire.flows import CallOptions, Command
+from dida.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
 from dida.wire.runs import MAX_DELAY
 from dida.wire.settings import parse_duration
 
 T = TypeVar("T")
+M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
 Target = Callable[..., Any] | str
 Duration = float | timedelta | str
 
@@ -38,6 +44,16 @@ class FlowOptions(TypedDict, total=False):
     delay: Duration
     deadline: Duration | None
     application: str
+
+
+def _awaited(method: M) -> M:
+    """Have a warning name the line of a call of this method that is never awaited."""
+
+    @wraps(method)
+    def tracked(self: Flow, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        return self._replay.mistakes.tracked(method.__name__, partial(method, self, *args, **kwargs))
+
+    return cast(M, tracked)
 
 
 class Flow:
@@ -74,14 +90,20 @@ class Flow:
     async def call(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T: ...
     @overload
     async def call(self, function: str, /, *args: Any, **kwargs: Any) -> Any: ...
+    @_awaited
     async def call(self, function: Target, /, *args: Any, **kwargs: Any) -> Any:
         """Run an operator or another flow, and return its value.
 
         :raises StepFailed: if it fails, after its own retries.
         """
-        input, result = encode_call(function, args, kwargs)
-        return result.decode(await self._call([function], input, args, kwargs), f"result of {name_of(function)}")
+        return await self._call_one(function, args, kwargs)
 
+    async def _call_one(self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        input, result = encode_call(function, args, kwargs, self._replay.legacy)
+        number, event = await self._call([function], input, args, kwargs)
+        return self._replay.decode(number, event, result, f"result of {name_of(function)}")
+
+    @_awaited
     async def run(self, input: Any, operators: Sequence[Target]) -> str:
         """Run a chain of functions and classes, and return its output as text.
 
@@ -89,16 +111,26 @@ class Flow:
         """
         if isinstance(operators, str) or not 0 < len(operators) <= MAX_OPERATORS:
             raise InvalidValue(f"flow.run takes a list of 1 to {MAX_OPERATORS} operators")
-        return await self._call(operators, encode(input, "the input"), (input,), {})
-
-    async def _call(self, chain: Sequence[Target], input: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        name = " ".join(map(self._name, chain))
-        undo = (self._name(self._undo), _fitting(encode_call(self._undo, args, kwargs)[0])) if self._undo else None
-        command = Command("call", name, _fitting(input), options=self._options, undo=undo)
-        event = await self._replay.outcome(command)
-        if event.kind == "error":
-            raise self._replay.caused(StepFailed(name, event.name, event.value, event.id))
+        text = encode(input, "the input", self._replay.legacy)
+        _, event = await self._call(operators, Input(text), (input,), {})
         return event.value
+
+    async def _call(
+        self, chain: Sequence[Target], input: Input, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[int, Event]:
+        name = " ".join(map(self._name, chain))
+        command = Command("call", name, _fitting(input).text, options=self._options, call=call_info(chain, input.form))
+        if self._undo:
+            undo = self._compensation(self._undo, args, kwargs)
+            command = msgspec.structs.replace(command, undo=(undo.name, undo.value), undo_call=undo.call)
+        number, event = await self._replay.outcome(command)
+        if event.kind == "error":
+            raise self._replay.call_failed(StepFailed(name, event.name, event.value, event.id))
+        return number, event
+
+    def _compensation(self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Command:
+        text, form = _fitting(encode_call(function, args, kwargs, self._replay.legacy)[0])
+        return Command("owe", self._name(function), text, options=self._options, call=call_info([function], form))
 
     def _name(self, target: Target) -> str:
         name = name_of(target)
@@ -107,6 +139,7 @@ class Flow:
         self._replay.targets[name] = target
         return name
 
+    @_awaited
     async def map(
         self, function: Target, items: Iterable[Any], *, concurrency: int = 100, return_exceptions: bool = False
     ) -> list[Any]:
@@ -117,10 +150,13 @@ class Flow:
         if not (isinstance(concurrency, int) and concurrency > 0):
             raise InvalidValue(f"the concurrency of flow.map must be a positive integer, not {concurrency!r}")
         if isinstance(items, set | frozenset):  # their order differs from process to process
-            items = sorted(items, key=lambda item: encode(item, "an item"))
-        calls = (self.call(function, item) for item in items)
+            items = sorted(items, key=lambda item: encode(item, "an item", legacy=True))
+        if not self._replay.legacy:
+            items = _within(items, MAX_BYTES - self._replay.history_bytes)
+        calls = (self._call_one(function, (item,), {}) for item in items)
         return await self._all(calls, min(concurrency, MAX_OPEN // 2), return_exceptions)
 
+    @_awaited
     async def gather(self, *calls: Awaitable[Any], return_exceptions: bool = False) -> list[Any]:
         """Wait for all calls, or for your own coroutines that make them. Failures are handled as in `map`."""
         return await self._all(_awaitables(calls, "gather"), len(calls), return_exceptions)
@@ -135,6 +171,7 @@ class Flow:
             raise failed.error
         return [task.value if task.error is None else task.error for task in tasks]
 
+    @_awaited
     async def first(self, *calls: Awaitable[Any]) -> Any:
         """Return the value, or raise the exception, of the call that ends first. The others are cancelled."""
         tasks, winner = await self._replay.fan_out(_awaitables(calls, "first"), len(calls), lambda task: True)
@@ -146,6 +183,7 @@ class Flow:
             raise winner.error
         return winner.value
 
+    @_awaited
     async def sleep(self, seconds: Duration) -> None:
         """Wait without holding a thread. The timer survives crashes."""
         await self._replay.outcome(Command("wait", seconds=_seconds(seconds)))
@@ -154,6 +192,7 @@ class Flow:
     async def signal(self, name: str, type: type[T], timeout: Duration | None = None) -> T: ...
     @overload
     async def signal(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Any: ...
+    @_awaited
     async def signal(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Any:
         """Return the next signal of that name, even one sent earlier. Signals of another type are rejected.
 
@@ -162,12 +201,12 @@ class Flow:
         if not (isinstance(name, str) and 0 < len(name) <= 200):
             raise InvalidValue(f"a signal's name must have 1 to 200 characters, not {name!r}")
         seconds = None if timeout is None else _seconds(timeout)
-        return await self._replay.signal(Command("wait", name, type_name(type), seconds=seconds), codec(type))
+        wait = Command("wait", name, type_name(type), seconds=seconds)
+        return await self._replay.signal(wait, codec(type, self._replay.legacy))
 
     def on_failure(self, function: Target, /, *args: Any, **kwargs: Any) -> None:
         """Register a compensation. If the flow fails or is cancelled, they run newest first."""
-        input = _fitting(encode_call(function, args, kwargs)[0])
-        self._replay.emit(Command("owe", self._name(function), input, options=self._options))
+        self._replay.emit(self._compensation(function, args, kwargs))
 
     def restart(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue as the same run with new arguments and an empty history. Unread signals and compensations stay."""
@@ -176,6 +215,11 @@ class Flow:
     def now(self) -> datetime:
         """Return the time, in UTC, of the event that last woke the flow."""
         return EPOCH + timedelta(seconds=self._replay.time)
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time of the schedule that this run stands for, in UTC; None without a schedule."""
+        return EPOCH + timedelta(seconds=self._replay.scheduled) if self._replay.scheduled else None
 
     def uuid(self) -> UUID:
         """Return a new UUID. Every replay gets the same sequence."""
@@ -188,8 +232,23 @@ class Flow:
         return self._replay.random
 
 
-def _fitting(input: str) -> str:
-    if (size := len(input.encode())) > MAX_OUTPUT:
+def _within(items: Iterable[Any], room: int) -> list[Any]:
+    """Return the items of a map. Raises InvalidValue if its calls cannot fit in so many bytes of history."""
+    found = list(islice(items, max(0, room) // (2 * ENTRY_BYTES) + 1))
+    inputs = (
+        min(len(str(item)), SHOWN) for item in found if type(item) is str or type(item) is int and abs(item) < 10**99
+    )
+    if 2 * ENTRY_BYTES * len(found) + sum(inputs) > room:
+        count = f"{len(items):,}" if isinstance(items, Sized) else f"at least {len(found):,}"
+        raise InvalidValue(
+            f"flow.map has {count} items, too many for the flow's history ({MAX_BYTES >> 20} MiB):"
+            " give each call a batch of items, or divide them among child flows"
+        )
+    return found
+
+
+def _fitting(input: Input) -> Input:
+    if (size := len(input.text.encode())) > MAX_OUTPUT:
         raise InvalidValue(f"the arguments have {size} bytes, more than {MAX_OUTPUT}: store them and pass their key")
     return input
 

@@ -13,7 +13,8 @@ from dida.flows.api import Flow
 from dida.flows.awaits import forgotten_await
 from dida.flows.replay import Replay
 from dida.functions.definition import Definition, F, FunctionOperator, Stop
-from dida.functions.signature import Signature
+from dida.functions.signature import Signature, signature_of
+from dida.wire.flows import Event
 
 
 @overload
@@ -32,7 +33,7 @@ def flow(function: Any = None, /, *, name: str = "") -> Any:
 
 
 def _mark(function: Any, options: dict[str, str]) -> Any:
-    if not (inspect.iscoroutinefunction(function) and inspect.signature(function).parameters):
+    if not (inspect.iscoroutinefunction(function) and signature_of(function).parameters):
         name = getattr(function, "__name__", "name")
         raise TypeError(f"dida.flow needs a coroutine function: write async def {name}(flow: dida.Flow, ...)")
     vars(function)["__dida__"] = FlowDefinition(function, options)
@@ -42,9 +43,8 @@ def _mark(function: Any, options: dict[str, str]) -> Any:
 class FlowDefinition(Definition):
     """A decorated flow."""
 
-    @cached_property
-    def signature(self) -> Signature:
-        return Signature(self.function, self.name, has_context=True)
+    def _signature(self, legacy: bool) -> Signature:
+        return Signature(self.function, self.name, has_context=True, legacy=legacy)
 
     @cached_property
     def kind(self) -> type[Any]:
@@ -55,18 +55,21 @@ class FlowDefinition(Definition):
     def describe(self) -> dict[str, Any]:
         return super().describe() | {"flow": True}
 
-    def replay(self, run: str, input: str) -> Replay:
+    def replay(self, run: str, input: str, scheduled: float = 0.0) -> Replay:
         """Return a new execution, which begins at its start event."""
 
-        async def main(replay: Replay) -> str:
+        async def main(replay: Replay, start: Event) -> str:
+            signature = self.legacy_signature if replay.legacy else self.signature
+            values, defaults = signature.bind(input, start.form, start.defaults)
+            replay.keep_defaults(replay.events - 1, start, defaults)
             try:
-                value = await self.signature.call(input, Flow(replay, self))
+                value = await signature.call(values, Flow(replay, self))
             except Stop as end:
                 output_of(end.output)
                 raise
-            return output_of(self.signature.result.encode(value, "result"))
+            return output_of(signature.result.encode(value, "result"))
 
-        return Replay(run, inspect.unwrap(self.function).__code__.co_filename, main)
+        return Replay(run, inspect.unwrap(self.function).__code__.co_filename, main, scheduled)
 
 
 class _NotAStep(FunctionOperator):

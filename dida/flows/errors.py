@@ -9,11 +9,12 @@ from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Any
 
-from dida.chains.texts import raised
+from dida.chains.texts import MAX_REASON, bounded, raised
 from dida.errors import Error
 from dida.wire.flows import Command
 
 _LOOP_PACKAGES = ("asyncio", "anyio", "sniffio")
+_HIDDEN = ("dida.flows", "dida.functions")
 _INSTEAD = "use flow.sleep, flow.gather or flow.first, and move I/O into an operator that you run with flow.call"
 
 
@@ -63,21 +64,39 @@ def is_foreign(problem: BaseException) -> bool:
     return package in _LOOP_PACKAGES or "event loop" in raised(problem).text
 
 
-def failure(problem: BaseException, file: str) -> Command:
+def causes(problem: BaseException) -> Iterator[BaseException]:
+    """Yield an exception, those in it if it is a group, and those that have led to them, nearest first."""
+    found = {id(problem): problem}
+    waiting = [problem]
+    for each in waiting:
+        yield each
+        for other in (
+            *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()),
+            each.__cause__ or each.__context__,
+        ):
+            if isinstance(other, BaseException) and id(other) not in found:
+                found[id(other)] = other
+                waiting.append(other)
+
+
+def failure(
+    problem: BaseException,
+    file: str,
+    rewind: tuple[int, int] | None = None,
+    cleanup: tuple[tuple[int, int], ...] | None = None,
+) -> Command:
     """Return the end of a flow that has raised."""
     frames = list(traceback.walk_tb(problem.__traceback__))
     if is_foreign(problem):
         return foreign(place(frames, file))
-    described = raised(problem)
-    cause = problem.__cause__ or problem.__context__
-    rewind = getattr(problem, "rewind", None) or getattr(cause, "rewind", None)
     if isinstance(problem, asyncio.CancelledError):
-        return Command("cancelled", rewind=rewind)
-    reason, error = described.reason, (type(problem).__name__, described.text)
+        return Command("cancelled", rewind=rewind, cleanup=cleanup)
+    described = raised(problem)
+    reason, error, text = described.reason, (described.kind, described.text), described.text
     if isinstance(problem, StepFailed):
-        reason, error = f"failed{place(frames, file)}: {described.text}", (problem.type_name, problem.message)
-    own = traceback.StackSummary.extract(each for each in frames if each[0].f_globals.get("__package__") != __package__)
-    trace = (
-        f"Traceback (most recent call last):\n{''.join(own.format()[-20:])}{type(problem).__name__}: {described.text}"
-    )
-    return Command("raise", value=reason, error=error, trace=trace, rewind=rewind)
+        text = bounded(str(problem), MAX_REASON)
+        reason, error = f"failed{place(frames, file)}: {text}", (problem.type_name, problem.message)
+    own = traceback.StackSummary.extract(each for each in frames if each[0].f_globals.get("__package__") not in _HIDDEN)
+    trace = f"Traceback (most recent call last):\n{''.join(own.format()[-20:])}{type(problem).__name__}: {text}"
+    call = next((each.run for each in causes(problem) if isinstance(each, StepFailed)), "")
+    return Command("raise", call, reason, error=error, trace=trace, rewind=rewind, cleanup=cleanup)

@@ -6,11 +6,11 @@ So the commands depend only on the sequence of events, never on how those are gr
 from __future__ import annotations
 
 import inspect
-from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import suppress
 from contextvars import Context, copy_context
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import takewhile
 from random import Random
 from traceback import walk_stack
@@ -18,11 +18,17 @@ from types import coroutine
 from typing import Any, NoReturn, TypeVar
 
 from dida.errors import InvalidValue
-from dida.flows.errors import Cancelled, Restart, awaiting, failure, foreign, place
+from dida.flows.errors import Cancelled, Restart, awaiting, causes, failure, foreign, place
+from dida.flows.mistakes import Mistakes
 from dida.flows.no_loop import no_loop
+from dida.flows.signals import Mailbox
+from dida.flows.tasks import Setback, Task, lineage, ranges
+from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.definition import Stop
 from dida.functions.encoding import Codec
-from dida.wire.flows import Command, Event, Turned, page
+from dida.functions.link import separate_decimal_context
+from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Turned, page
+from dida.wire.runs import CallInfo
 
 E = TypeVar("E", bound=BaseException)
 
@@ -45,33 +51,25 @@ async def _awaited(awaitable: Awaitable[Any]) -> Any:
     return await awaitable
 
 
-class Task:
-    """One coroutine. It is appended to `ended` when it ends."""
-
-    __slots__ = ("calls", "cancelled", "code", "ended", "error", "parent", "value")
-
-    def __init__(self, code: Coroutine[Any, Any, Any], parent: Task | None, ended: deque[Task]) -> None:
-        self.code: Coroutine[Any, Any, Any] | None = code
-        self.parent = parent
-        self.ended = ended
-        self.value: Any = None
-        self.error: BaseException | None = None
-        self.cancelled = False
-        self.calls: list[int] = []
-        """Its calls, and those of its subtasks, until it was cancelled."""
-
-
 class Replay:
     """One execution of a flow. `main` is its coroutine function, and `file` the path of its code."""
 
-    def __init__(self, run: str, file: str, main: Callable[[Replay], Coroutine[Any, Any, str]]) -> None:
+    def __init__(
+        self, run: str, file: str, main: Callable[[Replay, Event], Coroutine[Any, Any, str]], scheduled: float = 0.0
+    ) -> None:
         self.run = run
         self.file = file
+        self.scheduled = scheduled
+        self.legacy = False
+        """True if its history follows the rules of release 0.2 (`dida.wire.flows.SEMANTICS`)."""
+        self.mistakes = Mistakes()
         self.seed = ""
         self.time = 0.0
         self.uuids = 0
         self.events = 0
         self.bytes = 0
+        self.history_bytes = 0
+        """At most the size of its history so far."""
         self.closed = False
         self.targets: dict[str, Any] = {}
         """The functions that it has called, by name: tests run these, wherever they are defined."""
@@ -85,10 +83,16 @@ class Replay:
         self._before = (0, 0)
         """The numbers of events and commands before the current event."""
         self._open: dict[int, Task] = {}
-        self._outcomes: dict[int, Event] = {}
-        self._signals: defaultdict[str, deque[Event]] = defaultdict(deque)
-        self._listeners: defaultdict[str, dict[int, Task]] = defaultdict(dict)
-        self._context: Context = copy_context()
+        self._outcomes: dict[int, tuple[int, Event]] = {}
+        """By command: the event that ends it, and that event's number."""
+        self._mailbox = Mailbox()
+        self._callers: list[tuple[int, Task, bool]] = []
+        """For each call: its number, its task, and whether that had been cancelled."""
+        self._unanswered: Setback | None = None
+        """The first failed call to which the code has not reacted with another call."""
+        self._defaults: list[tuple[int, str]] = []
+        self._context = _new_context()
+        self._context.run(self.mistakes.watch)
 
     @cached_property
     def random(self) -> Random:
@@ -101,57 +105,80 @@ class Replay:
             for event in events:
                 if not self.closed:
                     self._context.run(self._deliver, event)
+        warnings = self.mistakes.take(self._unsent[-1].kind if self.closed and self._unsent else "")
         if self.closed:
             self.close()
         commands = page(self._unsent)
         del self._unsent[: len(commands)]
-        return Turned(commands, bool(self._unsent))
+        defaults, self._defaults = self._defaults, []
+        return Turned(commands, bool(self._unsent), defaults=defaults, warnings=warnings)
 
     def close(self) -> None:
         """Discard the coroutines. That runs their `finally` blocks, from which no command escapes."""
         self.closed = True
+        self.mistakes.close()
         tasks, self._tasks = self._tasks, {}
         for task in tasks:
             self._current = task
             with suppress(BaseException):
                 for _ in range(1000):  # each await in a `finally` block takes another one
                     if task.code is not None:
-                        self._context.run(task.code.throw, _Discarded())
+                        (task.context or self._context).run(task.code.throw, _Discarded())
 
     def _deliver(self, event: Event) -> None:
         self._before, self.time = (self.events, self._commands), max(self.time, event.time)
-        self.events += 1
+        number, self.events = self.events, self.events + 1
+        self.history_bytes += ENTRY_BYTES + len(event.value)
         if event.kind == "start":
-            self.seed = event.id
-            self._root = self._spawn(self._main(self), deque())
+            self.seed, self.legacy = event.id, not event.semantics
+            self._root = self._spawn(self._main(self, event), deque(), self.events)
         elif event.kind == "signal":
-            self._signals[event.name].append(event)
-            if listeners := self._listeners.get(event.name):
-                self._step(next(iter(listeners.values())))
+            self._mailbox.add(number, event)
+            if self.legacy and (wait := self._mailbox.listener(event.name)) is not None:
+                self._step(self._open[wait])
         elif event.kind == "cancel" and self._root is not None:
-            self._step(self._root, self.caused(Cancelled()))
+            self._step(self._root, self.caused(Cancelled(), self._root))
         elif event.target in self._open:
-            self._outcomes[event.target] = event
+            self._outcomes[event.target] = number, event
             self._step(self._open[event.target])
-        while self._ready:
-            self._step(self._ready.popleft())
+        self._settle()
         if self._root is not None and self._root.code is None:
             self._finish(self._end_of(self._root))
 
+    def _settle(self) -> None:
+        """Run the tasks until all are waiting. Only then does one get a signal, so the oldest signal wins any race."""
+        while not self.closed:
+            if self._ready:
+                self._step(self._ready.popleft())
+            elif not self.legacy and (wait := self._mailbox.admit_next()) is not None:
+                self._step(self._open[wait])
+            else:
+                return
+
     def _end_of(self, root: Task) -> Command:
         if isinstance(root.error, Restart):
-            return Command("restart", value=root.error.args[0])
+            return Command("restart", value=root.error.args[0].text, call=CallInfo(root.error.args[0].form))
         if isinstance(root.error, Stop):
             return Command("stop", value=root.error.output)
-        return Command("return", value=root.value) if root.error is None else failure(root.error, self.file)
+        if root.error is None:
+            return Command("return", value=root.value)
+        found = (vars(each).get("_dida_setback") for each in causes(root.error))
+        setbacks = [each for each in (next(filter(None, found), None), self._unanswered) if each]
+        if not setbacks:
+            return failure(root.error, self.file)
+        first = min(setbacks, key=lambda each: each.rewind)
+        later = (each for each in self._callers if each[0] >= first.rewind[1])
+        cleanup = ranges((number, first.is_known_to(task, cancelled)) for number, task, cancelled in later)
+        return failure(root.error, self.file, first.rewind, cleanup)
 
     def _finish(self, end: Command) -> None:
         if not self.closed:
             self._unsent.append(end)
             self.closed = True
 
-    def _spawn(self, awaitable: Awaitable[Any], ended: deque[Task]) -> Task:
-        task = Task(awaitable if inspect.iscoroutine(awaitable) else _awaited(awaitable), self._current, ended)
+    def _spawn(self, awaitable: Awaitable[Any], ended: deque[Task], since: int) -> Task:
+        code = awaitable if inspect.iscoroutine(awaitable) else _awaited(awaitable)
+        task = Task(code, self._current, ended, since, None if self.legacy else _new_context())
         self._tasks[task] = None
         self._step(task)
         return task
@@ -162,7 +189,8 @@ class Replay:
             return
         before, self._current = self._current, task
         try:
-            if (task.code.send(None) if error is None else task.code.throw(error)) is not _SUSPENDED:
+            resume = partial(task.code.send, None) if error is None else partial(task.code.throw, error)
+            if (resume() if task.context is None else task.context.run(resume)) is not _SUSPENDED:
                 self._fail_as_foreign()
             return
         except StopIteration as end:
@@ -171,7 +199,7 @@ class Replay:
             task.error = problem
         finally:
             self._current = before
-        task.code = None
+        task.code = task.context = None
         del self._tasks[task]
         task.ended.append(task)
         if task.parent is not None:
@@ -181,17 +209,35 @@ class Replay:
         """End the flow, at the innermost line of its own that the current task is running or suspended in."""
         stack = list(walk_stack(inspect.currentframe()))
         running = list(takewhile(lambda each: each[0].f_code is not Replay._step.__code__, stack))
-        suspended = [each for outer in reversed(list(_lineage(self._current))) for each in awaiting(outer.code)]
+        suspended = [each for outer in reversed(list(lineage(self._current))) for each in awaiting(outer.code)]
         self._finish(foreign(place([*reversed(stack), *suspended, *reversed(running)], self.file)))
 
     def _on_asyncio(self) -> NoReturn:
         self._fail_as_foreign()
         raise _Discarded
 
-    def caused(self, error: E) -> E:
-        """Mark an exception as the result of the current event."""
-        vars(error)["rewind"] = self._before
+    def caused(self, error: E, task: Task | None = None) -> E:
+        """Mark an exception as the result of the current event, in that task or the current one."""
+        vars(error)["_dida_setback"] = Setback(self._before, frozenset(lineage(task or self._current)))
         return error
+
+    def call_failed(self, error: E) -> E:
+        """Do the same for a failed call, to which a retry goes back even if the code catches the exception."""
+        setback = vars(self.caused(error))["_dida_setback"]
+        self._unanswered = self._unanswered or setback
+        return error
+
+    def keep_defaults(self, number: int, event: Event, defaults: str) -> None:
+        """Have the defaults recorded that were generated for the value of an event."""
+        if defaults and not event.defaults:
+            self._defaults.append((number, defaults))
+
+    def decode(self, number: int, event: Event, codec: Codec, what: str) -> Any:
+        """Return the value of an event, which is the same in every replay. Raises InvalidValue."""
+        recorded = read_defaults(event.defaults) if event.defaults else None
+        value, generated = codec.stabilize(codec.decode(event.value, what), event.value, recorded)
+        self.keep_defaults(number, event, defaults_text(generated))
+        return value
 
     def emit(self, command: Command) -> int:
         """Issue a command, and return its number."""
@@ -200,6 +246,7 @@ class Replay:
         if not self.closed:
             self._unsent.append(command)
         self._commands += 1
+        self.history_bytes += ENTRY_BYTES + min(len(command.value), SHOWN)
         return self._commands - 1
 
     def _begin(self, command: Command) -> int:
@@ -215,13 +262,11 @@ class Replay:
         if self._outcomes.pop(number, None) is None and not settled:
             self.emit(Command("drop", target=number))
 
-    async def outcome(self, command: Command) -> Event:
-        """Issue a call or a timer, and return the event that ends it."""
+    async def outcome(self, command: Command) -> tuple[int, Event]:
+        """Issue a call or a timer. Return the event that ends it, after that event's number."""
         number = self._begin(command)
-        for task in _lineage(self._current) if command.kind == "call" else ():
-            if task.cancelled:
-                break
-            task.calls.append(number)
+        if command.kind == "call":
+            self._note_call(number, self._open[number])
         try:
             while number not in self._outcomes:
                 await _suspend()
@@ -229,16 +274,26 @@ class Replay:
         finally:
             self._leave(number)
 
+    def _note_call(self, number: int, caller: Task) -> None:
+        cancelled = False
+        for task in lineage(caller):
+            if cancelled := task.cancelled:
+                break
+            task.calls.append(number)
+        self._callers.append((number, caller, cancelled))
+        if self._unanswered and self._unanswered.is_known_to(caller, cancelled):
+            self._unanswered = None
+
     async def signal(self, wait: Command, codec: Codec) -> Any:
         """Return the next signal that the codec accepts. Raises TimeoutError."""
-        number, unread, taken = self._begin(wait), self._signals[wait.name], False
-        self._listeners[wait.name][number] = self._open[number]
+        number, taken = self._begin(wait), False
+        self._mailbox.listen(wait.name, number)
         try:
             while number not in self._outcomes:
-                while unread:
-                    event = unread.popleft()
+                while found := self._mailbox.take(wait.name, number, at_once=self.legacy):
+                    _, event = found
                     try:
-                        value, taken = codec.decode(event.value, f"value for signal {wait.name}"), True
+                        value, taken = self.decode(*found, codec, f"value for signal {wait.name}"), True
                     except InvalidValue as problem:
                         self.emit(Command("take", event.id, str(problem)[:500], number))
                     else:
@@ -247,7 +302,7 @@ class Replay:
                 await _suspend()
             raise self.caused(TimeoutError(f"no signal {wait.name} within {wait.seconds:g} s"))
         finally:
-            del self._listeners[wait.name][number]
+            self._mailbox.leave(wait.name, number)
             self._leave(number, taken)
 
     async def fan_out(
@@ -256,7 +311,7 @@ class Replay:
         """Run at most `limit` at a time, until all have ended or one is `decisive`. Return the tasks and that one."""
         tasks: list[Task] = []
         ended: deque[Task] = deque()
-        rest, running = iter(awaitables), 0
+        rest, running, since = iter(awaitables), 0, self.events
         try:
             while True:
                 if ended:
@@ -265,7 +320,7 @@ class Replay:
                         return tasks, task
                 elif running < limit and not self.closed and (following := next(rest, None)) is not None:
                     running += 1
-                    tasks.append(self._spawn(following, ended))
+                    tasks.append(self._spawn(following, ended, since))
                 elif running or self.closed:
                     await _suspend()
                 else:
@@ -275,13 +330,13 @@ class Replay:
                 task.cancelled = True
                 self._step(task, Cancelled())
             for unstarted in filter(inspect.iscoroutine, rest) if isinstance(awaitables, tuple) else ():
-                unstarted.close()
+                self.mistakes.discard(unstarted)
             for task in tasks:
                 while task.code is not None and not self.closed:  # it is cleaning up
                     await _suspend()
 
 
-def _lineage(task: Task | None) -> Iterator[Task]:
-    while task is not None:
-        yield task
-        task = task.parent
+def _new_context() -> Context:
+    context = copy_context()
+    context.run(separate_decimal_context)
+    return context

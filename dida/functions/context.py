@@ -48,6 +48,11 @@ class BaseContext:
             raise NonRetryable("ctx.started_at is unknown because an older node handled this run: upgrade all nodes")
         return EPOCH + timedelta(seconds=self._link.started)
 
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time of the schedule that this run stands for, in UTC, however late it runs; None without a schedule."""
+        return EPOCH + timedelta(seconds=self._link.scheduled) if self._link.scheduled else None
+
     def uuid(self) -> UUID:
         """Return a new UUID. Every attempt gets the same sequence."""
         self._uuids += 1

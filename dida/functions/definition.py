@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from copy import copy
 from functools import cached_property, partial, wraps
+from itertools import chain, count
+from pathlib import PurePath
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.context import AsyncContext, Context
-from dida.functions.encoding import Codec, codec, encode, to_json
+from dida.functions.defaults import KeepDefaults
+from dida.functions.encoding import Codec, codec, encode
+from dida.functions.exception_groups import leaves
 from dida.functions.link import StepLink
 from dida.functions.needs import STANDARD, Needs
-from dida.functions.signature import Signature
+from dida.functions.signature import Input, Signature, encode_untyped
 from dida.functions.state import AsyncState, awaitable, finish
 from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 from dida.records import is_class_name
+from dida.wire.runs import CallInfo
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -27,6 +33,10 @@ BACKOFF = 0.1
 """A function's default pause before its first retry, in seconds."""
 MAX_BACKOFF = 60.0
 """A function's default for the longest pause between retries, in seconds."""
+PATH_PARTS = 4
+
+on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
+"""Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
 
 
 class Options(TypedDict, total=False):
@@ -72,8 +82,23 @@ def operator(function: Any = None, /, **options: Any) -> Any:
         raise TypeError(f"dida.operator has no option {min(unknown)}: choose from {', '.join(Options.__annotations__)}")
     if function is None:
         return lambda function: operator(function, **options)
-    function.__dida__ = Definition(function, options)
-    return function
+    definition = function.__dida__ = Definition(function, options)
+    definition.watched = _watched(function, definition.name)
+    return definition.watched
+
+
+def _watched(function: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Return a function that does the same, and tells a flow that calls it directly."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if (notify := on_direct_call.get()) is not None:
+            notify(name)
+        return function(*args, **kwargs)
+
+    async def call_later(*args: Any, **kwargs: Any) -> Any:
+        return await call(*args, **kwargs)
+
+    return wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
 
 
 class Definition:
@@ -82,7 +107,7 @@ class Definition:
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
             raise TypeError(f"dida.operator is for functions, not {function!r}: give options by name, as in name='x'")
-        self.function = function
+        self.function = self.watched = function
         self.options = dict(options)
         self.name: str = self.options.pop("name", function.__name__)
         if not is_class_name(self.name):
@@ -101,7 +126,20 @@ class Definition:
     @cached_property
     def signature(self) -> Signature:
         """Raises UserError if it is not supported."""
-        return Signature(self.function, self.name)
+        return self._signature(legacy=False)
+
+    @cached_property
+    def legacy_signature(self) -> Signature:
+        """The signature for flows whose history began in release 0.2."""
+        return self._signature(legacy=True)
+
+    def _signature(self, legacy: bool) -> Signature:
+        return Signature(self.function, self.name, legacy=legacy)
+
+    @cached_property
+    def file(self) -> str:
+        """The end of the path of the file that defines it, by which a worker tells two of one name apart."""
+        return "/".join(PurePath(inspect.unwrap(self.function).__code__.co_filename).parts[-PATH_PARTS:])[-200:]
 
     @cached_property
     def kind(self) -> type[Any]:
@@ -115,7 +153,7 @@ class Definition:
 
     def around(self, outer: Callable[..., Any]) -> Definition:
         """Return the definition that calls `outer`, which further decorators have made of the function."""
-        if outer is self.function:
+        if outer is self.function or outer is self.watched:
             return self
 
         @wraps(outer)
@@ -125,7 +163,7 @@ class Definition:
 
         other = copy(self)
         other.function = awaited if inspect.iscoroutinefunction(self.function) else outer
-        for cached in ("signature", "kind"):
+        for cached in ("signature", "legacy_signature", "kind"):
             vars(other).pop(cached, None)
         return other
 
@@ -134,7 +172,7 @@ class Definition:
         return {
             "signature": self.signature.text,
             "summary": (inspect.getdoc(self.function) or "").partition("\n")[0],
-            "schema": {"input": self.signature.input.schema, "output": self.signature.result.schema},
+            "schema": {"input": self.signature.schema, "output": self.signature.result.schema},
         }
 
 
@@ -152,19 +190,32 @@ class FunctionOperator:
         self._storage = storage
 
     def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
-        call = partial(self._call, Context, meta, input, previous_output)
+        arguments = finish(self._arguments(awaitable(self._storage.call), previous_output if meta.position else input))
+        call = partial(self._call, Context, meta, input, arguments)
         if self.atomic:
             return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
         return self.signature.result.encode(call(None), "result")
 
+    async def _arguments(self, storage: Caller, text: str) -> Iterator[Mapping[str, Any]]:
+        """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
+        values, defaults = self.signature.bind(text, self.link.form)
+        kept = defaults and await storage(KeepDefaults(defaults))
+        again = (self.signature.bind(text, self.link.form, kept).values for _ in count())
+        return chain([values], again) if kept == defaults else again
+
     def _call(
-        self, context: type[Context | AsyncContext], meta: Any, input: str, previous: str, state: AsyncState | None
+        self,
+        context: type[Context | AsyncContext],
+        meta: Any,
+        input: str,
+        arguments: Iterator[Mapping[str, Any]],
+        state: AsyncState | None,
     ) -> Any:
-        text = previous if meta.position else input
+        values = next(arguments)
         if not self.signature.has_context:
-            return self.signature.call(text)
+            return self.signature.call(values)
         storage = _NoStorage() if self.atomic else self._storage
-        return self.signature.call(text, context(meta.run, meta.position, input, storage, self.link, state))
+        return self.signature.call(values, context(meta.run, meta.position, input, storage, self.link, state))
 
     async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
         async def body(tx: AsyncTransaction) -> tuple[str, bool]:
@@ -186,7 +237,16 @@ class FunctionOperator:
 
 class _AsyncOperator(FunctionOperator):
     async def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
-        call = partial(self._call, AsyncContext, meta, input, previous_output)
+        arguments = await self._arguments(self._storage.call, previous_output if meta.position else input)
+
+        async def call(state: AsyncState) -> Any:
+            try:
+                return await self._call(AsyncContext, meta, input, arguments, state)
+            except BaseExceptionGroup as group:
+                if all(isinstance(each, Stop) for each in leaves(group)):
+                    raise leaves(group)[0] from None
+                raise
+
         if self.atomic:
             return await self._atomically(self._storage.call, call)
         state = AsyncState(self._storage.call)
@@ -207,7 +267,11 @@ class _NoStorage(Storage):
 
 
 def instantiate(kind: type[Any], storage: object, link: StepLink) -> Any:
-    """Return an operator, of a class or a function, that is ready for `process_record`."""
+    """Return an operator, of a class or a function, that is ready for `process_record`.
+
+    Call it in a `contextvars.Context` that belongs to this attempt alone.
+    """
+    link.enter(kind.__name__)
     made = kind()
     if isinstance(made, FunctionOperator):
         made.link = link
@@ -216,9 +280,12 @@ def instantiate(kind: type[Any], storage: object, link: StepLink) -> Any:
 
 
 def is_final(kind: type[Any], problem: BaseException) -> bool:
-    """Return True if an operator's exception is not to be retried."""
+    """Return True if an operator's exception is not to be retried. One such exception in a group is enough."""
     retry_on = kind.retry_on if issubclass(kind, FunctionOperator) else BaseException
-    return isinstance(problem, NonRetryable | InvalidValue) or not isinstance(problem, retry_on)
+    inside = leaves(problem)
+    if any(isinstance(each, NonRetryable | InvalidValue) for each in inside):
+        return True
+    return not (isinstance(problem, retry_on) or all(isinstance(each, retry_on) for each in inside))
 
 
 class Stop(Exception):
@@ -257,14 +324,21 @@ def name_of(target: object) -> str:
     return definition_of(target).name if callable(target) else target  # type: ignore[return-value]
 
 
-def encode_call(target: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, Codec]:
+def call_info(targets: Iterable[object], form: str = "") -> CallInfo | None:
+    """Return what the worker must know about a call of these functions, classes or names; None if nothing."""
+    found = (getattr(each, "__dida__", None) for each in targets if not isinstance(each, str | type))
+    files = {each.name: each.file for each in found if isinstance(each, Definition)}
+    return CallInfo(form, files) if form or files else None
+
+
+def encode_call(
+    target: object, args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool = False
+) -> tuple[Input, Codec]:
     """Return the input of a call, and the codec of its result. Without a function, the types are not known."""
     if not isinstance(target, str | type):
-        signature = definition_of(target).signature
+        definition = definition_of(target)
+        signature = definition.legacy_signature if legacy else definition.signature
         return signature.encode(args, kwargs), signature.result
     if args and kwargs:
         raise InvalidValue(f"to call {name_of(target)} by name, give its arguments all by position or all by keyword")
-    result = codec(str if isinstance(target, type) else Any)
-    if len(args) == 1:
-        return encode(args[0], "the argument"), result
-    return to_json(args or kwargs, "the arguments") if args or kwargs else "", result
+    return encode_untyped(args, kwargs, legacy), codec(str if isinstance(target, type) else Any, legacy)

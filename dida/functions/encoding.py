@@ -1,200 +1,294 @@
-"""Typed values as text. `str` passes through as it is; other types are JSON, validated by msgspec. Never pickle."""
+"""Typed values as text. `str` passes through as it is; other types are JSON, validated by msgspec. Never pickle.
+
+The sender decodes what it has encoded, and refuses a value that would not arrive equal.
+"""
 
 from __future__ import annotations
 
-import json
-import re
-import sys
-from collections.abc import Collection, Iterable
+import reprlib
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from datetime import datetime
 from functools import lru_cache
-from math import isfinite
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 
 from dida.errors import InvalidValue
+from dida.functions.annotations import fields_of, is_pydantic_dataclass, reachable, type_name, unwrap
+from dida.functions.comparison import Difference, differences, records_in
+from dida.functions.defaults import Generated, completed, generated_in
+from dida.functions.json_text import SCALARS, TOO_DEEP, dump, is_plain, is_too_deep, read_exactly, to_json, unsupported
+from dida.functions.pydantic_types import (
+    Adapter,
+    adapter_of,
+    decode_custom,
+    is_constrained,
+    is_custom,
+    preparer,
+    validator,
+)
+from dida.functions.warnings import warn
 
-MASK = "**********"
-"""What pydantic writes in place of a secret."""
-EXACT = frozenset({str, int, bool, type(None)})
+_INVALID = (msgspec.ValidationError, ValueError)
+_UNTYPED = (Any, object, list, dict, tuple, set, frozenset)
+_CHANGES = "make sure that decoding leaves it as it is: a validator runs again at every hop"
 
 
 class Codec:
-    """Encodes and decodes the values of one annotation. Raises TypeError if it is not supported."""
+    """Encodes and decodes the values of one annotation. Raises TypeError if it is not supported.
 
-    def __init__(self, annotation: Any) -> None:
-        self._type = annotation = Any if annotation is object else annotation
-        self._decoder = msgspec.json.Decoder(annotation, dec_hook=_validate_model)
-        self._text = isinstance(msgspec.inspect.type_info(annotation), msgspec.inspect.StrType)
-        self.schema = _schema(annotation)
-        described = repr(msgspec.inspect.type_info(annotation))
-        self._defaults = "DataclassType(" in described and "required=False" in described
+    A `legacy` codec works as in release 0.2, for the flows whose history began there.
+    """
+
+    def __init__(self, annotation: Any, legacy: bool = False) -> None:
+        self._type = Any if annotation is object else annotation
+        self._legacy = legacy
+        self._to_data: Callable[[Any], Any] | None = None
+        self.is_text = self.is_untyped = self.by_pydantic = False
+        try:
+            self._inspect(list(reachable(self._type)))
+        except RecursionError:
+            raise TypeError(f"{type_name(annotation)} contains itself: use a class with a field of that type") from None
+        except Exception as problem:  # noqa: BLE001 - libraries refuse a type with exceptions of any class
+            raise TypeError(str(problem).partition("\n")[0] or type(problem).__name__) from None
+
+    def _inspect(self, parts: list[tuple[Any, tuple[Any, ...]]]) -> None:
+        constrained = any(is_constrained(*each) for each in parts)
+        custom = [base for base, _ in parts if is_custom(base) or is_pydantic_dataclass(base)]
+        try:
+            self._read = self._reader()
+            self.schema = _schema(self._type)
+        except TypeError:
+            if not (constrained or custom):
+                raise
+            adapter = Adapter(self._type)  # a union of models, for example
+            self._read, self._to_data = lambda text: adapter.read(read_exactly(text)), adapter.to_data
+            self.schema, self.by_pydantic = adapter.schema(), True
+        if constrained and not self.by_pydantic:
+            with suppress(Exception):  # it shows the constraints, but cannot describe every type
+                self.schema, self.by_pydantic = Adapter(self._type).schema(), True
+        nodes = [node for kind in custom for node in adapter_of(kind).nodes]
+        kinds = [get_origin(base) or base for base, _ in parts] + [node.get("cls") for node in nodes]
+        self._classes = {kind for kind in kinds if isinstance(kind, type) and fields_of(kind) is not None}
+        self._has_untyped = any(base in _UNTYPED for base, _ in parts) or any(it["type"] == "any" for it in nodes)
+        self._equality_suffices = not (self._classes or custom or constrained or datetime in kinds)
+        self.has_factories = any(field.generated for kind in self._classes for field in fields_of(kind) or ())
+
+    def _reader(self) -> Callable[[str], Any]:
+        """Return the function from JSON text to a value."""
+        decode = msgspec.json.Decoder(self._type, dec_hook=decode_custom).decode
+        info = msgspec.inspect.type_info(self._type)
+        self.is_text = isinstance(info, msgspec.inspect.StrType)
+        self.is_untyped = isinstance(info, msgspec.inspect.AnyType)
+        if not self._legacy and is_constrained(*unwrap(self._type)):
+            validate = validator(self._type)
+            return lambda text: validate(read_exactly(text))
+        prepare = None if self._legacy else preparer(self._type)
+        read = decode if prepare is None else lambda text: decode(dump(prepare(read_exactly(text))))
+        described = repr(info)
+        has_defaults = "DataclassType(" in described and "required=False" in described
+        return (lambda text: _with_defaults(read(text))) if has_defaults else read
 
     def decode(self, text: str, what: str) -> Any:
         """Return the value of a text. Raises InvalidValue, which names `what` and the field."""
         if self._type is str:
             return text
+        if self.is_text:
+            return self.decode_json(dump(text).decode(), what)
         try:
-            value = msgspec.convert(text, self._type) if self._text else self._decoder.decode(text)
-            if self._defaults:
-                _set_defaults(value)
-            return value
-        except (msgspec.DecodeError, RecursionError) as problem:
-            with suppress(msgspec.ValidationError):  # a date, a UUID or an enum member needs no quotes
-                return msgspec.convert(text, self._type, dec_hook=_validate_model)
-            if isinstance(problem, msgspec.ValidationError):
+            return self._decode(text)
+        except RecursionError:
+            raise InvalidValue(f"invalid {what}: {TOO_DEEP}") from None
+        except (msgspec.DecodeError, *_INVALID) as problem:
+            is_json = isinstance(problem, msgspec.ValidationError) or not isinstance(problem, msgspec.DecodeError)
+            if not (is_json and text.lstrip().startswith(("[", "{"))) or not self.is_untyped or self._legacy:
+                try:  # a date, a UUID or an enum member needs no quotes
+                    return self._read(dump(text).decode())
+                except _INVALID as unquoted:
+                    if not is_json and self.schema.get("type") == "string" and self.by_pydantic:
+                        raise InvalidValue(f"invalid {what}: {unquoted}") from None
+            if is_json:
                 raise InvalidValue(f"invalid {what}: {problem}") from None
             raise InvalidValue(
                 f"invalid {what}: expected JSON for {type_name(self._type)}, got {text[:60]!r}"
             ) from None
 
+    def decode_json(self, text: str, what: str) -> Any:
+        """Return the value of a text that is known to be JSON. Raises InvalidValue."""
+        try:
+            return self._decode(text)
+        except RecursionError:
+            raise InvalidValue(f"invalid {what}: {TOO_DEEP}") from None
+        except (msgspec.DecodeError, *_INVALID) as problem:
+            raise InvalidValue(f"invalid {what}: {problem}") from None
+
+    def decode_string(self, text: str, what: str) -> Any:
+        """Return the value of a text that was sent as a `str`. It is parsed only if the type takes no strings."""
+        if self.is_text:
+            return self.decode(text, what)
+        with suppress(InvalidValue):
+            return self.decode_json(dump(text).decode(), what)
+        return self.decode(text, what)
+
+    def _decode(self, text: str) -> Any:
+        value = self._read(text)
+        if not self._legacy and is_too_deep(text):
+            raise RecursionError
+        return value
+
+    def stabilize(self, value: Any, text: str, recorded: Generated | None) -> tuple[Any, Generated]:
+        """Return a decoded value with the defaults that were `recorded` for its text, or else with those to record."""
+        if self.has_factories and not self._legacy:
+            with suppress(
+                InvalidValue, msgspec.DecodeError
+            ):  # a default need not be valid, and a text need not be JSON
+                if generated := recorded or generated_in(value, text):
+                    return self.decode_json(completed(text, generated), "default"), generated
+        return value, []
+
     def encode(self, value: Any, what: str) -> str:
         """Return a text that decodes to the value. Raises InvalidValue if there is none, or it has another type."""
-        if self._text:
+        if self.is_text:
             if not isinstance(value, str):
                 raise InvalidValue(f"invalid {what}: expected str, got {type(value).__name__}")
-            text = value
-        elif self._type is Any and type(value) is str and self.decode(value, what) == value:
+            if self._type is not str:
+                self._compare(value, self.decode(value, what), what)
             return value
-        else:
-            text = to_json(value, what)
-        if self._type is not Any:
-            self.decode(text, what)
+        if self._type is Any and type(value) is str:
+            with suppress(InvalidValue):
+                if self.decode(value, what) == value:
+                    return value
+        return self.encode_json(value, what)
+
+    def encode_json(self, value: Any, what: str) -> str:
+        """Return JSON that decodes to the value. Raises InvalidValue."""
+        text = to_json(value, what) if self._to_data is None else self._dump_with_pydantic(self._to_data, value, what)
+        if self._type is Any and (self._legacy or type(value) in SCALARS):
+            return text
+        received = self.decode(text, what) if self._legacy and not self.is_text else self.decode_json(text, what)
+        if not (self._legacy or self._equality_suffices and is_plain(value, received)):
+            self._compare(value, received, what)
+            if self.is_untyped and (change := _first_change(value)):
+                warn(f"{what} is not annotated, and a receiver that has its type would get it changed: {change}")
         return text
+
+    def _dump_with_pydantic(self, to_data: Callable[[Any], Any], value: Any, what: str) -> str:
+        """Write a value as `to_json` does, which sorts sets, unless pydantic would not read that correctly."""
+        text = to_json(value, what)
+        with suppress(InvalidValue):
+            if next(differences(value, self.decode_json(text, what), self._classes), None) is None:
+                return text
+        with suppress(ValueError):
+            return to_json(to_data(value), what)
+        return text
+
+    def _compare(self, value: Any, received: Any, what: str) -> None:
+        for found in () if self._legacy else differences(value, received, self._classes):
+            where = f"{found.path} of {what}" if found.path else what
+            if found.is_time_zone:
+                _note_time_zone(where, str(found.sent.tzinfo))
+            elif found.is_base64 and self._has_untyped:
+                warn(f"{where} is bytes, but arrives as base64 text: add the annotation bytes")
+            else:
+                raise InvalidValue(f"invalid {what}: {_described(found)}")
+
+    def change(self, value: Any) -> str:
+        """Return how a value would be changed by decoding; empty if it would not. Raises InvalidValue."""
+        received = self.decode_json(to_json(value, "the value"), "the value")
+        found = (each for each in differences(value, received, self._classes))
+        return next((_described(each) for each in found if not (each.is_time_zone or each.is_base64)), "")
+
+
+def _described(found: Difference) -> str:
+    sent, received = reprlib.repr(found.sent), reprlib.repr(found.received)
+    if type(found.sent) is not type(found.received):
+        sent, received, advice = type(found.sent).__name__, type(found.received).__name__, "check the annotation"
+        advice += ", and give a union of models a discriminator" * (fields_of(type(found.sent)) is not None)
+        return f"{found.path or 'it'} would arrive changed, from {sent} to {received}: {advice}"
+    return f"{found.path or 'it'} would arrive as {received} instead of {sent}: {_CHANGES}"
+
+
+@lru_cache(maxsize=1024)  # so each is logged once
+def _note_time_zone(where: str, zone: str) -> None:
+    import logging  # slow to import
+
+    text = "dida: warning: %s keeps only its UTC offset, not the time zone %s: pass the zone's name too if it matters"
+    logging.getLogger("dida").warning(text, where, zone)
+
+
+def _first_change(value: Any) -> str:
+    """Return how a record in a value would change if it were decoded as its own class; empty if none would."""
+    for record in records_in(value):
+        if (own := _own_codec(record.__class__)) is not None:
+            with suppress(InvalidValue):  # then a typed receiver refuses it, and an untyped one is right
+                if change := own.change(record):
+                    return f"{type(record).__name__}.{change}"
+    return ""
 
 
 @lru_cache(maxsize=1024)
-def codec(annotation: Any) -> Codec:
+def _own_codec(kind: Any) -> Codec | None:
+    try:
+        return Codec(kind)
+    except TypeError:
+        return None
+
+
+def codec(annotation: Any, legacy: bool = False) -> Codec:
     """Return the codec of a type that is named at run time. Raises InvalidValue if it is not supported."""
     try:
-        return Codec(annotation)
-    except (TypeError, NameError) as problem:
-        is_value = isinstance(annotation, int | float)
+        return _cached_codec(annotation, legacy)
+    except TypeError as problem:
+        is_value = isinstance(annotation, int | float | list | dict)
         hint = f"name a type such as int here, and pass a default as default={annotation}" if is_value else problem
         raise InvalidValue(f"unsupported type {type_name(annotation)}: {hint}") from None
 
 
-def encode(value: Any, what: str) -> str:
-    """Return the text of a value whose type is not declared."""
-    return value if type(value) is str else to_json(value, what)
+_cached_codec = lru_cache(maxsize=1024)(Codec)
 
 
-def to_json(value: Any, what: str) -> str:
-    """Return a value as JSON. Sets are sorted, because their order differs from process to process."""
-    try:
-        text = msgspec.json.encode(value, enc_hook=_dump_model).decode()
-        if ("[" in text or "null" in text or MASK in text) and _settle(value, data := json.loads(text)):
-            return msgspec.json.encode(data).decode()
-        return text
-    except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as problem:
-        raise InvalidValue(f"cannot encode {what}: {problem}") from None
+def encode(value: Any, what: str, legacy: bool = False) -> str:
+    """Return the text of a value whose type is not declared. Raises InvalidValue if its own class would change it."""
+    if type(value) is str:
+        return value
+    text = to_json(value, what)
+    if not legacy and "{" in text and not is_plain(value, read_exactly(text)) and (change := _first_change(value)):
+        raise InvalidValue(f"cannot encode {what}: {change}")
+    return text
 
 
-def _set_defaults(value: Any) -> None:
+def _with_defaults(root: Any) -> Any:
     """msgspec leaves a dataclass's defaults on its class when it decodes, and then omits them when it encodes."""
-    members: Iterable[Any] = ()
-    if isinstance(value, dict | list | tuple | set | frozenset):
-        members = value.values() if isinstance(value, dict) else value
-    elif isinstance(value, msgspec.Struct):
-        members = msgspec.structs.astuple(value)
-    elif hasattr(value, "__dataclass_fields__"):
-        from dataclasses import fields  # loaded already; the CLI starts without it
-
-        named = {each.name: getattr(value, each.name) for each in fields(value) if hasattr(value, each.name)}
-        getattr(value, "__dict__", {}).update(named)
-        members = named.values()
-    elif hasattr(value, "__attrs_attrs__"):
-        members = [getattr(value, each.name, None) for each in value.__attrs_attrs__]
-    for member in members:
-        if type(member) not in EXACT:
-            _set_defaults(member)
-
-
-def _settle(value: Any, data: Any) -> bool:
-    """Sort the sets in `data`, the value's JSON form; return True if it has any. Raises ValueError if it is lossy."""
-    if type(value) not in (dict, list, float) and _is_model(type(value)) and value.__pydantic_root_model__:
-        return _settle(value.root, data)
-    if not isinstance(data, list | dict):
-        if data is None and isinstance(value, float) and not isfinite(value):
-            raise ValueError(f"{value} has no JSON form: use None or a string")
-        if data == MASK and hasattr(value, "get_secret_value"):
-            raise ValueError(f"a {type(value).__name__} would become asterisks: pass its get_secret_value()")
-        return False
-    found = sum(_settle(member, form) for member, form in _members(value, data) if type(member) not in EXACT)
-    if isinstance(value, set | frozenset) and isinstance(data, list):
-        data.sort(key=msgspec.json.encode)
-        with suppress(TypeError):  # not all members can be compared
-            data[:] = sorted(data)
-        return True
-    return bool(found)
-
-
-def _members(value: Any, data: list[Any] | dict[str, Any]) -> Iterable[tuple[Any, Any]]:
-    """Pair the members of a container or an object with their JSON forms."""
-    if isinstance(data, list):
-        if isinstance(value, msgspec.Struct):
-            return zip(msgspec.structs.astuple(value), data[value.__struct_config__.tag is not None :], strict=False)
-        return zip(value, data, strict=False) if isinstance(value, Collection) else ()
-    if isinstance(value, dict):
-        return zip(value.values(), data.values(), strict=False)
-    names = {}
-    if isinstance(value, msgspec.Struct):
-        names = dict(zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True))
-    elif _is_model(type(value)):
-        names = {field.serialization_alias: name for name, field in type(value).model_fields.items()}
-    return ((getattr(value, names.get(key, key), None), form) for key, form in data.items())
-
-
-def type_name(annotation: Any) -> str:
-    """Return an annotation as its author wrote it, without module paths."""
-    if isinstance(annotation, type):
-        return "None" if annotation is type(None) else annotation.__name__
-    return re.sub(r"(?<!['\w])[A-Za-z_][^\s\[\],|']*\.(?=[A-Za-z_])", "", repr(annotation))
+    waiting = [root]
+    while waiting:
+        members: Iterable[Any] = ()
+        if isinstance(value := waiting.pop(), dict | list | tuple | set | frozenset):
+            members = value.values() if isinstance(value, dict) else value
+        elif not is_custom(type(value)) and (fields := fields_of(type(value))):
+            named = {each.name: getattr(value, each.name) for each in fields if hasattr(value, each.name)}
+            if hasattr(value, "__dataclass_fields__"):
+                getattr(value, "__dict__", {}).update(named)
+            members = named.values()
+        waiting += (member for member in members if type(member) not in SCALARS)
+    return root
 
 
 def _schema(annotation: Any) -> dict[str, Any]:
     models: dict[str, Any] = {}
 
-    def of_model(kind: Any) -> dict[str, Any]:
+    def of_custom(kind: Any) -> dict[str, Any]:
         if kind is object:
             return {}
-        if not _is_model(kind):
-            raise TypeError(_unsupported(kind))
-        found: dict[str, Any] = kind.model_json_schema()
+        if not is_custom(kind):
+            raise TypeError(unsupported(kind))
+        found: dict[str, Any] = adapter_of(kind).schema()
         models.update(found.pop("$defs", {}))
         return found
 
-    schema = msgspec.json.schema(annotation, schema_hook=of_model)
+    schema = msgspec.json.schema(annotation, schema_hook=of_custom)
     definitions = models | schema.pop("$defs", {})
     if reference := schema.pop("$ref", ""):  # forms and code generators expect the fields at the top
         name = reference.rpartition("/")[2]
         schema |= definitions[name] if repr(reference) in repr(definitions) else definitions.pop(name)
     return schema | {"$defs": definitions} if definitions else schema
-
-
-def _is_model(kind: Any) -> bool:
-    pydantic = sys.modules.get("pydantic")
-    return pydantic is not None and isinstance(kind, type) and issubclass(kind, pydantic.BaseModel)
-
-
-def _unsupported(kind: Any) -> str:
-    if hasattr(kind, "__await__"):
-        return f"{type_name(kind)} has no JSON form: put await before the call"
-    return f"{type_name(kind)} has no JSON form: use a dataclass, an attrs class, a pydantic model or a built-in type"
-
-
-def _dump_model(value: Any) -> Any:
-    if not _is_model(type(value)):
-        raise TypeError(_unsupported(type(value)))
-    return value.model_dump(mode="json", by_alias=True, round_trip=True)
-
-
-def _validate_model(kind: Any, value: Any) -> Any:
-    if kind is object:
-        return value
-    try:
-        return kind.model_validate_json(msgspec.json.encode(value))
-    except sys.modules["pydantic"].ValidationError as problem:
-        first = problem.errors()[0]
-        raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first['loc'])))}: {first['msg']}") from None

@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
+import decimal
+
+from dida.functions.warnings import add_warning, collector
+
+
+def separate_decimal_context() -> None:
+    """Stop sharing the decimal precision: a copy of a `contextvars.Context` still has the same mutable object."""
+    decimal.setcontext(decimal.getcontext().copy())
+
 
 class StepLink:
     """Connects a running attempt with its worker. Any thread may use it."""
 
-    def __init__(self, attempt: int = 1, started: float = 0.0) -> None:
+    def __init__(self, attempt: int = 1, started: float = 0.0, scheduled: float = 0.0, form: str = "") -> None:
         self.attempt = attempt
         self.started = started
         """The start of the run, in seconds since 1970."""
+        self.scheduled = scheduled
+        """The time of a schedule that the run stands for; 0 if it has none."""
+        self.form = form
+        """How the step's input was encoded (`dida.functions.signature`)."""
+        self.warnings: list[str] = []
         self.ended = False
         self.progress: tuple[float, float | None] | None = None
+
+    def enter(self, operator: str) -> None:
+        """Begin the attempt in the current context, which must be a copy that is its own."""
+        collector.set(lambda text: add_warning(self.warnings, f"{operator}: {text}"))
+        separate_decimal_context()
 
     def sync(self) -> None:
         """Exchange `ended` and `progress` with the worker, if that is in another process."""

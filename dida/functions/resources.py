@@ -31,14 +31,16 @@ class Resource(Generic[T]):
         update_wrapper(self, factory, updated=())  # a class's own `close` must not replace the one here
         self._homes = [each for each in (home, getattr(inspect.unwrap(factory), "__globals__", None)) if each]
         self._factory = factory
-        self.asynchronous = inspect.iscoroutinefunction(factory) or inspect.isasyncgenfunction(factory)
+        self._is_awaited = inspect.iscoroutinefunction(factory) or inspect.isasyncgenfunction(factory)
+        self.asynchronous = self._is_awaited
+        """True if its value belongs to an event loop."""
         self._lock = threading.RLock()
         self._values: dict[Any, Any] = {}
-        """By process id; for an asynchronous factory, its task by event loop."""
+        """By process id, and by event loop too if the value runs tasks; for an `async def`, its task by event loop."""
         self._closers: list[tuple[int, Callable[[], object]]] = []
 
     def __call__(self) -> T:
-        value: Any = self._awaited() if self.asynchronous else self._get()
+        value: Any = self._awaited() if self._is_awaited else self._get()
         return value  # type: ignore[no-any-return]
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -46,12 +48,25 @@ class Resource(Generic[T]):
 
     def _get(self) -> Any:
         with self._lock:
-            if os.getpid() not in self._values:
-                made = self._factory()
-                yields = inspect.isgeneratorfunction(self._factory)
-                self._values[os.getpid()] = next(made) if yields else made
-                self._opened(partial(next, made, None) if yields else getattr(made, "close", None))
-            return self._values[os.getpid()]
+            if os.getpid() in self._values:
+                return self._values[os.getpid()]
+            loop = _running_loop()
+            if (os.getpid(), loop) in self._values:
+                return self._values[os.getpid(), loop]
+            return Context().run(self._make, loop)  # else the tasks that it starts would end with the calling step
+
+    def _make(self, loop: Any) -> Any:
+        before = _tasks_of(loop)
+        made = self._factory()
+        yields = inspect.isgeneratorfunction(self._factory)
+        value = next(made) if yields else made
+        on_loop = bool(_tasks_of(loop) - before)
+        self._values[(os.getpid(), loop) if on_loop else os.getpid()] = value
+        self.asynchronous |= on_loop
+        close = partial(next, made, None) if yields else getattr(made, "aclose", None) if on_loop else None
+        close = close or getattr(made, "close", None)
+        self._opened(partial(_close_on, loop, close) if on_loop or inspect.iscoroutinefunction(close) else close)
+        return value
 
     async def _awaited(self) -> Any:
         import asyncio
@@ -59,15 +74,8 @@ class Resource(Generic[T]):
         async def make() -> Any:
             made = self._factory()
             value = await (anext(made) if inspect.isasyncgen(made) else made)
-
-            async def close() -> None:
-                end: Any = getattr(value, "aclose", None) or getattr(value, "close", lambda: None)
-                if inspect.isawaitable(ended := anext(made, None) if inspect.isasyncgen(made) else end()):
-                    await ended
-
-            self._opened(
-                lambda: loop.is_running() and asyncio.run_coroutine_threadsafe(close(), loop).result(CLOSE_TIMEOUT)
-            )
+            close = getattr(value, "aclose", None) or getattr(value, "close", None)
+            self._opened(partial(_close_on, loop, partial(anext, made, None) if inspect.isasyncgen(made) else close))
             return value
 
         loop = asyncio.get_running_loop()
@@ -96,6 +104,28 @@ class Resource(Generic[T]):
         for pid, close in closers:
             if pid == os.getpid():
                 close()
+
+
+def _running_loop() -> Any:
+    asyncio = sys.modules.get("asyncio")
+    loop = asyncio._get_running_loop() if asyncio else None
+    return loop if asyncio and isinstance(loop, asyncio.AbstractEventLoop) else None  # a flow has a stand-in
+
+
+def _tasks_of(loop: Any) -> set[Any]:
+    return set() if loop is None else set(sys.modules["asyncio"].all_tasks(loop))
+
+
+def _close_on(loop: Any, close: Callable[[], object] | None) -> None:
+    """Call `close` on an event loop in another thread, if that still runs, and await its result if need be."""
+    import asyncio
+
+    async def closing() -> None:
+        if callable(close) and inspect.isawaitable(result := close()):
+            await result
+
+    if loop is not None and loop.is_running():
+        asyncio.run_coroutine_threadsafe(closing(), loop).result(CLOSE_TIMEOUT)
 
 
 @overload

@@ -1,106 +1,314 @@
-"""How a function's parameters and result map to a step's input and output."""
+"""How a function's parameters and result map to a step's input and output.
+
+The text of an input is ambiguous: `[1, 2]` may be one argument or two, and the function may have changed since it was
+written. So a call also states the input's *form*, which travels beside the text:
+
+    text:NAME, json:NAME    the one argument of a known signature, as it is or as JSON
+    named                   a JSON object with the arguments of a known signature
+    text, json              one positional argument of a call by name
+    args, kwargs            a JSON array or object with the arguments of a call by name
+
+An input without a form comes from the command line, HTTP, a chain's previous step or an older client.
+"""
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from inspect import Parameter
 from types import SimpleNamespace
-from typing import Any, get_type_hints
+from typing import Annotated, Any, NamedTuple, get_type_hints
 
 import msgspec
 
 from dida.errors import InvalidValue, UserError
+from dida.functions.annotations import type_name
 from dida.functions.context import BaseContext
-from dida.functions.encoding import Codec, codec, to_json, type_name
+from dida.functions.defaults import defaults_text, read_defaults
+from dida.functions.encoding import Codec, codec, encode
+from dida.functions.json_text import TOO_DEEP, dump, to_json
+from dida.functions.pydantic_types import is_field_info
+from dida.functions.warnings import warn
+from dida.text import escape_controls
+
+_read_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_read_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
+
+
+class Input(NamedTuple):
+    """The encoded arguments of a call."""
+
+    text: str
+    form: str = ""
+
+
+class Bound(NamedTuple):
+    """The decoded arguments of a call, by parameter, and the generated defaults to record, if there are any."""
+
+    values: dict[str, Any]
+    defaults: str = ""
+
+
+class _Argument(NamedTuple):
+    text: str
+    form: str
+    """`text`, `json`, `member` for a part of a JSON object or array, or empty if it is not known."""
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's signature, even if its annotations name something that is not defined yet."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool = False) -> Input:
+    """Return the input for a call by name, which has either positional or keyword arguments."""
+    if len(args) == 1:
+        return Input(encode(args[0], "the argument", legacy), "text" if type(args[0]) is str else "json")
+    text = encode(args or kwargs, "the arguments", legacy) if args or kwargs else ""
+    return Input(text, "args" if args else "kwargs")
 
 
 class Signature:
     """One parameter takes the whole input; several take a JSON object by name, or an array by position.
 
     `has_context`: the first parameter is not part of the input; by default, if it is `ctx` or annotated as a context.
-    Raises UserError if the signature is not supported.
+    `legacy`: as for `Codec`. Raises UserError if the signature is not supported.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, has_context: bool = False) -> None:
+    def __init__(
+        self, function: Callable[..., Any], name: str, has_context: bool = False, legacy: bool = False
+    ) -> None:
         self.name = name
         self._function = function
-        declared = inspect.signature(function)
+        self._legacy = legacy
+        declared = signature_of(function)
         parameters = list(declared.parameters.values())
         self.has_context = bool(parameters) and (has_context or self._is_context(parameters[0]))
-        self._parameters = parameters[self.has_context :]
-        self._signature = declared.replace(parameters=self._parameters)
-        for each in self._parameters:
-            if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-                raise UserError(f"{name} has the parameter {each}, which is not supported: name each parameter")
-        hints = {each.name: self._hint(each.annotation, f"parameter {each.name}") for each in self._parameters}
-        result = self._hint(declared.return_annotation, "the result")
-        self.result = Codec(result)
-        self.input = Codec(self._struct(hints) if len(hints) > 1 else next(iter(hints.values()), Any))
+        self._hints: dict[str, Any] = {}
+        self._codecs: dict[str, Codec] = {}
+        self._fields: dict[str, Any] = {}
+        """The parameters whose default is a `pydantic.Field`."""
+        self._parameters = {each.name: self._declare(each) for each in parameters[self.has_context :]}
+        self._first = next(iter(self._parameters), "")
+        self._positional = [name for name, each in self._parameters.items() if each.kind is not each.KEYWORD_ONLY]
+        self._signature = declared.replace(parameters=parameters[self.has_context :])
+        result, self.result = self._resolve(declared.return_annotation, "the result")
         shown = (
-            f"{each.name}: {type_name(hints[each.name])}"
-            + ("" if each.default is each.empty else f" = {each.default!r}")
-            for each in self._parameters
+            f"{name}: {type_name(self._hints[name])}" + ("" if each.default is each.empty else f" = {each.default!r}")
+            for name, each in self._parameters.items()
         )
         self.text = f"({', '.join(shown)}) -> {type_name(result)}"
 
-    def _is_context(self, first: inspect.Parameter) -> bool:
-        kind = first.annotation
+    def _is_context(self, first: Parameter) -> bool:
+        kind = getattr(first.annotation, "__forward_arg__", first.annotation)
         if isinstance(kind, str):
             return first.name == "ctx" or kind.removeprefix("dida.") in ("Context", "AsyncContext")
         return first.name == "ctx" or (isinstance(kind, type) and issubclass(kind, BaseContext))
 
-    def _hint(self, annotation: Any, what: str) -> Any:
-        if annotation is inspect.Parameter.empty:
-            return Any
-        try:
-            holder = SimpleNamespace(__annotations__={"": annotation})
-            hint = get_type_hints(holder, inspect.unwrap(self._function).__globals__, include_extras=True)[""]
-            Codec(hint)
-        except (TypeError, NameError, AttributeError, SyntaxError) as problem:
-            raise UserError(f"unsupported annotation of {what} of {self.name}: {problem}") from None
-        return hint
+    def _declare(self, parameter: Parameter) -> Parameter:
+        name, default = parameter.name, parameter.default
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            raise UserError(f"{self.name} has the parameter {parameter}, which is not supported: name each parameter")
+        if not is_field_info(default):
+            self._hints[name], self._codecs[name] = self._resolve(parameter.annotation, f"parameter {name}")
+            return parameter
+        if default.validation_alias:
+            raise UserError(f"parameter {name} of {self.name} has an alias, which is not supported: rename it instead")
+        self._hints[name], self._codecs[name] = self._resolve(parameter.annotation, f"parameter {name}", default)
+        if default.is_required():
+            return parameter.replace(default=parameter.empty)
+        self._fields[name] = default
+        return parameter.replace(default=_Generated() if default.default_factory else default.default)
 
-    def _struct(self, hints: Mapping[str, Any]) -> type:
-        def field(each: inspect.Parameter) -> tuple[str, Any, Any]:
+    def _resolve(self, annotation: Any, what: str, field: Any = None) -> tuple[Any, Codec]:
+        function = inspect.unwrap(self._function)
+        variables = {each.__name__: each for each in getattr(function, "__type_params__", ())}
+        try:
+            holder = SimpleNamespace(__annotations__={"": Any if annotation is Parameter.empty else annotation})
+            hint = get_type_hints(holder, function.__globals__, variables or None, include_extras=True)[""]
+            return hint, Codec(Annotated[(hint, *field.metadata)] if field and field.metadata else hint, self._legacy)
+        except Exception as problem:  # noqa: BLE001 - an annotation is the user's code
+            raise UserError(f"unsupported annotation of {what} of {self.name}: {problem}") from None
+
+    @cached_property
+    def schema(self) -> dict[str, Any]:
+        """The JSON Schema of the input."""
+        if len(self._codecs) < 2:
+            return self._codecs[self._first].schema if self._codecs else {}
+        definitions: dict[str, Any] = {}
+
+        def field(each: Parameter) -> tuple[str, Any, Any]:
+            hint, schema = self._hints[each.name], dict(self._codecs[each.name].schema)
+            if self._codecs[each.name].by_pydantic:
+                definitions.update(schema.pop("$defs", {}))
+                hint = Annotated[Any, msgspec.Meta(extra_json_schema=schema)]
             plain = isinstance(each.default, str | int | float | None)  # these show in the schema
             default = each.default if plain else msgspec.field(default_factory=lambda: each.default)
-            return each.name, hints[each.name], msgspec.NODEFAULT if each.default is each.empty else default
+            return each.name, hint, msgspec.NODEFAULT if each.default is each.empty else default
 
-        return msgspec.defstruct(
-            self.name, list(map(field, self._parameters)), kw_only=True, forbid_unknown_fields=True
-        )
+        fields = list(map(field, self._parameters.values()))
+        schema = Codec(msgspec.defstruct(self.name, fields, kw_only=True, forbid_unknown_fields=True)).schema
+        return schema | {"$defs": definitions | schema.get("$defs", {})} if definitions else schema
 
-    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Input:
         """Return the input for a call. Raises InvalidValue if the arguments do not fit."""
-        bound = self._bind(args, kwargs)
-        if len(self._parameters) > 1:
-            return self.input.encode(bound, f"arguments of {self.name}")
-        for only in self._parameters:
-            return self.input.encode(bound.get(only.name, only.default), f"argument {only.name} of {self.name}")
-        return ""
-
-    def _bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         try:
-            return self._signature.bind(*args, **kwargs).arguments
+            given = self._signature.bind(*args, **kwargs).arguments
         except TypeError as problem:
-            raise InvalidValue(f"invalid arguments for {self.name}{self.text}: {problem}") from None
+            raise self._mismatch(str(problem)) from None
+        self._require(given)
+        if len(self._parameters) > 1:
+            texts = {name: self._codecs[name].encode_json(each, self._what(name)) for name, each in given.items()}
+            return Input(dump({name: msgspec.Raw(text) for name, text in texts.items()}).decode(), "named")
+        if not self._parameters or (not given and self._fields):
+            return Input("", "named")
+        name, value = self._first, given.get(self._first, self._parameters[self._first].default)
+        try:
+            text = self._codecs[name].encode(value, self._what(name))
+        except InvalidValue:
+            if given:
+                raise
+            return Input("", "named")  # a default need not fit its annotation
+        return Input(text, f"{'text' if text is value else 'json'}:{name}")
 
-    def call(self, text: str, *context: object) -> Any:
-        """Call the function with the arguments in an input. Raises InvalidValue if they do not fit."""
-        parameters = self._parameters
-        if not parameters:
-            return self._function(*context)
-        if len(parameters) > 1:
-            if text.startswith("["):
-                text = to_json(self._bind(codec(list).decode(text, "input"), {}), "input")
-            values = msgspec.structs.astuple(self.input.decode(text or "{}", "input"))
-        elif not text and parameters[0].default is not parameters[0].empty and self.input.schema != {"type": "string"}:
-            return self._function(*context)
-        else:
-            values = (self.input.decode(text, f"input for {parameters[0].name}"),)
-        if parameters[-1].kind is not inspect.Parameter.KEYWORD_ONLY:
-            return self._function(*context, *values)
-        named = {
-            each.name: value for each, value in zip(parameters, values, strict=True) if each.kind is each.KEYWORD_ONLY
-        }
-        return self._function(*context, *values[: -len(named)], **named)
+    def _what(self, name: str) -> str:
+        return f"argument {name} of {self.name}"
+
+    def _mismatch(self, why: str) -> InvalidValue:
+        return InvalidValue(f"invalid arguments for {self.name}{self.text}: {why}")
+
+    def _require(self, given: Mapping[str, Any]) -> None:
+        for name in given:
+            if name not in self._parameters:
+                raise self._mismatch(f"unknown field `{escape_controls(name[:60])}`")
+        for name, each in self._parameters.items():
+            if each.default is each.empty and name not in given:
+                raise self._mismatch(f"missing required field `{name}`")
+
+    def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
+        """Decode an input, with the `defaults` that were recorded for it. Raises InvalidValue if it does not fit."""
+        arguments, values = self._decode(text, "" if self._legacy else form)
+        recorded = read_defaults(defaults) if defaults else {}
+        generated: dict[str, object] = {}
+        found: object
+        for name, each in self._codecs.items():
+            if name not in arguments:
+                values[name], found = self._default(name, recorded.get(name))
+            elif each.has_factories:
+                values[name], found = each.stabilize(values[name], arguments[name].text, recorded.get(name))
+            else:
+                continue
+            generated |= {name: found} if found else {}
+        return Bound(values, defaults or defaults_text(generated))
+
+    def _default(self, name: str, recorded: str | None) -> tuple[Any, str | None]:
+        """Return the default of a parameter, and its JSON if a factory has generated it."""
+        if (field := self._fields.get(name)) is None:
+            return self._parameters[name].default, None
+        value = field.get_default(call_default_factory=True)
+        if field.default_factory is not None and value not in ([], {}):
+            with suppress(InvalidValue):  # it has no JSON form, so it cannot be kept
+                recorded = recorded or to_json(value, name)
+                return self._codecs[name].decode_json(recorded, name), recorded
+        return value, None
+
+    def _decode(self, text: str, form: str) -> tuple[dict[str, _Argument], dict[str, Any]]:
+        """Return the first reading of an input that fits, and its values. If none does, raise the first one's error."""
+        strict, problems = ":" in form or form == "named", []
+        for reading in self._readings(text, form):
+            try:
+                self._require(arguments := reading())
+                return arguments, {name: self._value(name, each, strict) for name, each in arguments.items()}
+            except InvalidValue as problem:
+                problems.append(problem)
+        raise problems[0]
+
+    def _readings(self, text: str, form: str) -> list[Callable[[], dict[str, _Argument]]]:
+        """Return the ways to read an input, best first. All but a known signature's may be read as without a form."""
+        kind, _, name = form.partition(":")
+        count, opening = len(self._parameters), text.lstrip()[:1]
+
+        def whole() -> dict[str, _Argument]:
+            if not count:
+                raise self._mismatch("too many positional arguments")
+            single = kind if kind in ("text", "json") else ""
+            return {name if name in self._parameters else self._first: _Argument(text, single)}
+
+        def spread() -> dict[str, _Argument]:
+            return self._spread(text or "{}")
+
+        def collected() -> dict[str, _Argument]:
+            if self._codecs[self._first].is_untyped:
+                warn(f"its only parameter, {self._first}, gets all the arguments of the call as one value")
+            return whole()
+
+        if name or kind == "named":
+            return [whole if name else spread]
+        if not count:
+            return [spread if kind in ("args", "kwargs") else dict]
+        first = self._codecs[self._first]
+        if kind in ("args", "kwargs"):
+            if count > 1 or (text and first.is_text) or self._first in self._keys(text):
+                return [spread, *[collected] * (count == 1 and not (first.is_text or first.is_untyped))]
+            return [spread, collected if text else whole]
+        if count == 1:
+            has_default = self._parameters[self._first].default is not Parameter.empty
+            return [dict if not (text or kind) and has_default and first.schema != {"type": "string"} else whole]
+        keys = self._keys(text)
+        if kind:
+            return [spread, whole] if keys and keys <= self._parameters.keys() else [whole, spread]
+        if opening not in ("[", "{", ""):
+            return [whole]
+        is_container = text and not (first.is_text or first.is_untyped or self._first in keys)
+        return [spread, whole] if is_container else [spread]
+
+    def _keys(self, text: str) -> set[str]:
+        with suppress(msgspec.DecodeError, RecursionError):
+            return set(_read_object(text))
+        return set()
+
+    def _spread(self, text: str) -> dict[str, _Argument]:
+        try:
+            if not text.lstrip().startswith("["):
+                return {name: _Argument(str(raw, "utf-8"), "member") for name, raw in _read_object(text).items()}
+            items = _read_array(to_json(codec(list, True).decode(text, "input"), "input") if self._legacy else text)
+        except RecursionError:
+            raise self._mismatch(TOO_DEEP) from None
+        except msgspec.DecodeError:
+            raise self._mismatch(f"expected a JSON object or array, got {text[:60]!r}") from None
+        if len(items) > len(self._positional):
+            raise self._mismatch("too many positional arguments")
+        pairs = zip(self._positional, items, strict=False)
+        return {name: _Argument(str(raw, "utf-8"), "member") for name, raw in pairs}
+
+    def _value(self, name: str, argument: _Argument, strict: bool) -> Any:
+        decoder, (text, form), what = self._codecs[name], argument, f"input for {name}"
+        if form == "text":
+            return decoder.decode_string(text, what)
+        is_alone = len(self._parameters) == 1 and form == "json" and not strict
+        if not form or (is_alone and decoder.is_text and not text.startswith(('"', "null"))):
+            return decoder.decode(text, what)  # a call by name may give JSON to a parameter that takes its text
+        try:
+            return decoder.decode_json(text, what)
+        except InvalidValue as problem:
+            if form != "member":
+                raise
+            why, _, path = problem.words[0].partition(" - at `$")
+            raise InvalidValue(f"{why} - at `$.{name}{path or '`'}") from None
+
+    def call(self, values: Mapping[str, Any], *context: object) -> Any:
+        """Call the function with the values that `bind` has returned."""
+        named = dict(values)
+        return self._function(*context, *[named.pop(name) for name in self._positional], **named)
+
+
+class _Generated:
+    def __repr__(self) -> str:
+        return "<generated>"

@@ -26,7 +26,7 @@ from dida.functions.encoding import encode
 from dida.http import conditions, dashboard, deployments, durable
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import Exchange, Response, Route, prefix_of, problem_response
-from dida.http.idempotency import KEY_HEADER, commit_once, issued_id, key_of
+from dida.http.idempotency import KEY_HEADER, commit_once, issued_id, key_of, scoped_key
 from dida.http.relay import NodeLine, pass_line
 from dida.protocols import tls
 from dida.records import Record
@@ -92,6 +92,8 @@ class RunsQuery(Query):
     cursor: Annotated[str, Meta(max_length=200)] = ""
     record: Annotated[str, Meta(max_length=2000)] | None = None
     """Runs that have changed this record."""
+    key: Name | None = None
+    """The run that was started with this `Idempotency-Key`."""
 
 
 class RecordQuery(Query):
@@ -133,9 +135,14 @@ def start_run(request: Exchange) -> Call[Response]:
     options: Any = {name: value for name in DURABLE_OPTIONS if (value := getattr(body, name))}
     talk = with_options(request.talk, options) if options else request.talk
     new = talk.request(encode(body.input, "the input"), operators, key, application, deadline=body.run_deadline)
-    run = yield from request.talk.start(
-        msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
-    )
+    new = msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
+    try:
+        run = yield from request.talk.start(new)
+    except DidaError as problem:
+        if problem.code != errors.ID_IN_USE or isinstance(body.input, str):
+            raise
+        rounded = encode(msgspec.json.decode(new.input), "the input")  # as a gateway of release 0.2 has sent it
+        run = yield from request.talk.start(msgspec.structs.replace(new, input=rounded))
     headers = {"Location": f"{prefix}/v1/runs/{run.id}"}
     if run.repeated:
         headers["Idempotent-Replayed"] = "true"
@@ -176,6 +183,7 @@ def follow_all(request: Exchange) -> Call[Response]:
 def list_runs(request: Exchange) -> Call[Response]:
     filters = msgspec.structs.asdict(request.query)
     filters["from"] = filters.pop("cursor")
+    filters["key"] = filters["key"] and scoped_key(request, filters["key"])
     found = yield from request.talk.runs(build(ListRuns, **filters))
     return Response(200, {"runs": found["runs"], **_cursor(found.get("next"))})
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field, to_builtins
 from msgspec.structs import asdict
 
 from dida.client import calls
@@ -48,9 +48,10 @@ class ScheduleSettings(Struct, forbid_unknown_fields=True):
 
 
 class RetryOptions(Struct, forbid_unknown_fields=True):
-    """`fresh` ignores what was recorded."""
+    """`fresh` ignores what was recorded. `continue` resumes a flow at its failed call even if it has cleaned up."""
 
     fresh: bool = False
+    continue_: bool = field(default=False, name="continue")
 
 
 class SignalValue(Struct):
@@ -83,7 +84,7 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
 
 
 def _retry(request: Exchange) -> Call[Response]:
-    verb = build(Retry, run=request.words[0], fresh=request.body.fresh, id=key_of(request))
+    verb = build(Retry, run=request.words[0], id=key_of(request), **to_builtins(request.body))
     reply = yield from request.talk.ask_leader(verb)
     return _response(reply, run=reply.words[0])
 

@@ -54,7 +54,12 @@ def retry_key(problem: DidaError, given: str | None) -> str | None:
 def key_of(request: Exchange) -> str | None:
     """Return the client's idempotency key; each token has its own."""
     key = request.headers.get("idempotency-key")
-    if key is None or issued_id(request):
+    return key if key is None else scoped_key(request, key)
+
+
+def scoped_key(request: Exchange, key: str) -> str:
+    """Return a key as the scheduler and the storage know it."""
+    if _ISSUED.fullmatch(key):
         return key
     prefix = f"{request.caller.name}/" if request.caller.name else ""
     if not 0 < len(key) <= MAX_KEY - len(prefix):

@@ -14,7 +14,6 @@ from io import BytesIO
 from typing import Any, cast
 from urllib.parse import parse_qsl, unquote
 
-import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.protocol import connectionDone
@@ -28,6 +27,7 @@ from twisted.web.server import NOT_DONE_YET, Request, Site
 from dida.client.awaited import Drive
 from dida.client.conversation import Conversation
 from dida.errors import BadRequest, DidaError
+from dida.functions.json_text import read_exactly
 from dida.http import exchange
 from dida.http.api import match
 from dida.http.conditions import conditional
@@ -436,7 +436,7 @@ def _query(request: Request) -> dict[str, str]:
 
 def _json(content: bytes) -> Any:
     try:
-        return msgspec.json.decode(without_bom(content))
+        return read_exactly(without_bom(content))
     except (ValueError, RecursionError) as problem:
         raise BadRequest(f"invalid JSON: {problem}") from None
 

@@ -50,6 +50,10 @@ class Children:
             life=self._runs.life,
             waits=True,
             code=job.code or "",
+            call=job.call,
+            defaults={0: job.defaults} if job.defaults else {},
+            retried=(0, job.attempts[0], "") if job.attempts[0] else None,
+            failures=job.attempts[1],
             epoch=Epoch(job.epoch) if job.epoch else FIRST,
             sealed=not (launch.inherited or job.epoch),
             parent=Parent(
@@ -61,6 +65,7 @@ class Children:
                 began=job.began,
                 limited=bool(ledger.jobs.backlogs[job.queue].settings.rate),
                 updates=job.updates,
+                scheduled=ledger.jobs.scheduled_at(job),
             ),
         )
         self._runs.add_waiting(run)
@@ -105,6 +110,13 @@ class Children:
         """Return the job that is waiting for this child, if one is."""
         job = self._ledger.jobs.all.get(run.parent.run) if run.parent else None
         return job if job is not None and job.phase == RUNNING and job.child == run.id else None
+
+    def remember(self, run: RunRecord) -> None:
+        """Record what a child's worker has reported and a later execution needs: its attempts and defaults."""
+        known = run.defaults.get(0, ""), run.retry_at(0)
+        if (job := self.job_of(run)) and (job.defaults, job.attempts) != known:
+            job.defaults, job.attempts = known
+            self._ledger.table.put(job)
 
     def on_done(self, run: RunRecord) -> None:
         """Record a child's success."""

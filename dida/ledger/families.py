@@ -15,6 +15,7 @@ from dida.ledger.effects import Interrupt
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import Backlog
 from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, DONE, ENDED, Debt, Job
+from dida.wire.flows import CallOptions
 
 MAX_PURGED = 50_000
 """The most runs that one request purges: more would hold up the heartbeat."""
@@ -64,6 +65,10 @@ class Families(Jobs):
             yield job
             job = self.all.get(job.parent)
 
+    def scheduled_at(self, job: Job) -> float:
+        """Return the time of the schedule that a job or its outermost ancestor stands for; 0 if there is none."""
+        return next((each.not_before for each in self.lineage(job) if each.schedule), 0.0)
+
     def root(self, job: Job) -> str:
         """Return the id of a job's outermost ancestor, or its own."""
         *_, top = self.lineage(job)
@@ -94,8 +99,13 @@ class Families(Jobs):
         if not debts:
             del self.debts[owner.id]
         queue = debt.queue if debt.queue in self.backlogs else DEFAULT_QUEUE
-        job = Job(debt.id, debt.input, (debt.operator,), queue=queue, priority=owner.priority)
-        job.undoing, job.serial, job.owner = True, True, owner.id
+        options = debt.options or CallOptions()
+        job = Job(debt.id, debt.input, (debt.operator,), queue=queue, call=debt.call, deadline=options.deadline)
+        job.undoing, job.serial, job.owner, job.application = True, True, owner.id, options.application
+        job.priority = owner.priority if options.priority is None else options.priority
+        job.not_before = self.around.wall() + options.delay if options.delay else 0.0
+        held = {each.queue_key for each in self.lineage(owner) if each in self.backlogs[queue].started}
+        job.queue_key = "" if options.queue_key in held else options.queue_key  # it would wait for its own flow
         self._adopt(owner, job)
 
     def _disown(self, parent: Job, id: str) -> None:
@@ -167,7 +177,9 @@ class Families(Jobs):
                 self.table.remove(debt)
             return
         if job.undo:
-            debts.append(Debt(computed(f"{job.id} undo", "", (), ""), *job.undo, job.queue))
+            options = CallOptions(job.queue, job.queue_key, job.priority, job.delay, application=job.application)
+            id = computed(f"{job.id} undo", "", (), "")
+            debts.append(Debt(id, *job.undo, job.queue, options=options, call=job.undo_call))
         heir = self.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
         for debt in debts:
             self._owe(heir, job.id, debt)
@@ -200,12 +212,16 @@ class Families(Jobs):
     def _on_child(self, parent: Job, child: Job) -> None:
         self._compensate(parent)
 
-    def _retry_compensations(self, job: Job, fresh: bool) -> None:
-        """Run the failed compensations of an ended run again; it then ends as it did before. Raises BadRequest."""
+    def _failed_compensations(self, job: Job) -> list[Job]:
+        """Return those of an ended run. Raises BadRequest if there are none."""
         failed = [each for each in self.unpaid.get(job.id, ()) if each.id in self.all]
         if not failed:
             raise BadRequest(f"run {job.id} was compensated, and has no failed compensation to retry: start a new run")
-        for each in failed:
+        return failed
+
+    def _retry_compensations(self, job: Job, fresh: bool) -> None:
+        """Run the failed compensations of an ended run again; it then ends as it did before."""
+        for each in self._failed_compensations(job):
             self._mark_unpaid(each, False)
             each.parent = each.owner = job.id
             self._requeue(each, fresh)

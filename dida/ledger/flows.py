@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import partial
 
 from msgspec import Struct
 
 from dida.chains.records import Step
 from dida.chains.run_ids import computed
+from dida.chains.texts import MAX_TRACE, bounded
 from dida.errors import BadRequest, Unavailable
+from dida.functions.signature import Input
+from dida.functions.warnings import MAX_WARNINGS
 from dida.ledger.families import Families
-from dida.ledger.history import MAX_BYTES, History, digest
+from dida.ledger.history import History, digest
+from dida.ledger.inbox import number_of
 from dida.ledger.jobs import NO_QUEUE
+from dida.ledger.retries import START_OVER, RetryCheck, is_cleanup
 from dida.ledger.rows import (
     CANCELLED,
     COMPENSATING,
@@ -24,12 +30,13 @@ from dida.ledger.rows import (
     WAITING,
     Debt,
     Failure,
+    HeldSignal,
     Issued,
     Job,
     Memo,
     Segment,
 )
-from dida.wire.flows import CallOptions, Command, Event
+from dida.wire.flows import MAX_BYTES, CallOptions, Command, Event, Turned
 
 ACTIVE = (RUNNING, WAITING)
 MAX_DEPTH = 100
@@ -40,6 +47,8 @@ FORCE_AFTER = 10.0
 TOO_LONG = (
     f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
 )
+IDLE_RETRY = "; the retry only replayed its history: fix the code, or start it over with dida retry --fresh"
+CAUSED = "The failure of that call caused the following exception:"
 _DEADLINE, _OVERFLOW = -1, -2
 
 
@@ -61,6 +70,9 @@ class Flows(Families):
     def _load(self) -> None:
         runs = (id[:-2] for id in self.table[Segment] if id.endswith("/0"))
         self.histories = {run: History(self.table, run) for run in runs}
+        for row in sorted(self.table[HeldSignal].values(), key=number_of):
+            self.histories[row.id.rpartition("/")[0]].inbox.load(row)
+        self._retries = RetryCheck(self.all, self.histories)
         self.runnable: OrderedDict[Job, None] = OrderedDict()
         self.sessions: dict[Job, Session] = {}
         super()._load()
@@ -83,6 +95,10 @@ class Flows(Families):
         """Work out whether a flow needs a turn, and whether it is running or waiting. Neither is stored."""
         if job.flow and job.phase in ACTIVE:
             history = self.histories[job.id]
+            if history.inbox and history.seen == len(history.events):
+                awaited = (each.name for each in history.open.values() if each.kind == "wait")
+                if signal := history.inbox.take(awaited):
+                    history.append(signal)
             if due := history.seen < len(history.events):
                 self.runnable[job] = None
             if history.seen:
@@ -102,27 +118,35 @@ class Flows(Families):
         self._timers.update(self._timers_of(job))
         self.review(job)
 
-    def _start(self, job: Job, input: str | None = None) -> None:
-        """Give a flow an empty history. `input`: of a restart."""
+    def _start(self, job: Job, input: Input | None = None, again: bool = False) -> None:
+        """Give a flow an empty history. `input`: of a restart. `again`: by a retry, so its calls stay visible."""
         history = self._history(job)
-        job.flow, job.generation, job.fresh = True, job.generation + 1, False
+        earlier = history.superseded() if again or (history.start is None and input is None) else []
+        job.flow, job.generation, job.fresh, job.idle_retry = True, job.generation + 1, False, False
         start = Event(
-            "start", self._time(), -1, input or "", "" if input is None else "restart", f"{job.id}/{job.generation}"
+            "start",
+            self._time(),
+            value=input.text if input else "",
+            name="restart" if input else "",
+            id=f"{job.id}/{job.generation}",
+            semantics=self.around.catalog.common_semantics(),
+            form=input.form if input else job.call.form if job.call and not job.steps else "",
         )
-        history.replace([*history.carried_over(), start])
+        history.replace([*history.carried_over(), *earlier, start])
         self.table.put(job)
 
-    def restart(self, job: Job, input: str | None = None) -> None:
-        """Let a flow begin again, by default with the input that it last began with."""
+    def restart(self, job: Job, input: Input | None = None) -> None:
+        """Let a flow begin again with an input; or for a retry, with the one that it last began with."""
         self._suspend(job)
-        self._start(job, self.input_of(job) if input is None else input)
+        self._start(job, input or self.input_of(job), again=input is None)
         self._disown_all(job)
         self.launch(job)
 
-    def input_of(self, job: Job) -> str:
+    def input_of(self, job: Job) -> Input:
         """Return the input of a flow's current history."""
         start = self.histories[job.id].start
-        return start.value if start and start.name else job.steps[-1].output if job.steps else job.input
+        text = start.value if start and start.name else job.steps[-1].output if job.steps else job.input
+        return Input(text, start.form if start else "")
 
     def _timers_of(self, job: Job) -> list[tuple[float, str, int]]:
         waits = [(each.until, job.id, number) for number, each in self.histories[job.id].open.items() if each.until]
@@ -156,20 +180,44 @@ class Flows(Families):
             self.on_step(job, step, command.kind == "stop", journalled=False)
             self._disown_all(job)
         elif command.kind == "cancelled" or (command.kind == "restart" and job.cancelling):
-            job.rewind = command.rewind
+            job.rewind, job.cleanup = command.rewind, command.cleanup
             self._end(job, CANCELLED)
         elif command.kind == "restart":
-            self.restart(job, command.value)
+            self.restart(job, Input(command.value, command.call.form if command.call else ""))
+        elif command.kind == "raise" and job.idle_retry and job.fresh and not job.cancelling:
+            self.restart(job)
         elif command.kind == "raise":
-            job.rewind = command.rewind
-            job.failure = Failure(f"{job.operator} {command.value}", worker, "", command.trace, command.error)
+            job.rewind, job.cleanup, job.failure = command.rewind, command.cleanup, self._failure(job, command, worker)
             self._end(job, FAILED)
         elif history.bytes > MAX_BYTES:
             self.fail(job, TOO_LONG)
         else:
             self._issue(job, history, command)
 
+    def _failure(self, job: Job, end: Command, worker: str) -> Failure:
+        """Return why a flow has raised. The traceback of a failed call that is the cause goes before its own."""
+        trace, call = end.trace, self.all.get(end.name)
+        if call is not None and call.failure is not None:
+            cause = "\n".join(filter(None, (f"run {call.id}: {call.failure.reason}", call.failure.traceback)))
+            trace = f"{bounded(cause, 4 * MAX_TRACE)}\n\n{CAUSED}\n\n{trace}"
+        return Failure(f"{job.operator} {end.value}{IDLE_RETRY * job.idle_retry}", worker, "", trace, end.error)
+
+    def note(self, job: Job, turned: Turned) -> None:
+        """Record what a turn has found besides its commands."""
+        for number, defaults in turned.defaults:
+            self.histories[job.id].keep_defaults(number, defaults)
+        warnings = tuple(dict.fromkeys([*job.warnings, *turned.warnings]))[:MAX_WARNINGS]
+        if warnings != job.warnings:
+            job.warnings = warnings
+            self.table.put(job)
+
+    def _progress(self, job: Job) -> None:
+        if job.idle_retry:
+            job.idle_retry = False
+            self.table.put(job)
+
     def _issue(self, job: Job, history: History, it: Command) -> None:
+        self._progress(job)
         number, now, options = len(history.commands), self._time(), it.options or CallOptions()
         value = it.value if it.kind == "take" else digest(it.value)
         spare = next(iter(history.spare.get((it.name, value), ())), None) if it.kind == "call" else None
@@ -185,7 +233,7 @@ class Flows(Families):
             _configure(child, job, number, it)
             self._call(job, child)
         elif it.kind == "owe":
-            self._owe(job, run, Debt(run, it.name, it.value, options.queue))
+            self._owe(job, run, Debt(run, it.name, it.value, options.queue, options=it.options, call=it.call))
         elif it.kind == "undo":
             self._disown(job, history.commands[it.target].run)
         elif until:
@@ -224,6 +272,7 @@ class Flows(Families):
         call = self.histories[job.id].open.get(number)
         if call is None or ((child := self.all.get(call.run)) and child.phase not in ENDED):
             return
+        self._progress(job)
         if child is not None:
             _configure(child, job, number, command)
         if child is None or self._refusal(job, child):
@@ -254,20 +303,24 @@ class Flows(Families):
         self.review(parent)
         super()._on_child(parent, child)
 
-    def signal(self, job: Job, name: str, value: str, id: str) -> None:
-        """Deliver a signal, once for each id. Raises BadRequest."""
+    def signal(self, job: Job, name: str, value: str, key: str) -> str:
+        """Deliver a signal, once for each name and idempotency key, and return its id. Raises BadRequest."""
         history, code = self.histories.get(job.id), self.code if job.code is None else job.code
-        if history and id in history.signals:
-            return
+        id = history.signal_id(key, name) if history else key
+        if history and history.has_signal(id):
+            return id
         if job.phase in (*ENDED, COMPENSATING):
             raise BadRequest(f"run {job.id} has already ended ({job.phase}), so it takes no signals")
         if not job.flow and all(self.around.catalog.is_flow(each, code) is False for each in job.operators):
             raise BadRequest(f"run {job.id} is not a flow, so it takes no signals")
-        if history and history.bytes + len(value) > 0.9 * MAX_BYTES:
+        if history and history.bytes + history.inbox.bytes + len(value) > 0.9 * MAX_BYTES:
             raise BadRequest(f"run {job.id} {TOO_LONG}")
         if self.halted:
             raise Unavailable("the storage is full, so it takes no signals: delete records, or raise --max-memory")
-        self._record(job, Event("signal", self._time(), -1, value, name, id))
+        signal = Event("signal", self._time(), -1, value, name, id)
+        (history.inbox.add if history and history.inbox else self._history(job).append)(signal)
+        self.review(job)
+        return id
 
     def is_unread(self, run: str, signal: str) -> bool:
         """Return True if a flow has not read the signal with that id. Raises BadRequest if it has rejected it."""
@@ -320,7 +373,7 @@ class Flows(Families):
         history = self.histories[job.id]
         for number in range(history.seen, len(history.events)):
             if history.events[number].kind == "cancel":
-                job.rewind = number, len(history.commands)
+                job.rewind, job.cleanup = (number, len(history.commands)), ()
         self._end(job, CANCELLED)
 
     def _end(self, job: Job, phase: str) -> None:
@@ -332,12 +385,29 @@ class Flows(Families):
         if job.id in self.unpaid or (job.undoing and job.failure):
             self.retention.hold(job)
         else:
-            self.retention.add(job, self.histories[job.id].bytes if job.id in self.histories else 0)
+            history = self.histories.get(job.id)
+            self.retention.add(job, history.bytes + history.inbox.bytes if history else 0)
 
     def _dropped(self, job: Job) -> None:
         super()._dropped(job)
         if history := self.histories.pop(job.id, None):
             history.replace(())
+            history.inbox.clear()
+
+    def check_retry(self, job: Job, fresh: bool, continue_: bool = False) -> None:
+        if job.phase == PARKED:
+            return
+        if job.parent and not job.undoing:
+            raise BadRequest(f"run {job.id} is a call of the flow {job.parent}: retry that")
+        if self._only_compensates(job):
+            self._failed_compensations(job)
+            return
+        super().check_retry(job, fresh)
+        if not fresh and (refusal := self._retries.refusal(job, continue_)):
+            raise BadRequest(refusal)
+
+    def _only_compensates(self, job: Job) -> bool:
+        return job.phase in ENDED and (job.compensated or job.id in self.unpaid)
 
     def retry(self, job: Job, fresh: bool) -> None:
         if job.phase == PARKED:
@@ -345,53 +415,35 @@ class Flows(Families):
             self._enter(job, RUNNING)
             self.histories[job.id].mark_seen(0)
             self.review(job)
-        elif job.parent and not job.undoing:
-            raise BadRequest(f"run {job.id} is a call of the flow {job.parent}: retry that")
-        elif job.phase in ENDED and (job.compensated or job.id in self.unpaid):
+        elif self._only_compensates(job):
             self._retry_compensations(job, fresh)
-        elif job.phase in (FAILED, CANCELLED) and not fresh and (undone := self._undone(job)):
-            raise BadRequest(f"part of {undone.operator} was already compensated: retry with --fresh to start it over")
         else:
+            for each in list(filter(self._retries.cleanup, self._retries.resumed(job))) if fresh else ():
+                each.rewind = START_OVER
+                self.table.put(each)
             super().retry(job, fresh)
 
-    def _is_undone(self, job: Job) -> bool:
-        """Return True if a retry would rely on calls that have been compensated."""
-        if job.compensated or not (job.flow and job.rewind):
-            return job.compensated
-        history = self.histories[job.id]
-        raced = any(each.kind == "undo" for each in history.commands[job.rewind[1] :])
-        return raced and any(isinstance(each, Memo) and each.kind == "compensation" for each in history)
-
-    def _undone(self, job: Job) -> Job | None:
-        """Return a run of that kind among a job and the descendants that its retry would continue."""
-        if self._is_undone(job):
-            return job
-        if not job.flow:
-            return None
-        history = self.histories[job.id]
-        events, commands = job.rewind or (None, None)
-        settled = {each.target for each in history.events[:events]} | {
-            each.target for each in history.commands[:commands]
-        }
-        calls = (self.all.get(each.run) for number, each in enumerate(history.commands) if number not in settled)
-        return next(filter(None, (self._undone(each) for each in calls if each and each.failure)), None)
-
     def _requeue(self, job: Job, fresh: bool) -> None:
-        if self._is_undone(job):
+        if self._retries.is_undone(job):
             self._abandon_journal(job)
+            if history := self.histories.get(job.id):
+                history.replace([*history.carried_over(), *history.superseded()])
             job.flow, job.compensated, job.steps = False, False, ()
+        elif job.flow and job.rewind == START_OVER:
+            self._start(job, self.input_of(job), again=True)
         elif job.flow:
             history = self.histories[job.id]
             events, commands = job.rewind or (len(history.events), len(history.commands))
-            history.replace(history.rewound(events, commands, self._time()))
-            job.generation, job.fresh = job.generation + 1, fresh
-        job.rewind, job.unwanted = None, False
+            history.replace(history.rewound(events, commands, self._time(), partial(is_cleanup, job)))
+            job.generation, job.fresh, job.idle_retry = job.generation + 1, fresh, job.rewind is None
+        job.rewind, job.cleanup, job.unwanted = None, None, False
         super()._requeue(job, fresh)
 
 
 def _configure(child: Job, parent: Job, number: int, call: Command) -> None:
     options = call.options or CallOptions()
-    child.command, child.undo, child.deadline = number, call.undo, options.deadline
+    child.command, child.undo, child.deadline, child.delay = number, call.undo, options.deadline, options.delay
+    child.call, child.undo_call = call.call, call.undo_call
     child.queue, child.queue_key = options.queue or DEFAULT_QUEUE, options.queue_key
     child.priority = parent.priority if options.priority is None else options.priority
     child.application = options.application or parent.application

@@ -6,19 +6,19 @@ loaded, so a turn writes only what it adds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Literal
 
 import mmh3
 from msgspec.structs import replace
 
+from dida.ledger.inbox import MAX_CARRIED, Inbox
 from dida.ledger.rows import Entry, Issued, Memo, Segment
 from dida.ledger.table import Table
-from dida.wire.flows import Command, Event
+from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event
 
-MAX_BYTES = 2**26
-ENTRY_BYTES = 200
-"""What each entry counts towards MAX_BYTES, besides its value."""
-SHOWN = 60
+MAX_EARLIER = 1000
+"""The most calls from before a retry that are kept only to be shown."""
 REMEMBERED_SIGNALS = 100
 """The ids of read signals that survive a restart."""
 
@@ -66,6 +66,8 @@ class History:
         "bytes",
         "commands",
         "events",
+        "inbox",
+        "names",
         "open",
         "seen",
         "signals",
@@ -76,12 +78,15 @@ class History:
     def __init__(self, table: Table, run: str) -> None:
         self._table = table
         self._run = run
+        self.inbox = Inbox(table, run)
         self._clear()
         while segment := table[Segment].get(f"{run}/{len(self._segments)}"):
             self._segments.append(segment)
             self.seen = segment.seen
             for entry in segment.entries:
                 self._note(entry)
+            for number, defaults in segment.defaults.items():
+                self._note_defaults(number, defaults)
 
     def _clear(self) -> None:
         self._segments: list[Segment] = []
@@ -94,6 +99,8 @@ class History:
         """The calls and waits that have not ended."""
         self.signals: dict[str, Event | str] = {}
         """By id: the event until it is read; then why it was rejected, if it was."""
+        self.names: dict[str, str] = {}
+        """The name of each of those signals, by id. That of one from release 0.2 is lost at a restart."""
         self.spare: dict[tuple[str, str], list[Memo]] = {}
         """The calls that a retry has rewound. If the flow repeats one, it gets its result, or that run is retried."""
         self.bytes = 0
@@ -111,6 +118,25 @@ class History:
         if events != self.seen:
             self.seen = self._last().seen = events
 
+    def keep_defaults(self, number: int, defaults: str) -> None:
+        """Record the defaults that were generated for the value of an event."""
+        self._last().defaults[number] = defaults
+        self._note_defaults(number, defaults)
+
+    def _note_defaults(self, number: int, defaults: str) -> None:
+        self.events[number] = replace(self.events[number], defaults=defaults)
+        self.bytes += len(defaults)
+
+    def signal_id(self, key: str, name: str) -> str:
+        """Return the id of a signal with that idempotency key. Each name has its own keys."""
+        scoped, first = f"{key}\n{name}", self.inbox.signals.get(key)
+        is_taken = (first.name if first else self.names.get(key)) not in (None, "", name)
+        return scoped if is_taken or self.has_signal(scoped) else key
+
+    def has_signal(self, id: str) -> bool:
+        """Return True if a signal with that id has arrived."""
+        return id in self.signals or id in self.inbox.signals
+
     def _last(self) -> Segment:
         if not (self._segments and self._table.is_dirty(self._segments[-1])):
             self._segments.append(Segment(f"{self._run}/{len(self._segments)}", [], self.seen))
@@ -118,12 +144,15 @@ class History:
         return self._segments[-1]
 
     def _note(self, entry: Entry) -> None:
+        if isinstance(entry, Memo) and entry.spent:
+            return
         self.bytes += ENTRY_BYTES + len(entry.value)
         if isinstance(entry, Event):
             self.events.append(entry)
             self.open.pop(entry.target, None)
             if entry.kind == "signal":
                 self.signals.setdefault(entry.id, entry)
+                self.names[entry.id] = entry.name
             elif entry.kind == "start":
                 self.start = entry
         elif isinstance(entry, Issued):
@@ -137,7 +166,7 @@ class History:
                 self.open.pop(entry.target, None)
             self.commands.append(entry)
         elif entry.kind == "signal":
-            self.signals[entry.id] = ""
+            self.signals[entry.id], self.names[entry.id] = "", entry.name
         elif entry.kind != "compensation":
             self.spare.setdefault((entry.name, entry.input), []).append(entry)
 
@@ -152,25 +181,57 @@ class History:
 
     def carried_over(self) -> list[Entry]:
         """Return what survives a restart: unread signals, and the latest ids, so that no signal counts twice."""
-        read = [Memo("signal", id) for id, signal in self.signals.items() if not signal][-REMEMBERED_SIGNALS:]
-        return [*read, *(signal for signal in self.signals.values() if isinstance(signal, Event))]
+        read = [id for id, signal in self.signals.items() if not signal][-REMEMBERED_SIGNALS:]
+        unread = [signal for signal in self.signals.values() if isinstance(signal, Event)]
+        if len(unread) > MAX_CARRIED and not self.inbox:
+            for signal in unread:
+                self.inbox.add(signal)
+            unread = []
+        return [*(Memo("signal", id, self.names.get(id, "")) for id in read), *unread]
 
-    def rewound(self, events: int, commands: int, now: float) -> Iterator[Entry]:
-        """Yield the history without the failure at that point and what it caused. Successes and signals stay."""
+    def calls(self, first: int = 0) -> Iterator[tuple[int, Memo]]:
+        """Yield the calls from the command `first` on, each after its number, as they are kept for a retry."""
+        results = {event.target: event.value for event in self.events if event.kind == "result"}
+        for number, it in enumerate(self.commands[first:], first):
+            if it.kind == "call":
+                kind: Literal["result", "failure"] = "result" if number in results else "failure"
+                yield number, Memo(kind, it.run, it.name, results.get(number, ""), it.value)
+
+    def earlier(self) -> list[Memo]:
+        """Return the calls from before a retry that the flow has not made again."""
+        spent = [entry for entry in self if isinstance(entry, Memo) and entry.spent]
+        return [*spent, *(memo for memos in self.spare.values() for memo in memos)]
+
+    def superseded(self) -> list[Memo]:
+        """Return the calls and compensations that stay visible when a retry starts the flow over."""
+        undone = (entry for entry in self if isinstance(entry, Memo) and entry.kind == "compensation")
+        return [*undone, *_spent([*self.earlier(), *(memo for _, memo in self.calls())])]
+
+    def rewound(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> Iterator[Entry]:
+        """Yield the history without the failure at that point and what it caused.
+
+        Signals stay, and so do the results of all calls but the cleanup, which would have to happen again.
+        """
         cause = self.events[events].target if events < len(self.events) else -1
-        yield from (entry for entry in self if isinstance(entry, Memo) and entry.kind in ("signal", "compensation"))
+        notes = [entry for entry in self if isinstance(entry, Memo)]
+        yield from (memo for memo in notes if memo.kind in ("signal", "compensation"))
         yield from (
             replace(each, time=now, until=now + each.until - each.time) if number == cause and each.until else each
             for number, each in enumerate(self.commands[:commands])
         )
         yield from self.events[:events]
-        results = {event.target: event.value for event in self.events if event.kind == "result"}
         for event in self.events[events:]:
             if event.kind == "signal" or (event.kind == "result" and event.target < commands):
                 yield event
-        for number, it in enumerate(self.commands[commands:], commands):
-            if it.kind == "call":
-                yield Memo(
-                    "result" if number in results else "failure", it.run, it.name, results.get(number, ""), it.value
-                )
+        spent = [memo for memo in notes if memo.spent]
+        for number, memo in self.calls(commands):
+            if memo.kind == "result" and is_cleanup(number):
+                spent.append(memo)
+            else:
+                yield memo
         yield from (memo for memos in self.spare.values() for memo in memos)
+        yield from _spent(spent)
+
+
+def _spent(calls: list[Memo]) -> Iterator[Memo]:
+    return (replace(memo, value=memo.value[: SHOWN + 1], spent=True) for memo in calls[-MAX_EARLIER:])

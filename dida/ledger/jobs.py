@@ -161,6 +161,7 @@ class Jobs:
         if journalled:
             self.table.effects.append(Release(job.child))
         job.steps, job.epoch, job.updates = (*job.steps, step), 0, 0
+        job.defaults, job.attempts = "", (0, 0)
         if stop or len(job.steps) == len(job.operators):
             self._end(job, DONE)
         elif job.cancelling:
@@ -212,12 +213,15 @@ class Jobs:
             self.table.put(job)
             self._interrupt(job)
 
-    def retry(self, job: Job, fresh: bool) -> None:
-        """Queue a failed run again, at its failed step and for the current code. Raises BadRequest and Unavailable."""
+    def check_retry(self, job: Job, fresh: bool, continue_: bool = False) -> None:
+        """Raise BadRequest or Unavailable if a run cannot be retried with these flags."""
         if job.phase not in (FAILED, CANCELLED):
             raise BadRequest(f"run {job.id} is {job.phase}: only a failed or cancelled run can be retried")
         self.backlog(job.queue)
         self.check_room()
+
+    def retry(self, job: Job, fresh: bool) -> None:
+        """Queue a run that has passed `check_retry` again, at its failed step and for the current code."""
         self._requeue(job, fresh)
 
     def _revive(self, job: Job) -> None:
@@ -229,5 +233,6 @@ class Jobs:
             self._abandon_journal(job)
         self._revive(job)
         job.failure, job.code, job.began, job.ended = None, None, 0.0, 0.0
+        job.defaults, job.attempts = "" if fresh else job.defaults, (0, 0)
         self._enter(job, QUEUED)
         self._opened(job)

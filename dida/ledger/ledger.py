@@ -23,13 +23,26 @@ from dida.ledger.table import Table
 from dida.ledger.tree import tree
 from dida.ledger.turns import Turns
 from dida.timestamps import Timestamp, merge_into
-from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Retry, Signal, Tree
+from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Retry, Retryable, Signal, Tree
 from dida.wire.messages import Ok, Request
 from dida.wire.runs import FAILED, Cancel, Run
 
 MAX_QUEUES = 1000
+SUFFIX = 4
+"""The characters by which the ids of successive runs with one idempotency key differ."""
 MEMORY_ONLY = "the storage is memory-only, so durable runs will not survive a restart of all its nodes: use --data"
 SPLITTABLE = "a network partition can lose durable runs: start the storage with --membership majority"
+
+
+def check_plain_retry(run: RunRecord, request: Retry) -> None:
+    """Raise BadRequest if a run that is not durable cannot be retried."""
+    if run.state != FAILED or run.unsaved:
+        raise BadRequest(f"run {run.id} is {run.phase}: only a failed or cancelled run can be retried")
+    if not (run.untouched or request.fresh):
+        raise BadRequest(
+            f"run {run.id} was not durable, so there is no journal of what its failed step changed:"
+            " retry with --fresh to run that step from the start"
+        )
 
 
 class Ledger:
@@ -83,17 +96,20 @@ class Ledger:
                 return self._run(request)
             case Cancel():
                 return Ok() if self.jobs.cancel(self.job(request.run)) else Ok(("ended",))
+            case Retryable():
+                self.jobs.check_retry(job := self.job(request.run), request.fresh, request.continue_)
+                return Ok((job.id,))
             case Retry():
                 job = self.job(request.run)
                 if not request.id or job.retry_id != request.id:
+                    self.jobs.check_retry(job, request.fresh, request.continue_)
                     self.jobs.retry(job, request.fresh)
                     job.retry_id = request.id
                     self.table.put(job)
                 return Ok((job.id,))
             case Signal():
-                job, id = self.job(request.run), request.id or f"{self.term}:{next(self._signals)}"
-                self.jobs.signal(job, request.name, request.value, id)
-                return Ok((), {"run": job.id, "id": id})
+                job, key = self.job(request.run), request.id or f"{self.term}:{next(self._signals)}"
+                return Ok((), {"run": job.id, "id": self.jobs.signal(job, request.name, request.value, key)})
             case Tree():
                 return Ok((), tree(self.jobs, self.job(request.run), request))
             case Permit():
@@ -118,6 +134,8 @@ class Ledger:
         known = self.jobs.retention.runs.get(it.id or "")
         if known is None:
             self.jobs.check_room()
+            if it.id and it.retry:  # the key may have had a run before, whose id the storage and others still know
+                id += computed(f"{self.around.wall()} {self.jobs.number} ", "", (), "")[-SUFFIX:]
             self.jobs.add(
                 Job(
                     id,
@@ -132,23 +150,20 @@ class Ledger:
                     priority=it.priority,
                     deadline=it.run_deadline,
                     not_before=self.around.wall() + it.delay if it.delay else 0.0,
+                    call=it.call,
                 )
             )
             self.depend(it.after)
-        elif known != id:
+        elif not known.startswith(id):
             text = f"run {known} has that id, with another input, chain or application: give this one another id"
             raise DidaError(errors.ID_IN_USE, it.id or "", text)
-        return Ok((id,), {"durable": True, **self._warning(), **({"repeated": True} if known and it.mark else {})})
+        return Ok(
+            (known or id,), {"durable": True, **self._warning(), **({"repeated": True} if known and it.mark else {})}
+        )
 
     def take_over(self, run: RunRecord, request: Retry) -> Ok:
         """Retry a run that was not durable; from now on it is. Raises DidaError."""
-        if run.state != FAILED or run.unsaved:
-            raise BadRequest(f"run {run.id} is {run.phase}: only a failed or cancelled run can be retried")
-        if not (run.untouched or request.fresh):
-            raise BadRequest(
-                f"run {run.id} was not durable, so there is no journal of what its failed step changed:"
-                " retry with --fresh to run that step from the start"
-            )
+        check_plain_retry(run, request)
         self.jobs.check_room()
         self.jobs.add(
             Job(
@@ -161,6 +176,8 @@ class Ledger:
                 traceparent=run.traceparent,
                 steps=tuple(run.steps[: run.failed_at]),
                 retry_id=request.id,
+                call=run.call,
+                defaults="" if request.fresh else run.defaults.get(run.failed_at or 0, ""),
             )
         )
         self.depend(run.after)

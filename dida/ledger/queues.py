@@ -18,8 +18,9 @@ CATCH_UP = 0.02
 _Entry = tuple[int, int, int, Job]
 
 
-def _key(job: Job) -> tuple[bool, str]:
-    return job.serial, (job.schedule or job.owner) if job.serial else job.queue_key
+def _keys(job: Job) -> list[tuple[bool, str]]:
+    """Return what a started run holds: its place in a series, and its queue key. A compensation may have both."""
+    return [(True, job.schedule or job.owner)] * job.serial + [(False, job.queue_key)] * bool(job.queue_key)
 
 
 class Backlog:
@@ -59,7 +60,7 @@ class Backlog:
         """Count a run as started."""
         self.running.add(job)
         self.started.add(job)
-        self._keys[_key(job)] += 1
+        self._keys.update(_keys(job))
 
     def regain(self, job: Job) -> bool:
         """Give a started run a slot, unless it has one. Return False if none is free."""
@@ -77,13 +78,12 @@ class Backlog:
     def remove(self, job: Job) -> None:
         """Forget a run that has ended."""
         self.release(job)
-        key = _key(job)
-        if job in self.started:
-            self.started.remove(job)
+        for key in _keys(job) if job in self.started else ():
             self._keys[key] -= 1
             if not self._keys[key]:
                 del self._keys[key]
             self._unblock(key)
+        self.started.discard(job)
         if self._cancelled > 100 + len(self.queued):
             self.reorder()
 
@@ -93,15 +93,16 @@ class Backlog:
             if not blocked:
                 del self._blocked[key]
 
-    def _is_blocked(self, job: Job) -> bool:
-        limit = 1 if job.serial else job.queue_key and self.settings.per_key
-        return bool(limit) and self._keys[_key(job)] >= int(limit)
+    def _is_full(self, key: tuple[bool, str]) -> bool:
+        return self._keys[key] >= (1 if key[0] else self.settings.per_key or NEVER)
+
+    def _blocker(self, job: Job) -> tuple[bool, str] | None:
+        return next(filter(self._is_full, _keys(job)), None)
 
     def holders(self, job: Job, among: Iterable[Job]) -> list[Job]:
         """Return those of the runs that hold the key of a job, if that key is at its limit."""
-        if not self._is_blocked(job):
-            return []
-        return [each for each in among if each in self.started and _key(each) == _key(job)]
+        key = self._blocker(job)
+        return [each for each in among if each in self.started and key in _keys(each)] if key else []
 
     def wait(self, room: int, now: float) -> float:
         """Return the seconds until a run may start; NEVER if time alone will not do."""
@@ -126,15 +127,17 @@ class Backlog:
         """Yield the runs that start now. `room` is the concurrency of a queue that has none."""
         while not self.wait(room, now):
             _, _, ticket, job = entry = heappop(self._ready)
-            if self.queued.get(job) != ticket:  # cancelled, perhaps when it was its key's turn
-                self._unblock(_key(job))
-            elif self._is_blocked(job):
-                heappush(self._blocked.setdefault(_key(job), []), entry)
-            else:
-                del self.queued[job]
-                self.hold(job)
-                self.reserve(now)
-                yield job
+            if self.queued.get(job) == ticket:  # else it was cancelled
+                if (blocker := self._blocker(job)) is None:
+                    del self.queued[job]
+                    self.hold(job)
+                    self.reserve(now)
+                    yield job
+                    continue
+                heappush(self._blocked.setdefault(blocker, []), entry)
+            for key in _keys(job):  # it may have been that key's turn
+                if not self._is_full(key):
+                    self._unblock(key)
 
     def obstacle(self, job: Job, room: int) -> str:
         """Return what a queued run is waiting for."""
@@ -143,8 +146,8 @@ class Backlog:
             return f"queue {settings.id}, which is paused"
         if not room:
             return "a worker"
-        if self._is_blocked(job):
-            return "the run before it" if job.serial else f"key {job.queue_key} in queue {settings.id}"
+        if key := self._blocker(job):
+            return "the run before it" if key[0] else f"key {job.queue_key} in queue {settings.id}"
         if settings.rate and len(self.running) < (settings.concurrency or room):
             return f"the rate limit of queue {settings.id}"
         return f"a free slot in queue {settings.id}"

@@ -9,7 +9,8 @@ from msgspec import Struct
 from dida.chains.records import Step
 from dida.wire.deployments import Manifest
 from dida.wire.durable import ChangeSchedule
-from dida.wire.flows import Event
+from dida.wire.flows import CallOptions, Event
+from dida.wire.runs import CallInfo
 
 DEFAULT_QUEUE = "default"
 QUEUED, RUNNING, DONE, FAILED, CANCELLED = "queued", "running", "done", "failed", "cancelled"
@@ -94,6 +95,19 @@ class Job(Row, eq=False):
     outcome: str = ""
     """The phase in which it ends after compensating."""
     compensated: bool = False
+    call: CallInfo | None = None
+    undo_call: CallInfo | None = None
+    delay: float = 0.0
+    """That of its call, which its `undo` gets too."""
+    defaults: str = ""
+    """Those that were generated for the input of the current step."""
+    attempts: tuple[int, int] = (0, 0)
+    """The number of the current step's next attempt, and how many have failed; zeros before its first retry."""
+    cleanup: tuple[tuple[int, int], ...] | None = None
+    """The ranges of the calls with which a failed flow has reacted to the event at `rewind`. None: all after it."""
+    idle_retry: bool = False
+    """True while a retry has only replayed the history."""
+    warnings: tuple[str, ...] = ()
 
     @property
     def operator(self) -> str:
@@ -116,6 +130,8 @@ class Debt(Row, eq=False):
     origin: str = ""
     """The id of the owner's call that has left it."""
     number: int = 0
+    options: CallOptions | None = None
+    call: CallInfo | None = None
 
 
 class Issued(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", gc=False):
@@ -138,6 +154,8 @@ class Memo(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc
     name: str = ""
     value: str = ""
     input: str = ""
+    spent: bool = False
+    """True for a call from before a retry that is only kept to be shown."""
 
 
 Entry = Event | Issued | Memo
@@ -148,6 +166,14 @@ class Segment(Row, eq=False):
 
     entries: list[Entry]
     seen: int = 0
+    defaults: dict[int, str] = {}
+    """By the number of an event, the defaults that were generated for its value."""
+
+
+class HeldSignal(Row, eq=False):
+    """An unread signal that is kept outside its flow's history (`dida.ledger.inbox`). Its id is RUN/NUMBER."""
+
+    event: Event
 
 
 class Key(Row, eq=False):
@@ -203,5 +229,5 @@ class Rollout(Row, eq=False):
 
 
 KINDS: dict[str, type[Row]] = {
-    kind.__name__: kind for kind in (Job, Debt, Segment, Key, Queue, Schedule, Bundle, BundlePart, Rollout)
+    kind.__name__: kind for kind in (Job, Debt, Segment, HeldSignal, Key, Queue, Schedule, Bundle, BundlePart, Rollout)
 }

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from dida.ledger import calendar
 from dida.ledger.flows import Flows
-from dida.ledger.history import SHOWN, History
+from dida.ledger.history import History
 from dida.ledger.rows import CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, WAITING, Issued, Job, Memo
 from dida.wire.durable import Tree
-from dida.wire.flows import Event
+from dida.wire.flows import SHOWN, Event
 
 MAX_NAMED = 3
 MAX_UNREAD = 10
@@ -72,7 +72,8 @@ def tree(flows: Flows, job: Job, request: Tree) -> dict[str, Any]:
 
 
 def _unread(history: History) -> dict[str, Any]:
-    names = dict.fromkeys(each.name[:200] for each in history.signals.values() if isinstance(each, Event))
+    signals = chain(history.signals.values(), history.inbox.signals.values())
+    names = dict.fromkeys(each.name[:200] for each in signals if isinstance(each, Event))
     return {"unread": list(islice(names, MAX_UNREAD)), "unread_total": len(names)} if names else {}
 
 
@@ -101,12 +102,17 @@ def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:
         if isinstance(memo, Memo) and memo.kind == "compensation":
             child = flows.all.get(memo.id)
             yield memo, None, child.phase if child else DONE
+    for memo in history.earlier():
+        child = flows.all.get(memo.id)
+        yield memo, None, child.phase if child else DONE if memo.kind == "result" else FAILED
 
 
 def _shown(flows: Flows, it: Issued | Memo, end: Event | Issued | None, phase: str) -> dict[str, Any]:
     shown: dict[str, Any] = {"kind": it.kind, "name": it.name[:200], "phase": phase, "end": end and end.time}
     if isinstance(it, Memo):
         shown |= {"run": it.id, "input": it.input[: SHOWN + 1]}
+        if it.kind != "compensation":
+            shown |= {"kind": "call", "before_retry": True, "output": it.value[:SHOWN] + "…" * (len(it.value) > SHOWN)}
     elif it.kind == "call":
         shown |= {"run": it.run, "input": it.value[: SHOWN + 1], "start": it.time}
     else:

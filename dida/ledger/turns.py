@@ -14,7 +14,7 @@ from dida.ledger.effects import Changed
 from dida.ledger.flows import Flows, Session
 from dida.ledger.history import difference
 from dida.ledger.rows import RUNNING, Job
-from dida.wire.flows import Turn, Turned, page
+from dida.wire.flows import SEMANTICS, Turn, Turned, page
 
 IN_FLIGHT = 200
 DEADLINE = 40.0
@@ -44,18 +44,32 @@ class Turns:
             job, _ = flows.runnable.popitem(last=False)
             if job.id in self.in_flight:
                 continue
-            session = flows.sessions.get(job)
+            session, history, catalog = flows.sessions.get(job), flows.histories[job.id], flows.around.catalog
             if session is None or session.worker not in workers:
-                able = flows.around.catalog.with_flow(job.operator, job.code or "", workers)
+                able = catalog.with_flow(job.operator, job.code or "", workers)
+                if history.start and history.start.semantics:
+                    able = [id for id in able if catalog.semantics.get(id, SEMANTICS) >= history.start.semantics]
                 if not able:
                     flows.backlogs[job.queue].running.discard(job)
                     self.stalled[job] = None
                     continue
                 number = next(self._numbers)
                 session = flows.sessions[job] = Session(f"{self._term}.{number}", able[number % len(able)])
-            input, code = "" if session.turns else flows.input_of(job), job.code or ""
-            events = tuple(page(flows.histories[job.id].events, session.events, 4 * len(input)))
-            turn = Turn(job.id, job.operator, session.id, session.turns, events, input, code, deadline=DEADLINE)
+            input, code = "" if session.turns else flows.input_of(job).text, job.code or ""
+            events = tuple(page(history.events, session.events, 4 * len(input)))
+            file = job.call.files.get(job.operator, "") if job.call and not session.turns else ""
+            turn = Turn(
+                job.id,
+                job.operator,
+                session.id,
+                session.turns,
+                events,
+                input,
+                code,
+                file,
+                flows.scheduled_at(job),
+                deadline=DEADLINE,
+            )
             self.in_flight[job.id] = session.worker, turn
             yield session.worker, turn
 
@@ -105,6 +119,7 @@ class Turns:
             flows.fail(job, reply.problem or reply.fatal)
         else:
             session.turns, session.events = session.turns + 1, session.events + len(turn.events)
+            flows.note(job, reply)
             self._take(job, session, reply)
             flows.table.effects.append(Changed(job, RUNNING))
         flows.review(job)
@@ -128,7 +143,7 @@ class Turns:
             unfinished, session.unfinished = session.unfinished, {}
             for number, call in unfinished.items():  # only now is it certain that the code still makes these calls
                 flows.call_again(job, number, call)
-            if job.fresh:
+            if job.fresh and session.events == len(history.events):
                 job.fresh = False
                 flows.table.put(job)
         elif session.events == len(history.events):

@@ -31,6 +31,10 @@ class Views:
         job = self._ledger.find(name)
         return None if job is None else self.of(job)
 
+    def with_key(self, key: str) -> RunRecord | None:
+        job = self._ledger.jobs.all.get(self._ledger.jobs.retention.runs.get(key, ""))
+        return None if job is None else self.of(job)
+
     def newest_first(self, first: RunRecord | None, wanted: ListRuns | None) -> Iterator[RunRecord]:
         jobs: Iterator[Job] = reversed(self._ledger.jobs.all.values())
         if first is not None:
@@ -78,6 +82,7 @@ class Views:
         more |= {
             "flow": history is not None,
             "parent": job.parent,
+            "warnings": job.warnings,
             "failed_compensations": [each.id for each in unpaid],
         }
         if history is not None and job.phase in ACTIVE:

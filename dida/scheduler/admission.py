@@ -189,6 +189,7 @@ class Admission:
             again=request.id is not None and request.retry,
             traceparent=request.traceparent,
             deadline=request.run_deadline,
+            call=request.call,
         )
         run.client = request.client
         run.start = round(time_of_day(), 3)

@@ -1,4 +1,4 @@
-"""The cancellation of plain runs. Durable ones are cancelled in the ledger.
+"""The end of plain runs that are cancelled or pass their deadline. Durable ones end in the ledger.
 
 An atomic step that has committed has succeeded, and only the storage knows whether one has. So the run ends at once,
 but nobody hears how until the storage is fenced against its later updates and has listed the earlier ones.
@@ -19,6 +19,7 @@ from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.timestamps import merged
+from dida.wire.runs import FAILED, final_phase
 
 PATIENCE = 2.0
 """The most seconds for which a cancellation waits for the storage."""
@@ -40,8 +41,12 @@ class Cancelling:
         """End an open run. Within `seconds` it is announced: as cancelled, or as done after all."""
         position = run.current.position if run.current is not None else None
         self._runs.on_failed(run.id, _reason(run, position), now, position)
+        self.settle(run, seconds / 2)
+
+    def settle(self, run: RunRecord, seconds: float = PATIENCE) -> None:
+        """Announce a run that was failed here, once the storage has said what its step has done."""
         run.unsaved = True
-        work = self._open[run] = Deferred.fromCoroutine(self._settle(run, min(PATIENCE, seconds / 2)))
+        work = self._open[run] = Deferred.fromCoroutine(self._settle(run, min(PATIENCE, seconds)))
         work.addErrback(lambda failure: _log.failure("cancelling run {run} ended in a bug", failure, run=run.id))
         work.addCallback(lambda _: self._forget(run))
 
@@ -71,7 +76,8 @@ class Cancelling:
             if found and (last := max(found)) + 1 >= (run.failed_at or 0):
                 done = found[last][1] or last + 1 == len(run.chain)
                 outputs = {position: outcome[0] for position, outcome in found.items()}
-                self._runs.amend(run, "" if done else _reason(run, last + 1), outputs, [each.after for each in shards])
+                reason = "" if done else _reason(run, last + 1)
+                self._runs.amend(run, reason, outputs, [each.after for each in shards])
             if known and (at := run.failed_at) is not None:
                 run.untouched = all(each.journal.call // MAX_CALLS < at for each in updates)
                 run.after = merged(run.after, *(each.after for each in shards))  # a retry starts from it
@@ -80,4 +86,5 @@ class Cancelling:
 
 
 def _reason(run: RunRecord, position: int | None) -> str:
-    return "cancelled" if position is None else f"cancelled, at {run.chain[position].operator} at position {position}"
+    what = "cancelled" if final_phase(FAILED, run.reason or "cancelled") == "cancelled" else "passed its deadline"
+    return what if position is None else f"{what}, at {run.chain[position].operator} at position {position}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -135,6 +135,20 @@ class Durable:
                 break
             await self._turns.waiting.wait(run, ends - self._reactor.seconds())
         return Ok()
+
+    def remember(self, run: RunRecord, request: Request, reply: Reply) -> Deferred[Reply]:
+        """Store what a worker has reported of a child, and reply once that is committed. Raises DidaError."""
+        ledger = self._election.ledger()
+        assert self._children is not None
+        self._children.remember(run)
+        return self.hold(ledger, request, reply)
+
+    def on_retries(self, children: Iterable[RunRecord]) -> None:
+        """Store the attempts that workers have reported."""
+        for run in children:
+            if self._children is not None:
+                self._children.remember(run)
+                self._election.wake()
 
     def hold(self, ledger: Ledger, request: Request, reply: Reply) -> Deferred[Reply]:
         """Return a reply that is given once the next batch is committed."""

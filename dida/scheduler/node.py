@@ -27,9 +27,11 @@ from dida.chains.messages import (
     Adopt,
     CancelStep,
     Completed,
+    Defaults,
     Ended,
     Execute,
     Failed,
+    Holding,
     Leaving,
     Reassign,
     Register,
@@ -278,7 +280,22 @@ class SchedulerNode(ClientVerbs):
             return Ok()
         return on_report(self.runs, request, self.workers.reachable, self._now())
 
-    cmd_returned = cmd_superseded = cmd_holding = cmd_reassign
+    cmd_returned = cmd_superseded = cmd_reassign
+
+    def cmd_holding(self, request: Holding) -> Answer:
+        retrying = [(self.runs[id], self.runs[id].retried) for id, *_ in request.retries if id in self.runs]
+        reply = on_report(self.runs, request, self.workers.reachable, self._now())
+        changed = [run for run, before in retrying if run.retried != before]
+        self.durable.on_retries(run for run in changed if run.parent)
+        self._progressed.update(changed)
+        return reply
+
+    def cmd_defaults(self, request: Defaults) -> Answer:
+        reply, run = on_report(self.runs, request, self.workers.reachable, self._now()), self.runs[request.run]
+        if run.parent is not None:
+            return self.durable.remember(run, request, reply)
+        self._save(run)
+        return self._when_saved(reply, run.id)
 
     def cmd_leaving(self, request: Leaving) -> Answer:
         self.workers.leave(request.worker, time_of_day())
@@ -420,7 +437,7 @@ class SchedulerNode(ClientVerbs):
         now = self._now()
         try:
             for run in self.runs.tick(now):
-                self._tell(run)
+                (self._tell if run.parent else self._cancelling.settle)(run)
                 if run.queued is not None or any(worker.silent for worker in self.workers):
                     self.workers.tell(CancelStep(run.id))  # other steps meet the same deadline on their worker
             self.workers.tick()

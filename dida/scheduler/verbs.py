@@ -17,6 +17,7 @@ from dida.chains.messages import (
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.errors import DidaError, NoSuchRun, Unavailable
+from dida.ledger.ledger import check_plain_retry
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.tls import is_private
 from dida.scheduler.admission import Admission
@@ -29,7 +30,7 @@ from dida.scheduler.routing import Router
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Workers
 from dida.wire.deployments import LOOPBACK_ONLY
-from dida.wire.durable import Retry, Signal, Tree
+from dida.wire.durable import Retry, Retryable, Signal, Tree
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.runs import DONE, GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
 
@@ -132,6 +133,15 @@ class ClientVerbs(NodeCommands, ABC):
 
     def cmd_retry(self, request: Retry) -> Answer:
         return self._about(request, lambda run, request, seconds: self.durable.retry(run, request))
+
+    def cmd_retryable(self, request: Retryable) -> Answer:
+        def check(run: RunRecord, request: Retryable, seconds: float) -> Answer:
+            if run.more:
+                return self.election.ledger().answer(request)
+            check_plain_retry(run, request)
+            return ok(run.id)
+
+        return self._about(request, check)
 
     def cmd_signal(self, request: Signal) -> Answer:
         return self._about(request, lambda run, request, seconds: self.durable.signal(run, request))

@@ -24,6 +24,7 @@ from dida.chains.records import Assignment
 from dida.chains.scheduling import LeastActive, Load
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
+from dida.wire.flows import SEMANTICS
 from dida.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.wire.runs import ListOperators
 
@@ -357,6 +358,7 @@ class Workers:
                 others, unable = found.get("classes"), found.get("unable")
                 if "threads" in found:
                     self._catalog.threads[worker.id] = found["threads"]
+                    self._catalog.semantics[worker.id] = found.get("semantics", 0)
                 if "deployable" in found:
                     self._catalog.engines[worker.id] = found.get("engines", ())
                     worker.edit = tuple(found.get("edit", (0.0, "")))
@@ -376,7 +378,10 @@ class Workers:
                 self._catalog.on_unknown(worker.id)
 
         request = ListOperators(
-            code=self._catalog.current, since=self._catalog.deployed, deadline=self.timing.ask_timeout
+            semantics=SEMANTICS,
+            code=self._catalog.current,
+            since=self._catalog.deployed,
+            deadline=self.timing.ask_timeout,
         )
         return worker.link.ask(request, request.deadline).addBoth(answered)
 
@@ -397,6 +402,7 @@ class Workers:
         worker.link.stop()
         del self._all[worker.id]
         self._policy.on_gone(worker.id)
+        self._catalog.semantics.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
         self._catalog.on_unknown(worker.id)

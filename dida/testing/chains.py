@@ -18,12 +18,15 @@ import os
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
 from queue import Empty, SimpleQueue
 from threading import Event, Thread
 from typing import Any, TypeVar
 
 from attrs import frozen
 from msgspec.structs import replace
+from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from dida.chains.journal import History, Kept, mark_before, resume
@@ -205,7 +208,10 @@ class LocalRun:
         crash: Crash | None,
         meanwhile: Meanwhile,
         zombie: bool,
+        defaults: dict[int, str] | None = None,
     ) -> None:
+        """`defaults` keeps those that are generated for the input of each step, by position."""
+        self._defaults = {} if defaults is None else defaults
         self._kinds = kinds
         self._storage = storage
         self._client = MemoryClient(storage)
@@ -214,6 +220,8 @@ class LocalRun:
         self._zombie = zombie
         self._calls: dict[int, int] = {}
         self.stopped = False
+        self.tries = 1
+        """How often the step that failed was tried."""
         self.untouched = False
         """True if the step that failed has changed no record."""
         self.request: Execute | None = None
@@ -241,16 +249,18 @@ class LocalRun:
             if (outcome := committed(history, request)) is not None:
                 return self._done(request, history, outcome)
             before = replace(request, meta=request.meta.copy())
-            view = StepView(self._storage, request.meta, history, request.known)
+            keep, link = partial(self._defaults.setdefault, request.next), request.step_link()
+            view = StepView(self._storage, request.meta, history, request.known, keep)
             dies = self._crash if self._crash is not None and self._crash.position == request.next else None
             go_on: Callable[[], None] | None = None
             try:
                 if dies is not None and (dies.call or dies.update) and self._zombie:
-                    output, go_on = self._paused(request, kind, view, dies)
+                    output, go_on = self._paused(request, kind, view, dies, link)
                     if go_on is not None:
                         raise _Died
                 else:
-                    output = await _output(request, kind, _Mortal(view, dies, _die))
+                    attempt = _output(request, kind, _Mortal(view, dies, _die), link)
+                    output = await Deferred.fromCoroutine(attempt)  # in a context of its own
                 if view.run.differs:
                     raise NotDeterministic(_text(request, first, view.run.differs))
                 stop, output = (True, output.output) if isinstance(output, Stop) else (False, output)
@@ -272,6 +282,7 @@ class LocalRun:
                 if view.run.differs:
                     raise NotDeterministic(_text(request, first, view.run.differs)) from None
                 if tries >= getattr(kind, "retries", 0) or is_final(kind, problem):
+                    self.tries = tries + 1
                     self.untouched = history.mark.updates == mark_before(request).updates
                     raise
                 tries, first = tries + 1, f" {raised(problem).reason}; then"
@@ -279,11 +290,14 @@ class LocalRun:
                 request = replace(before, meta=meta).with_step(attempt=request.assignment.attempt + 1)
                 history.begin()
             else:
-                return self._done(request, history, Outcome(output, view.run.records, mark, view.run.known, stop))
+                outcome = Outcome(output, view.run.records, mark, view.run.known, stop, tuple(link.warnings))
+                return self._done(request, history, outcome)
 
     def _done(self, request: Execute, history: History, it: Outcome) -> Execute:
         self._calls[request.next], self.stopped = history.calls, it.stop
-        done = request.with_step(output=it.output, records=it.records, after=dict(request.meta.after), mark=it.mark)
+        done = request.with_step(
+            output=it.output, records=it.records, after=dict(request.meta.after), mark=it.mark, warnings=it.warnings
+        )
         done = replace(done, number=history.number, bytes=history.bytes, kept=history.travelling(), known=it.known)
         return replace(done, size=done.next + 1, chain=done.chain[: done.next + 1]) if it.stop else done
 
@@ -294,7 +308,7 @@ class LocalRun:
         return resume(request, await self._client.fence(request.meta.run, epoch, self._storage.deadline))
 
     def _paused(
-        self, request: Execute, kind: type[Any], view: StepView, crash: Crash
+        self, request: Execute, kind: type[Any], view: StepView, crash: Crash, link: StepLink
     ) -> tuple[str | Stop, Callable[[], None] | None]:
         """Execute the step in a thread, up to the crash. Return its output, or how to let it go on to its end."""
         news: SimpleQueue[Any] = SimpleQueue()
@@ -306,7 +320,7 @@ class LocalRun:
 
         def work() -> None:
             try:
-                news.put((driven(_output(request, kind, _Mortal(view, crash, pause))), None))
+                news.put((driven(_output(request, kind, _Mortal(view, crash, pause), link)), None))
             except BaseException as problem:  # noqa: BLE001 - it is raised below, or of a zombie
                 news.put(("", problem))
 
@@ -339,15 +353,14 @@ def _text(request: Execute, first: str, what: str) -> str:
     return f"{step.operator} at position {step.position} on {step.worker}{first}, {what}"
 
 
-async def _output(request: Execute, kind: type[Any], storage: _Mortal) -> str | Stop:
+async def _output(request: Execute, kind: type[Any], storage: _Mortal, link: StepLink) -> str | Stop:
     asynchronous = inspect.iscoroutinefunction(kind.process_record)
-    link = StepLink(request.assignment.attempt, request.start)
     operator = instantiate(kind, _Awaited(storage) if asynchronous else storage, link)
     try:
         output = operator.process_record(request.step_meta(), request.input, request.previous_output)
         if asynchronous and getattr(kind, "loop", "") == "asyncio":
             with ThreadPoolExecutor(1) as thread:  # a separate loop, whatever runs here
-                output = thread.submit(asyncio.run, _closing_resources(output)).result()
+                output = thread.submit(copy_context().run, asyncio.run, _closing_resources(output)).result()
         elif asynchronous:
             output = await output
     except Stop as stop:

@@ -8,6 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 from threading import RLock
 from typing import Any
+from warnings import warn
 
 from dida.addresses import NodeAddress
 from dida.chains.run_record import RunRecord, outcome
@@ -21,12 +22,14 @@ from dida.client.project import Project, project_around
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.definition import name_of
+from dida.functions.warnings import DidaWarning
+from dida.ledger.ledger import check_plain_retry
 from dida.security.client import Access
 from dida.testing.chains import START, LocalRun, Operator, driven
 from dida.testing.ledger import WORKERS, LocalCatalog, LocalLedger
 from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.wire import grammar
-from dida.wire.durable import DURABLE, Retry, Signal
+from dida.wire.durable import DURABLE, Retry, Retryable, Signal
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
 from dida.wire.runs import DONE, GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
@@ -108,6 +111,8 @@ class LocalSystem(Driver):
                 reply = self._answer(step.request)
         except DidaError as problem:
             reply = Error(problem.code, problem.words, problem.object)
+        while self.durable.warnings:  # only now, since pytest may turn them into exceptions
+            warn(self.durable.warnings.pop(0), DidaWarning, stacklevel=1)
         return grammar.decode_reply(grammar.encode_reply(reply))[1]
 
     def _answer(self, request: Request) -> Reply:
@@ -122,6 +127,9 @@ class LocalSystem(Driver):
                 return Ok((run.state, run.output if run.state == DONE else run.reason), outcome(run, detail=True))
             case Cancel():
                 return self._settled(ledger.answer(request)) if self._find(request.run).more else Ok(("ended",))
+            case Retryable() if not (run := self._find(request.run)).more:
+                check_plain_retry(run, request)
+                return Ok((run.id,))
             case Retry() if not (run := self._find(request.run)).more:
                 reply = ledger.take_over(run, request)
                 runs.remove(run)
@@ -163,7 +171,9 @@ class LocalSystem(Driver):
         if it.durable or known_durable or any(map(self.catalog.is_flow, it.operator)):
             return self._settled(self.durable.ledger.answer(it))
         now = self.durable.now()
-        run = self._runs.on_run(it.input, it.operator, it.after, WORKERS, now, it.id or "", it.application)
+        run = self._runs.on_run(
+            it.input, it.operator, it.after, WORKERS, now, it.id or "", it.application, call=it.call
+        )
         run.start = START + now
         self._execute(run)
         return Ok((run.id,))
@@ -172,7 +182,7 @@ class LocalSystem(Driver):
         runs, now = self._runs, self.durable.now()
         request = runs.request(run, str(ADDRESS.address), (str(ADDRESS),), 0, now)
         kinds: list[Any] = []
-        local = LocalRun(kinds, self.storage, None, None, False)
+        local = LocalRun(kinds, self.storage, None, None, False, run.defaults)
         try:
             for step in run.chain:
                 kinds.append(self.catalog.kind(step.operator))
@@ -183,8 +193,10 @@ class LocalSystem(Driver):
             sys.stderr.write(f"{error.trace}\n")  # as in a worker's log; pytest shows it if the test fails
             runs.on_printed(run.id, at.next, "", error.trace)
             reason = f"{at.assignment.operator} at position {at.place[1]} on w1 {error.reason}"
+            reason += f" (tried {local.tries} times)" * (local.tries > 1)
             runs.on_failed(run.id, reason, now, at.next, at.chain[: at.next], at.meta.after)
             run.error, run.untouched = (error.kind, error.text), local.untouched
         else:
             run.stopped = local.stopped
+            self.durable.warnings += (text for step in done.chain for text in step.warnings)
             runs.on_ended(run.id, done.chain, done.meta.after, now, epoch=done.epoch)

@@ -66,6 +66,8 @@ class LocalLedger:
         self.crashes: Callable[[int], bool] = lambda turn: False
         """Whether scheduler and worker lose their memory before the turn of that number."""
         self.records: dict[str, str] = {}
+        self.warnings: list[str] = []
+        """Those that the test has not been shown yet."""
         self._runs = runs
         self._catalog = catalog
         self._storage = storage
@@ -139,6 +141,7 @@ class LocalLedger:
         return bool(effects)
 
     def _record(self, run: RunRecord) -> None:
+        self._children.remember(run)
         if run.state == DONE:
             self._children.on_done(run)
         else:
@@ -150,8 +153,9 @@ class LocalLedger:
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
-            replay = replay or self._catalog.kind(turn.flow).definition.replay(turn.run, turn.input)
+            replay = replay or self._catalog.kind(turn.flow).definition.replay(turn.run, turn.input, turn.scheduled)
             self._sessions.keep(turn, replay, reply := replay.turn(turn.events))
+            self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.given.update((name, each) for name, each in replay.targets.items() if callable(each))
         self._close_evicted()
         self.ledger.turns.on_reply(turn, reply)

@@ -101,10 +101,17 @@ class MemoryStorage(Storage):
 class StepView(Storage):
     """The storage as one attempt of a step sees it: what workers give to operators, with calls that return at once."""
 
-    def __init__(self, storage: MemoryStorage, meta: Meta, history: History, known: Iterable[KnownValue] = ()) -> None:
+    def __init__(
+        self,
+        storage: MemoryStorage,
+        meta: Meta,
+        history: History,
+        known: Iterable[KnownValue] = (),
+        keep_defaults: Callable[[str], str] = lambda text: text,
+    ) -> None:
         self._client = MemoryClient(storage)
         self.deadline = storage.deadline
-        self.run = RunStorage(self._client, meta, storage.deadline, history, None, known)
+        self.run = RunStorage(self._client, meta, storage.deadline, history, None, known, keep_defaults=keep_defaults)
 
     def call(self, request: Request) -> Any:
         return self._client.result(self.run.call(request))

@@ -60,12 +60,27 @@ class ChangeSchedule(Request, frozen=True):
 
 class Retry(Request, frozen=True):
     usage: ClassVar[str] = "retry RUN"
-    about: ClassVar[str] = "continue a failed run at its failed step: ok RUN; {fresh: true} ignores what was recorded"
+    about: ClassVar[str] = "continue a failed run at its failed step: ok RUN; {fresh, continue}"
     permission: ClassVar[Permission] = Permission.RUNNER
     run: Name
     fresh: bool = False
+    """Ignore what was recorded."""
     id: ClientId = ""
     """Makes the request safe to repeat."""
+    continue_: bool = False
+    """Resume a flow at its failed call even if it has cleaned up after it."""
+
+    def __post_init__(self) -> None:
+        if self.fresh and self.continue_:
+            raise ValueError("fresh and continue are mutually exclusive")
+
+
+class Retryable(Retry, frozen=True):
+    """A verb of its own, because an older scheduler would ignore a flag and retry the run."""
+
+    usage: ClassVar[str] = "retryable RUN"
+    about: ClassVar[str] = "ok RUN if retry would accept the run, or else its error; {fresh, continue}"
+    permission: ClassVar[Permission] = Permission.VIEWER
 
 
 class Signal(Request, frozen=True):
@@ -89,4 +104,4 @@ class Tree(Request, frozen=True):
     phase: Phase | None = None
 
 
-DURABLE = (ListQueues, ChangeQueue, ListSchedules, ChangeSchedule, Retry, Signal, Tree)
+DURABLE = (ListQueues, ChangeQueue, ListSchedules, ChangeSchedule, Retry, Retryable, Signal, Tree)

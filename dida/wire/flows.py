@@ -10,11 +10,23 @@ from msgspec import Struct
 
 from dida.permissions import Permission
 from dida.wire.messages import Counter, Name, Request
-from dida.wire.runs import ClientId, Deadline, Delay, Priority
+from dida.wire.runs import CallInfo, ClientId, Deadline, Delay, Priority
 
 T = TypeVar("T")
 
+SEMANTICS = 1
+"""The newest version of the rules by which a flow's code sees its events. A history keeps the one that it began with.
+
+0 is release 0.2. Since 1, values are checked for changes, generated defaults are recorded, each branch has its own
+context, and signals are read in the order of their arrival.
+"""
 PAGE_ITEMS, PAGE_BYTES = 1000, 200_000
+MAX_BYTES = 2**26
+"""The most bytes of a history."""
+ENTRY_BYTES = 200
+"""What each event and command counts towards MAX_BYTES, besides its value."""
+SHOWN = 60
+"""The characters of a call's input that a history keeps; of a longer one it also has a hash."""
 TURN_SECONDS = 5.0
 """The longest that a flow's code may take for one page of events."""
 
@@ -22,11 +34,14 @@ TURN_SECONDS = 5.0
 class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", gc=False):
     """Something that has happened to a flow, at `time` seconds since 1970.
 
-    - start: `id` seeds its random numbers; after a restart, `value` is its input.
+    - start: `id` seeds its random numbers; after a restart, `value` is its input. `form` is that of the input,
+      and `semantics` the version of the rules.
     - result: the call `target` has returned `value`.
     - error: the call `target`, run `id`, has raised the type `name` with the message `value`.
     - timeout: the time of the wait `target` is over.
     - signal: `name` was sent with `value`, under the sender's `id`.
+
+    `defaults` are those that were generated when its value was first decoded (`dida.functions.defaults`).
     """
 
     kind: Literal["start", "result", "error", "timeout", "signal", "cancel"]
@@ -35,6 +50,9 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
     value: str = ""
     name: str = ""
     id: str = ""
+    defaults: str = ""
+    semantics: int = 0
+    form: str = ""
 
 
 class CallOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -58,7 +76,7 @@ class Command(Struct, frozen=True, omit_defaults=True):
     - drop: cancel the call or wait `target`.
     - undo: the call `target` has lost a race, so compensate it at once.
     - return, stop, restart: end with the output, or the next input, `value`.
-    - raise, cancelled: end for the reason `value`.
+    - raise, cancelled: end for the reason `value`. `name` is the run of the failed call that is the cause, if any.
     """
 
     kind: Literal["call", "owe", "wait", "take", "drop", "undo", "return", "stop", "restart", "raise", "cancelled"]
@@ -72,6 +90,10 @@ class Command(Struct, frozen=True, omit_defaults=True):
     trace: str = ""
     rewind: tuple[int, int] | None = None
     """The numbers of events and commands before the event that made the flow fail: a retry goes back there."""
+    cleanup: tuple[tuple[int, int], ...] | None = None
+    """The ranges of the calls that the code made after it had seen that event; None if the worker does not say."""
+    call: CallInfo | None = None
+    undo_call: CallInfo | None = None
 
 
 class Turn(Request, frozen=True):
@@ -89,6 +111,9 @@ class Turn(Request, frozen=True):
     events: tuple[Event, ...] = ()
     input: str = ""
     code: ClientId = ""
+    file: ClientId = ""
+    """The end of the path of the file in which its caller has found the flow."""
+    scheduled: float = 0.0
 
 
 class Turned(Struct, frozen=True):
@@ -101,6 +126,9 @@ class Turned(Struct, frozen=True):
     """Why the flow's code cannot be loaded."""
     fatal: str = ""
     """Why the turn was stopped."""
+    defaults: Sequence[tuple[int, str]] = ()
+    """The numbers of events, each with the defaults that were generated for it in this turn."""
+    warnings: Sequence[str] = ()
 
 
 def page(items: Sequence[T], first: int = 0, used: int = 0) -> Sequence[T]:

@@ -35,6 +35,15 @@ TRACE_PARENT = r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
 TraceParent = Annotated[str, msgspec.Meta(pattern=f"^({TRACE_PARENT})?$", description="W3C traceparent, or empty")]
 
 
+class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """What a Python caller knows about the functions that it calls. It is not part of a run's identity."""
+
+    form: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    """How the input was encoded (`dida.functions.signature`)."""
+    files: Annotated[dict[str, ClientId], msgspec.Meta(max_length=MAX_OPERATORS)] = {}
+    """By operator name, the end of the path of the file that defines it."""
+
+
 def final_phase(state: str, reason: str) -> str:
     """Return the phase of a run that has ended: done, failed or cancelled."""
     return "cancelled" if reason.partition(",")[0] == "cancelled" else state
@@ -71,6 +80,7 @@ class Run(Request, frozen=True):
     priority: Priority = 0
     """Higher ones start first."""
     delay: Delay = 0.0
+    call: CallInfo | None = None
 
     def __post_init__(self) -> None:
         force_setattr(self, "deadline", max(self.deadline, self.wait))
@@ -85,7 +95,7 @@ class Result(Request, frozen=True):
     timeout: Seconds | None = None
     detail: bool = False
     """True: the reply `timed-out` has the steps that have ended by then, and `ok` the beginnings of `values`, as far as
-    they have travelled with the run, its `start`, and the `traceback` of an operator that has raised."""
+    they have travelled with the run, and its `start`."""
 
     def __post_init__(self) -> None:
         if self.timeout is not None:
@@ -97,7 +107,7 @@ class Result(Request, frozen=True):
 class ListRuns(Request, frozen=True):
     usage: ClassVar[str] = "runs"
     about: ClassVar[str] = (
-        "the runs, newest first; {limit, state, phase, queue, operator, application, since, record: KEY, from: RUN}"
+        "the runs, newest first; {limit, state, phase, queue, operator, application, since, key, record, from: RUN}"
     )
     limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
     state: str | None = None
@@ -113,6 +123,8 @@ class ListRuns(Request, frozen=True):
     """The run to begin with; empty: the newest."""
     phase: Phase | None = None
     queue: Name | None = None
+    key: Name | None = None
+    """The run that has this idempotency key."""
 
     def __post_init__(self) -> None:
         if self.state not in (None, *STATES):
@@ -165,4 +177,6 @@ class ListOperators(Request, frozen=True):
     code: ClientId = ""
     since: float = 0.0
     """From a scheduler: the current deployment, and when it became current."""
+    semantics: int = 0
+    """From a scheduler: the newest rules for flows that it knows. The reply has the newest that both know."""
     permission: ClassVar[Permission] = Permission.VIEWER

@@ -56,7 +56,7 @@ def test_replay_from_any_prefix_gives_the_same_commands():
         random = Random(seed)
         input = encode(generate(random, count()), "program")
         original, events, commands, totals = interpret.__dida__.replay("r1", input), [], [], []
-        event = Event("start", 0.0, id=str(seed))
+        event = Event("start", 0.0, id=str(seed), semantics=seed % 2)
         while True:
             events.append(event)
             commands += original.turn([event]).commands

@@ -68,7 +68,7 @@ class Attempts:
         history = (yield from self._fence()) if fenced else History(self.request)
         if fenced and (outcome := committed(history, self.request)):
             return outcome, history
-        tries = 0
+        tries = self.request.failures
         failed: StepFailed | None = None
         while True:
             if (fenced or tries) and self.request.parent and self.request.parent.limited:
@@ -96,7 +96,7 @@ class Attempts:
             if tries >= failed.retries or failed.final or not in_time or self._budget.stopping:
                 failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
                 raise failed
-            tries += 1
+            tries = self._budget.failures = tries + 1
             self._worker.counts["retried"] += 1
             self._budget.retry = self.request.assignment.attempt + 1, bounded(str(failed), MAX_ERROR)
             yield Pause(pause)

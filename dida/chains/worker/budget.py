@@ -33,6 +33,9 @@ class Budget:
         """Of the running attempt, with the progress that it has reported."""
         self.retry: tuple[int, str] | None = None
         """After a failed attempt: the number of the next one, and the error."""
+        self.failures = request.failures
+        self.defaults = ""
+        """Those that were generated for the step's input, once they are recorded."""
         self._left = request.left
         self._since = now
 

@@ -87,6 +87,7 @@ class Outcome(Struct, frozen=True):
     """What it has read or written, for its next step."""
     stop: bool = False
     """True if it ends its chain early."""
+    warnings: tuple[str, ...] = ()
 
 
 class StepFailed(Exception):

@@ -127,6 +127,7 @@ class StepMachine:
             records=outcome.records,
             after=dict(request.meta.after),
             mark=outcome.mark,
+            warnings=outcome.warnings,
         )
         if outcome.stop or request.next + 1 == request.size:
             yield from self._end_run(replace(request, chain=chain, left=self._budget.left(now)), outcome.stop)
@@ -137,6 +138,7 @@ class StepMachine:
             left=self._budget.left(now),
             next=request.next + 1,
             apart=False,
+            failures=0,
             ask=history.more,
             number=history.number,
             bytes=history.bytes,

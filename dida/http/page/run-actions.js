@@ -47,9 +47,16 @@ const confirmFresh = (runs) => confirmed(`Retry ${plural(runs.length, "run")} af
 /** Retry runs, and offer a fresh retry for those that cannot be resumed. */
 export async function retryRuns(runs) {
   let refused = await applyToAll(runs, "retry");
-  const stuck = refused.filter((each) => suggestsFresh(each.message)).map((each) => each.run);
+  const cleanedUp = refused.filter((each) => each.message.includes("--continue"));
+  if (cleanedUp.length) {
+    const choice = h("select", {}, h("option", { value: "fresh" }, "Start over, and repeat all calls"), h("option", { value: "continue" }, "Resume at the failed call"));
+    const why = h("p", {}, h("bdi", {}, cleanedUp[0].message.split(": retry with")[0]), ".");
+    const chosen = await dialog(`Retry ${plural(cleanedUp.length, "flow")} that cleaned up?`, "Retry", [why, h("label", {}, "How to retry", choice)]);
+    if (chosen) refused = [...refused.filter((each) => !cleanedUp.includes(each)), ...(await applyToAll(cleanedUp.map((each) => each.run), "retry", { [choice.value]: true }))];
+  }
+  const stuck = refused.filter((each) => suggestsFresh(each.message) && !cleanedUp.includes(each)).map((each) => each.run);
   if (stuck.length && (await confirmFresh(stuck))) {
-    refused = [...refused.filter((each) => !suggestsFresh(each.message)), ...(await applyToAll(stuck, "retry", { fresh: true }))];
+    refused = [...refused.filter((each) => !stuck.includes(each.run)), ...(await applyToAll(stuck, "retry", { fresh: true }))];
   }
   return report("Retried", runs, refused);
 }

@@ -13,7 +13,8 @@ import inspect
 import os
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
-from contextvars import copy_context
+from contextvars import Context
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -33,8 +34,8 @@ from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.functions.definition import FunctionOperator, Stop, instantiate, is_final
-from dida.functions.link import StepLink
 from dida.functions.needs import Needs
+from dida.functions.warnings import add_warning
 from dida.interfaces import ENGINES
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
 from dida.protocols.tracing import activate, step_traceparent
@@ -177,6 +178,8 @@ class Operators:
         self._random = Random()
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
         """Tells a step's scheduler that it may take so many seconds."""
+        self.keep_defaults: Callable[[Execute, Budget, str], str | Awaitable[str]] = lambda request, budget, text: text
+        """Records the defaults that were generated for a step's input, and returns the first that were."""
         self.moment: Callable[[], object] = object
         """Returns the same as before as long as no change of a file can matter to the steps that begin."""
         self._checked: dict[tuple[str, str], KnownOperator] = {}
@@ -262,8 +265,11 @@ class Operators:
             self._allow_retries(problem, kind, policy, history)
             raise
         apart = loop.after_effects if loop is not None else None
-        storage = RunStorage(storage_client, request.meta, deadline, history, apart, request.known, self.known_values)
-        link = budget.link = StepLink(request.assignment.attempt, request.start)
+        keep = partial(self.keep_defaults, request, budget)
+        storage = RunStorage(
+            storage_client, request.meta, deadline, history, apart, request.known, self.known_values, keep
+        )
+        link = budget.link = request.step_link()
         stop = False
         self._resources.enter(link)
         try:
@@ -285,7 +291,7 @@ class Operators:
         finally:
             link.ended = True
             self._resources.leave(link)
-        return Outcome(output, storage.records, mark, storage.known, stop)
+        return Outcome(output, storage.records, mark, storage.known, stop, tuple(link.warnings))
 
     def _allow_retries(self, problem: StepFailed, kind: type[Any], policy: ExecutionPolicy, history: History) -> None:
         problem.unsure = problem.unsure or history.unsure
@@ -323,11 +329,8 @@ class Operators:
             return operator.process_record(request.step_meta(), request.input, request.previous_output)
 
         def call_in_thread() -> Any:
-            printing = printed.enter()
-            try:
-                return copy_context().run(call) if request.meta.traceparent else call()
-            finally:
-                printed.leave(printing)
+            printed.enter()
+            return call()
 
         if policy.engine:
             work = Deferred.fromCoroutine(self._on_engine(policy, request, storage, limit, budget, printed, folder))
@@ -339,7 +342,7 @@ class Operators:
         elif asynchronous:
             work = self._on_reactor(call, storage, limit, printed)
         else:
-            work = self.threads.run(call_in_thread, limit, left, budget)
+            work = self.threads.run(partial(Context().run, call_in_thread), limit, left, budget)
         try:
             output, problem = await work.addBoth(_end)
         finally:
@@ -480,7 +483,7 @@ class Operators:
             self._processes.release()
         if "lacking" in outcome:
             raise _lacking(lack_of(OSError(outcome["lacking"], "")) or "the resources to start a process")
-        return _output_in(outcome) if outcome else TimedOut(True)
+        return _output_in(outcome, budget) if outcome else TimedOut(True)
 
     async def _on_engine(
         self,
@@ -504,7 +507,7 @@ class Operators:
         outcome = await self.engines.execute(
             policy.engine, needs, request, task, files, storage, printed, limit, budget
         )
-        return outcome if isinstance(outcome, TimedOut) else _output_in(outcome)
+        return outcome if isinstance(outcome, TimedOut) else _output_in(outcome, budget)
 
     def _lateness(
         self, kind: type[Any], late: TimedOut, thread: bool, policy: ExecutionPolicy, limit: float, left: float
@@ -526,8 +529,11 @@ def _in_own_span(request: Execute, provider: Any) -> Execute:
     return replace(request, meta=replace(request.meta, traceparent=traceparent))
 
 
-def _output_in(outcome: Mapping[str, Any]) -> str:
+def _output_in(outcome: Mapping[str, Any], budget: Budget) -> str:
     """Return the output in the message of a process that has executed an operator. Raises StepFailed."""
+    assert budget.link is not None
+    for text in outcome.get("warnings", ()):
+        add_warning(budget.link.warnings, str(text))
     if "failed" in outcome:
         raise StepFailed(outcome["failed"])
     if "raised" in outcome:

@@ -120,7 +120,9 @@ class _RemoteLink(StepLink):
     """From its first use on, a thread keeps it in step with the worker."""
 
     def __init__(self, worker: Worker, task: Mapping[str, Any]) -> None:
-        super().__init__(task.get("attempt", 1), task.get("start", 0.0))
+        super().__init__(
+            task.get("attempt", 1), task.get("start", 0.0), task.get("scheduled", 0.0), task.get("form", "")
+        )
         self._worker = worker
         self._syncing = False
 
@@ -147,12 +149,12 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
     if inspect.iscoroutinefunction(kind.process_record):
         worker.end(failed=f"has {why}, which is for a plain process_record: write def, not async def")
         return
-    stop = False
+    stop, link = False, _RemoteLink(worker, task)
 
     def call() -> Any:
         tracing.activate(meta.traceparent)
         try:
-            operator = instantiate(kind, Storage(worker, task["deadline"]), _RemoteLink(worker, task))
+            operator = instantiate(kind, Storage(worker, task["deadline"]), link)
             return operator.process_record(meta, task["input"], task["previous_output"])
         finally:
             if meta.traceparent:  # the process is killed once it has reported
@@ -168,7 +170,7 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
         return
     _flush()
     try:
-        worker.end(output=output_of(output), stop=stop)
+        worker.end(output=output_of(output), stop=stop, warnings=link.warnings)
     except NotAnOutput as problem:
         worker.end(failed=str(problem))
 

@@ -76,6 +76,7 @@ def environment() -> dict[str, str]:
 
 def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
     """Return what a process needs to know of the next step; `deadline` is that of a storage call, in seconds."""
+    link = request.step_link()
     return {
         "operator": request.assignment.operator,
         "module": module,
@@ -83,8 +84,10 @@ def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
         "input": request.input,
         "previous_output": request.previous_output,
         "deadline": deadline,
-        "attempt": request.assignment.attempt,
-        "start": request.start,
+        "attempt": link.attempt,
+        "start": link.started,
+        "scheduled": link.scheduled,
+        "form": link.form,
     }
 
 

@@ -24,6 +24,7 @@ from dida.client.sessions import KNOWN_VALUES, CausalContext, KnownValues, RunUp
 from dida.client.storage_client import StorageClient
 from dida.client.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
+from dida.functions.defaults import KeepDefaults
 from dida.functions.storage import AsyncStorage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
@@ -87,8 +88,13 @@ class RunStorage(AsyncStorage):
         apart: Callable[[Callable[[], None]], None] | None = None,
         known: Iterable[KnownValue] = (),
         limits: KnownValues = KNOWN_VALUES,
+        keep_defaults: Callable[[str], Any] = lambda text: text,
     ) -> None:
-        """`apart(then)` calls `then` when the operator has done all that the result before leads to; None: at once."""
+        """`apart(then)` calls `then` when the operator has done all that the result before leads to; None: at once.
+
+        `keep_defaults` answers `KeepDefaults`, at once or later.
+        """
+        self._keep_defaults = keep_defaults
         self.deadline = deadline
         self.superseded: Epoch | None = None
         """The epoch of the execution that goes on instead of this one."""
@@ -151,6 +157,8 @@ class RunStorage(AsyncStorage):
             if type(request) is Backoff:
                 self._check()
                 return self._in_order(deferLater(self._storage_client.reactor, request.seconds), lambda result: None)
+            if type(request) is KeepDefaults:
+                return self._in_order(maybeDeferred(self._keep_defaults, request.text), lambda result: None)
             return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
             return self._refused(problem)

@@ -11,20 +11,23 @@ from contextlib import suppress
 from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from dida.addresses import Address
-from dida.chains.messages import HOP_TIMEOUT, Execute, Holding
+from dida.chains.messages import HOP_TIMEOUT, Defaults, Execute, Holding
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.state import WorkerState
-from dida.errors import DidaError
+from dida.errors import UNKNOWN_VERB, DidaError
 from dida.protocols.link_pool import ConnectionPool
-from dida.wire.messages import Ok, Reply
+from dida.wire.messages import Ok, Reply, expect_ok
 
 INTERVAL = 0.25
 """Seconds between two snapshots."""
 STALL = 3.0
 """Seconds by which a snapshot must be late for a hint in the log."""
+LEADER_TIMEOUT = 60.0
+"""Seconds for which a durable step waits for a leader to record its defaults."""
 ENTRY_BYTES = 2000
 """The most that one step adds to a line."""
 
@@ -59,6 +62,25 @@ class HeldSteps:
         to = self._leader.address_of(request)
         with suppress(DidaError):
             await self._pool.ask(to.host, to.port, Holding(self._me, ((request.meta.run, seconds, False),)), 1.0)
+
+    async def keep_defaults(self, request: Execute, budget: Budget, text: str) -> str:
+        """Return the defaults for a step's input: those that its scheduler has got first, or else these.
+
+        A plain run goes on without its scheduler, so it then keeps them here alone. A durable one waits for a leader.
+        """
+        ends = self._reactor.seconds() + (LEADER_TIMEOUT if request.parent else 0.0)
+        while not budget.defaults:
+            to, message = self._leader.address_of(request), Defaults(request.meta.run, text, request.next)
+            try:
+                budget.defaults = expect_ok(await self._pool.ask(to.host, to.port, message, HOP_TIMEOUT)).words[0]
+            except DidaError as problem:
+                if not request.parent or problem.code == UNKNOWN_VERB:
+                    budget.defaults = text
+                elif self._reactor.seconds() >= ends:
+                    raise
+                else:
+                    await deferLater(self._reactor, INTERVAL)
+        return budget.defaults
 
     def stop(self) -> None:
         """Send no more snapshots."""
@@ -99,14 +121,15 @@ class HeldSteps:
                 self._pool.send(to.host, to.port, message, HOP_TIMEOUT, self._answered)
 
     def _snapshot(self, steps: list[tuple[Budget, Execute]]) -> Holding:
-        times, progress, retries = [], [], []
+        times, progress, retries, failures = [], [], [], {}
         for budget, request in steps:
             times.append((request.meta.run, round(max(budget.allowance, budget.left(self._looked)), 3), budget.queued))
             if budget.link and budget.link.progress:
                 progress.append((request.meta.run, request.next, *budget.link.progress))
             if budget.retry:
                 retries.append((request.meta.run, request.next, *budget.retry))
-        return Holding(self._me, tuple(times), tuple(progress), tuple(retries))
+                failures[request.meta.run] = budget.failures
+        return Holding(self._me, tuple(times), tuple(progress), tuple(retries), failures)
 
     def _answered(self, reply: Reply | DidaError) -> None:
         for run in reply.words if isinstance(reply, Ok) else ():

@@ -34,7 +34,7 @@ from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire import grammar
 from dida.wire.deployments import Inspect
-from dida.wire.flows import Turn
+from dida.wire.flows import SEMANTICS, Turn
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
@@ -111,6 +111,7 @@ class WorkerNode(NodeCommands):
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
         operators.announce = self._held.announce
+        operators.keep_defaults = self._held.keep_defaults
         self.debug_reporter = DebugReporter(me.id, self._pool, debug)
         self._driver = StepDriver(
             reactor,
@@ -291,6 +292,7 @@ class WorkerNode(NodeCommands):
             "flows": names.flows,
         }
         more |= {"engines": self.operators.engine_names, "edit": self.bundles.on_deployed(request.code, request.since)}
+        more["semantics"] = min(request.semantics, SEMANTICS)
         return ok(
             operators=names.operators,
             threads=self.operators.threads.size,

@@ -72,7 +72,7 @@ class Turns:
         if replay is None and turn.number:
             return No()
         try:
-            replay = replay or (await self._find(turn, folder)).replay(turn.run, turn.input)
+            replay = replay or (await self._find(turn, folder)).replay(turn.run, turn.input, turn.scheduled)
         except StepFailed as problem:
             if problem.lack:
                 raise Unavailable(str(problem)) from None

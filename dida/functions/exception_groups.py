@@ -1,0 +1,16 @@
+"""Looks inside exception groups, which `asyncio.TaskGroup` raises in place of its tasks' exceptions."""
+
+from __future__ import annotations
+
+from dida.errors import InvalidValue, NonRetryable
+
+
+def leaves(problem: BaseException) -> list[BaseException]:
+    """Return the exceptions in a group, those that forbid a retry first; or the exception itself if it is no group."""
+    found, waiting = [], [problem]
+    while waiting:
+        if isinstance(each := waiting.pop(), BaseExceptionGroup):
+            waiting += reversed(each.exceptions)
+        else:
+            found.append(each)
+    return sorted(found, key=lambda each: not isinstance(each, NonRetryable | InvalidValue))

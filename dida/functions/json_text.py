@@ -1,0 +1,146 @@
+"""Writes any value as JSON, the same in every process, and reads JSON without losing digits."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from itertools import accumulate
+from math import isfinite
+from typing import Any
+
+import msgspec
+
+from dida.errors import InvalidValue
+from dida.functions.annotations import is_model, type_name
+
+MAX_DEPTH = 800
+"""The most levels of arrays and objects. Python's recursion limit leaves room for little more."""
+TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep: flatten it"
+MASK = "**********"
+"""What pydantic writes in place of a secret."""
+SCALARS = frozenset({str, int, bool, type(None)})
+"""The types whose values JSON always keeps."""
+
+_NOT_A_BRACKET = re.compile(r'"(?:[^"\\]++|\\.)*+"|[^\[\]{}"]++', re.DOTALL)
+_LEVEL_CHANGE = {"[": 1, "{": 1, "]": -1, "}": -1, '"': 0}
+
+
+class Number(float):
+    """A float that is written again with the digits from which it was read, since a `Decimal` may need them all."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+read_exactly = msgspec.json.Decoder(float_hook=Number).decode
+"""Parse JSON, with a `Number` for each float."""
+
+
+def is_too_deep(text: str) -> bool:
+    """Return True if a JSON text has more than MAX_DEPTH levels."""
+    if len(text) <= MAX_DEPTH or text.count("[") + text.count("{") <= MAX_DEPTH:
+        return False
+    return max(accumulate(map(_LEVEL_CHANGE.__getitem__, _NOT_A_BRACKET.sub("", text))), default=0) > MAX_DEPTH
+
+
+def to_json(value: Any, what: str) -> str:
+    """Return a value as JSON. Sets are sorted, because their order differs from process to process."""
+    try:
+        text = dump(value).decode()
+        if is_too_deep(text):
+            raise RecursionError
+        if "[" in text or "null" in text or MASK in text:
+            data = json.loads(text)
+            if not is_plain(value, data) and _sort_sets(value, data):
+                return dump(data).decode()
+        return text
+    except RecursionError:
+        raise InvalidValue(f"cannot encode {what}: it contains itself, or {TOO_DEEP}") from None
+    except (TypeError, ValueError, msgspec.EncodeError) as problem:
+        raise InvalidValue(f"cannot encode {what}: {problem}") from None
+
+
+def is_plain(value: Any, data: Any) -> bool:
+    """Return True if a value is made of JSON's own types alone. `data` is what its JSON text reads as."""
+    try:
+        return type(value) is type(data) and bool(value == data)
+    except Exception:  # noqa: BLE001 - an __eq__ is the user's code
+        return False
+
+
+def unsupported(kind: Any) -> str:
+    """Return why the values of a type cannot travel."""
+    if hasattr(kind, "__await__"):
+        return f"{type_name(kind)} has no JSON form: put await before the call"
+    advice = "call its tolist()" if hasattr(kind, "tolist") else ""
+    return f"{type_name(kind)} has no JSON form: " + (
+        advice or "use a dataclass, an attrs class, a pydantic model or a built-in type"
+    )
+
+
+def builtin(value: Any) -> Any:
+    """Return the Python equivalent of a NumPy scalar, and any other value as it is."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(value, numpy.generic):
+        return value
+    if isinstance(value, numpy.datetime64 | numpy.timedelta64) and isinstance(value.item(), int):
+        coarse = value.astype(f"{type(value).__name__}[us]")  # finer units would become a bare number
+        return coarse.item() if coarse == value and not isinstance(coarse.item(), int) else value
+    return value.item()
+
+
+def _convert(value: Any) -> Any:
+    if isinstance(value, Number):
+        return msgspec.Raw(value.text)
+    if is_model(type(value)):
+        return value.model_dump(mode="json", by_alias=True, round_trip=True)
+    if type(plain := builtin(value)) is not type(value):
+        return plain
+    if hasattr(value, "__get_pydantic_core_schema__"):  # a URL or a secret, for example
+        return sys.modules["pydantic"].TypeAdapter(type(value)).dump_python(value, mode="json")
+    raise TypeError(unsupported(type(value)))
+
+
+dump = msgspec.json.Encoder(enc_hook=_convert).encode
+"""Return a value as JSON bytes, without sorting or checking anything."""
+
+
+def _sort_sets(value: Any, data: Any) -> bool:
+    """Sort the sets in `data`, the value's JSON form; return True if it has any. Raises ValueError if it is lossy."""
+    waiting, sets = [(value, data)], []
+    while waiting:
+        value, data = waiting.pop()
+        if type(value) not in (dict, list, float) and is_model(type(value)) and value.__pydantic_root_model__:
+            waiting.append((value.root, data))
+        elif isinstance(data, list | dict):
+            waiting += (pair for pair in _members(value, data) if type(pair[0]) not in SCALARS)
+            if isinstance(value, set | frozenset) and isinstance(data, list):
+                sets.append(data)
+        elif data is None and isinstance(number := builtin(value), float) and not isfinite(number):
+            raise ValueError(f"{number} has no JSON form: use None or a string")
+        elif data == MASK and hasattr(value, "get_secret_value"):
+            raise ValueError(f"a {type(value).__name__} would become asterisks: pass its get_secret_value()")
+    for members in reversed(sets):  # inner ones first
+        members.sort(key=msgspec.json.encode)
+        with suppress(TypeError):  # not all members can be compared
+            members[:] = sorted(members)
+    return bool(sets)
+
+
+def _members(value: Any, data: list[Any] | dict[str, Any]) -> Iterable[tuple[Any, Any]]:
+    """Pair the members of a container or an object with their JSON forms."""
+    if isinstance(data, list):
+        if isinstance(value, msgspec.Struct):
+            return zip(msgspec.structs.astuple(value), data[value.__struct_config__.tag is not None :], strict=False)
+        return zip(value, data, strict=False) if isinstance(value, Collection) else ()
+    if isinstance(value, dict):
+        return zip(value.values(), data.values(), strict=False)
+    names = {}
+    if isinstance(value, msgspec.Struct):
+        names = dict(zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True))
+    elif is_model(type(value)):
+        names = {field.serialization_alias: name for name, field in type(value).model_fields.items()}
+    return ((getattr(value, names.get(key, key), None), form) for key, form in data.items())
