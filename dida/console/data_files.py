@@ -6,6 +6,7 @@ import csv
 import re
 from collections.abc import Callable, Iterator
 from io import StringIO
+from itertools import islice
 from typing import NamedTuple
 
 from dida.errors import UserError, shown
@@ -17,6 +18,8 @@ RAW = "--raw"
 CSV_SEPARATORS = {"--csv": ",", "--csv=;": ";", "--csv=tab": "\t"}
 _CSV_QUOTING = re.compile(r'"(?:[^"]|"")*"\s*,.*|[^,]*,\s*"[^"\\]*(?:""[^"]*)+"')
 """A line with a quoted key, or with a quoted value that has doubled quotes and so is not JSON."""
+_SEPARATOR_HINT = re.compile(r'("?)sep=([^\w" ])\1(?:\2| )*', re.IGNORECASE)
+"""The first line with which a file tells Excel its separator. A spreadsheet may have quoted or padded it."""
 
 
 def decoded_lines(data: bytes) -> Iterator[tuple[int, str, str]]:
@@ -45,14 +48,20 @@ def parse_data(
     """Return the rows of a data file, skipping empty ones. UserError names file and line.
 
     `form` is a key of `CSV_SEPARATORS` for CSV. Otherwise each line is split at its first comma, and unless `form` is
-    `RAW`, CSV quotes are refused and `warn` is told if the file seems to have another separator.
+    `RAW`, CSV quotes are refused, `warn` is told if the file looks like CSV, and a first line `sep=X` selects CSV.
     """
-    lines = []
+    lines, hint = [], None
     for number, text, problem in decoded_lines(data):
         if problem:
             raise UserError(f"{name} line {number}: {problem}")
+        if number == 1 and form != RAW:
+            hint = _SEPARATOR_HINT.fullmatch(text)
         if text.replace(",", "").strip():
             lines.append((number, text.strip()))
+    if hint:
+        if form not in ("", "--csv") and CSV_SEPARATORS[form] != hint[2]:
+            raise UserError(f"{name} line 1: the file says that its separator is {hint[2]!r}: leave out {form}")
+        return tuple(_csv_rows(decode_text(data, name), name, hint[2], first_line=2))
     if lines and form in ("", "--csv") and (doubt := _other_separator(lines, name)):
         if form or not all("," in text for _, text in lines):
             raise UserError(doubt)
@@ -68,6 +77,9 @@ def parse_data(
         if not comma:
             raise UserError(f"{name} line {number}: missing comma in {shown(text)}: write key,value")
         rows.append(Row(number, key.strip(), value.strip()))
+    if rows and not form and all(row.value.endswith(",") for row in rows):
+        key, value = shown(rows[0].key), shown(rows[0].value.rstrip(", "))
+        warn(f"{name}: every line ends with a comma, which stays in the value: --csv reads {key} as {value}")
     return tuple(rows)
 
 
@@ -81,18 +93,19 @@ def _other_separator(lines: list[tuple[int, str]], name: str) -> str:
     return ""
 
 
-def _csv_rows(text: str, name: str, separator: str) -> Iterator[Row]:
+def _csv_rows(text: str, name: str, separator: str, first_line: int = 1) -> Iterator[Row]:
     csv.field_size_limit(MAX_SIZE)
-    reader = csv.reader(StringIO(text, newline=""), delimiter=separator, skipinitialspace=True, strict=True)
-    number = 1
+    lines = islice(StringIO(text, newline=""), first_line - 1, None)
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
+    number = first_line
     try:
         for cells in reader:
-            if "".join(cells).strip() and (number, cells) != (1, ["sep=", ""]):  # Excel's separator hint
+            if "".join(cells).strip():
                 if len(cells) < 2 or any(cells[2:]):
                     advice = f"write a key and a value, in double quotes if they contain {separator!r}"
                     raise UserError(f"{name} line {number}: expected 2 columns, got {len(cells)}: {advice}")
                 yield Row(number, cells[0], cells[1])
-            number = reader.line_num + 1
+            number = reader.line_num + first_line
     except csv.Error as problem:
         raise UserError(f"{name} line {number}: invalid CSV ({problem}): check its double quotes") from None
 
