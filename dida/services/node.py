@@ -52,6 +52,17 @@ def number(least: float, most: float, unit: str, kind: type[int] | type[float] =
     return coerce
 
 
+def choice(*values: str) -> Callable[[str], str]:
+    """A coercion for an option with fixed values."""
+
+    def coerce(text: str) -> str:
+        if text not in values:
+            raise ValueError(f"invalid value {text!r}: expected {', '.join(values[:-1])} or {values[-1]}")
+        return text
+
+    return coerce
+
+
 def _named(name: str, coerce: Callable[[str], Any]) -> Callable[[str], Any]:
     def named(text: str) -> Any:
         try:

@@ -10,7 +10,7 @@ from twisted.python import usage
 
 from dida.addresses import NodeAddress, StorageAddress
 from dida.chains.runs import Runs
-from dida.chains.scheduling import POLICIES, LeastActive
+from dida.chains.scheduling import POLICIES
 from dida.errors import UserError
 from dida.scheduler.node import SchedulerNode
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
@@ -27,11 +27,10 @@ LIFE = 6
 _CHOICE = " or ".join(", ".join(POLICIES).rsplit(", ", 1))
 
 
-def policy_named(name: str) -> type[LeastActive]:
-    """Return the policy with that name."""
+def _policy_name(name: str) -> str:
     if name not in POLICIES:
         raise ValueError(f"invalid policy {name!r}: choose {_CHOICE}")
-    return POLICIES[name]
+    return name
 
 
 class Options(NodeOptions):
@@ -41,7 +40,7 @@ class Options(NodeOptions):
     synopsis = "--id sc1 --url http://localhost:2000 [options]"
     optFlags = [["failover", None, "elect a leader among the schedulers at once, not at the first durable run"]]
     optParameters = [
-        ["policy", None, "least-active", f"policy that chooses the next worker: {_CHOICE}"],
+        ["policy", None, "least-active", f"policy that chooses the next worker: {_CHOICE}", _policy_name],
         [
             "run-deadline",
             None,
@@ -77,10 +76,7 @@ class Options(NodeOptions):
         check_distinct(self.storage)
         if self["data"] == "":
             raise usage.UsageError("--data names no folder")
-        try:
-            self["policy"] = policy_named(self["policy"])
-        except ValueError as problem:
-            raise usage.UsageError(f"--policy: {problem}") from None
+        self["policy"] = POLICIES[self["policy"]]
 
 
 def makeService(options: Options, reactor: Any = None) -> NodeService:

@@ -22,6 +22,7 @@ from dida.services.node import (
     NodeOptions,
     NodeService,
     check_distinct,
+    choice,
     default_reactor,
     drain_option,
     milliseconds,
@@ -75,7 +76,13 @@ class Options(NodeOptions):
             "number of replicas that have logged a write before its reply",
             number(1, 1000, "replicas"),
         ],
-        ["membership", None, "available", "which sides of a partition keep serving: available (all) or majority"],
+        [
+            "membership",
+            None,
+            "available",
+            "which sides of a partition keep serving: available (all) or majority",
+            choice("available", "majority"),
+        ],
         [
             "ping-interval",
             None,
@@ -142,8 +149,6 @@ class Options(NodeOptions):
 
     def postOptions(self) -> None:
         super().postOptions()
-        if self["membership"] not in ("available", "majority"):
-            raise usage.UsageError(f"--membership {self['membership']}: expected available or majority")
         if self["ping-timeout"] < 2 * self["ping-interval"]:
             raise usage.UsageError("--ping-timeout must be at least twice --ping-interval")
         mine = (int(self["replica"]), self["id"], self.address)

@@ -14,6 +14,7 @@ from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import (
     NodeOptions,
     NodeService,
+    choice,
     default_reactor,
     drain_option,
     milliseconds,
@@ -28,6 +29,8 @@ from dida.worker.runtime.execution import DEFAULT_TIMEOUT, Operators
 from dida.worker.runtime.isolation import Bounds
 from dida.worker.runtime.printing import Streams
 from dida.worker.server.node import WorkerNode
+
+SANDBOXES = ("none", "landlock", "bwrap")
 
 
 class Options(NodeOptions):
@@ -65,6 +68,7 @@ class Options(NodeOptions):
             None,
             os.environ.get("DIDA_OPERATOR_SANDBOX", "none"),
             "sandbox for isolated operators: none, landlock or bwrap (also DIDA_OPERATOR_SANDBOX)",
+            choice(*SANDBOXES),
         ],
         ["threads", None, 32, "threads for synchronous operators", number(1, 1000, "threads")],
         [
@@ -102,7 +106,7 @@ class Options(NodeOptions):
         given = filter(None, os.environ.get("DIDA_ENGINES", "").split(","))
         self.engines = {**engines.parsed(given), **self.engines}
         engines.check(self.engines, bool(secrets))
-        if self["operator-sandbox"] not in ("none", "landlock", "bwrap"):
+        if self["operator-sandbox"] not in SANDBOXES:  # from the environment
             raise usage.UsageError(f"--operator-sandbox {self['operator-sandbox']}: expected none, landlock or bwrap")
         if self["operators"] is None:
             self["operators"] = stock_folder("operators")
