@@ -8,17 +8,20 @@ from heapq import merge
 from itertools import dropwhile
 from typing import Protocol
 
+from dida.chains.ended_runs import EndedRuns
 from dida.chains.kept_run import KeptRun, restored
 from dida.chains.run_ids import RunIds
 from dida.chains.run_record import RunRecord, summary
 from dida.errors import NO_SUCH_RUN, DidaError
 from dida.records import is_child
-from dida.wire.runs import ListRuns
+from dida.wire.runs import FAILED, ListRuns
 
 MAX_BYTES = 2**28
 """Memory limit for the outcomes of ended runs, in bytes, however few they are."""
 MAX_LOOKED = 10_000
 """The most runs that are looked at for one page of a list."""
+MAX_CURSORS = 1000
+"""The most listings that can continue after the run at their cursor was dropped."""
 
 
 class DurableRuns(Protocol):
@@ -35,7 +38,7 @@ class DurableRuns(Protocol):
 
 
 class RunIndex:
-    """All open runs and the newest ended ones: `keep` in all, fewer if they are large."""
+    """All open runs and the newest ended ones: `keep` in all, fewer if they are large. Successes go first."""
 
     def __init__(self, life: str, keep: int, max_bytes: int, max_looked: int) -> None:
         self.life = life
@@ -46,12 +49,17 @@ class RunIndex:
         self.max_looked = max_looked
         self._all: dict[str, RunRecord] = {}
         self._going_on: dict[str, RunRecord] = {}
-        self._ended: OrderedDict[str, RunRecord] = OrderedDict()
+        self._ended: EndedRuns[RunRecord] = EndedRuns()
+        self._cursors: OrderedDict[str, float] = OrderedDict()
+        """The runs that listings have named as `next`, with their starts."""
         self.durable: DurableRuns | None = None
         self.children: dict[str, RunRecord] = {}
         """The open runs that execute steps of durable ones. Clients do not see them, and they take no room."""
-        self._bytes = 0
+
+    @property
+    def _bytes(self) -> int:
         """About the memory that the ended runs take."""
+        return self._ended.bytes
 
     def __getitem__(self, id: str) -> RunRecord:
         """Return the run; no-such-run if it is unknown or was dropped. `r7` is enough for a run of this incarnation."""
@@ -74,10 +82,10 @@ class RunIndex:
 
     def remove(self, run: RunRecord) -> None:
         """Forget a run that has ended here and goes on elsewhere."""
-        if self._ended.pop(run.id, None):
+        if run in self._ended:
+            self._ended.discard(run)
             del self._all[run.id]
             self.ids.release(run)
-            self._bytes -= run.bytes
 
     def __contains__(self, id: str) -> bool:
         """Return True if the run with that whole id is known."""
@@ -94,6 +102,14 @@ class RunIndex:
         """Return all known runs, newest first."""
         return (run for run in reversed(self._all.values()) if run.parent is None)
 
+    def cursor(self, name: str) -> RunRecord | None:
+        """Return the run at which a listing continues. If it was dropped since, that is a stand-in with its start."""
+        if (run := self.shown(name)) or name not in self._cursors:
+            return run
+        return RunRecord(
+            id="", input="", chain=[], started=0.0, ends=0.0, since={}, after={}, start=self._cursors[name]
+        )
+
     def page(
         self,
         wanted: Callable[[RunRecord], bool],
@@ -107,7 +123,9 @@ class RunIndex:
         """
         found: list[RunRecord] = []
         runs = self.newest_first()
-        if first is not None:  # among runs of the same millisecond, plain ones come first
+        if first is not None and not first.id:
+            runs = dropwhile(lambda run: run.start > first.start, runs)
+        elif first is not None:  # among runs of the same millisecond, plain ones come first
             runs = dropwhile(lambda run: run.start >= first.start if first.more else run is not first, runs)
         if hint is not None and hint.key is not None:
             durable = self.durable.with_key(hint.key) if self.durable else None
@@ -146,8 +164,7 @@ class RunIndex:
         if run.waits:
             self._going_on[run.id] = run
             return
-        self._ended[run.id] = run
-        self._bytes += run.bytes
+        self._ended.add(run, run.bytes, run.state == FAILED)
         self._make_room()
 
     @property
@@ -157,10 +174,9 @@ class RunIndex:
 
     def _make_room(self) -> None:
         while self._ended and (len(self._all) - len(self.children) > self.keep or self._bytes > self.max_bytes):
-            _, oldest = self._ended.popitem(last=False)
-            del self._all[oldest.id]
-            self.ids.drop(oldest)
-            self._bytes -= oldest.bytes
+            self._ended.discard(run := self._ended.next_to_drop(self._bytes > self.max_bytes))
+            del self._all[run.id]
+            self.ids.drop(run)
             self.dropped += 1
 
     def _retire(self, run: RunRecord) -> None:
@@ -168,11 +184,10 @@ class RunIndex:
         if self.children.pop(run.id, None):
             del self._all[run.id]
             return
-        self._ended[run.id] = run
-        if run.adopted:  # workers report old outcomes to a new scheduler
-            first = next(iter(self._ended.values()))
-            self._ended.move_to_end(run.id, last=run.start + run.ms / 1000 >= first.start + first.ms / 1000)
-        self._bytes += run.bytes
+        failed = run.state == FAILED
+        first = self._ended.oldest(failed) if run.adopted else None  # workers report old outcomes to a new scheduler
+        older = first is not None and run.start + run.ms / 1000 < first.start + first.ms / 1000
+        self._ended.add(run, run.bytes, failed, oldest=older)
 
     def listing(self, request: ListRuns, first: RunRecord | None) -> dict[str, object]:
         """Return the object of the reply to `runs`."""
@@ -189,6 +204,11 @@ class RunIndex:
             )
 
         found, following = self.page(wanted, request.limit, first, request)
+        if following is not None:
+            self._cursors[following.id] = following.start
+            self._cursors.move_to_end(following.id)
+            if len(self._cursors) > MAX_CURSORS:
+                self._cursors.popitem(last=False)
         key = request.record
         shown = [summary(run) | ({"wrote": run.wrote(key)} if key is not None else {}) for run in found]
         return {"runs": shown, "dropped": self.dropped} | ({"next": following.id} if following is not None else {})

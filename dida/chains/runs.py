@@ -56,6 +56,8 @@ class Runs(RunIndex):
         self.deadline = deadline
         self.started = self.done = self.failed = 0
         self.durations = {DONE: Durations(LONG_BOUNDS), FAILED: Durations(LONG_BOUNDS)}
+        self._provisional: set[RunRecord] = set()
+        """Failed runs that may turn out to be done, and so are not counted yet."""
         self.adopted = 0
         """Runs of other incarnations of the scheduler."""
         self.reassigned = 0
@@ -618,8 +620,7 @@ class Runs(RunIndex):
                 self._confirm(run, each.position)
         run.steps = steps(chain, run.why, run.printed)
         run.after = dict(after)
-        self.done += run.parent is None
-        return self._end(run, DONE, now, ago)
+        return self._count(self._end(run, DONE, now, ago))
 
     def on_failed(
         self,
@@ -634,8 +635,12 @@ class Runs(RunIndex):
         ago: float = 0.0,
         lost: Mapping[str, int] | None = None,
         epoch: Epoch | None = None,
+        final: bool = True,
     ) -> RunRecord | None:
-        """Fail a run. Return None if it had ended before, or goes on elsewhere. `epoch`: of the worker that reports."""
+        """Fail a run. Return None if it had ended before, or goes on elsewhere. `epoch`: of the worker that reports.
+
+        A failure that is not `final` may be amended, and is counted by `finalize`.
+        """
         run = self[id]
         if run.state != GOING_ON or (epoch is not None and epoch < run.epoch):
             return None
@@ -653,8 +658,24 @@ class Runs(RunIndex):
         run.gone = {s: n for s, n in (lost or {}).items() if s in run.since}
         if after is not None:
             run.after = dict(after)
-        self.failed += run.parent is None
-        return self._end(run, FAILED, now, ago)
+        self._end(run, FAILED, now, ago)
+        if final:
+            return self._count(run)
+        self._provisional.add(run)
+        return run
+
+    def finalize(self, run: RunRecord) -> None:
+        """Count a run whose failure was not final, with the outcome that it has now."""
+        if run in self._provisional:
+            self._provisional.remove(run)
+            self._count(run)
+
+    def _count(self, run: RunRecord) -> RunRecord:
+        if run.parent is None:
+            self.done += run.state == DONE
+            self.failed += run.state == FAILED
+            self.durations[run.state].add(run.ms / 1000)
+        return run
 
     def amend(
         self, run: RunRecord, reason: str, outputs: Mapping[int, str] | None = None, seen: Iterable[Timestamp] = ()
@@ -663,7 +684,7 @@ class Runs(RunIndex):
 
         `outputs`: of the steps that have committed after all, by position; the run got no further than the last one.
         """
-        before, run.reason = run.bytes, reason
+        run.reason = reason
         if outputs:
             chain = [replace(each, output=outputs.get(each.position, each.output)) for each in run.chain]
             run.steps = steps(chain[: max(outputs) + 1], run.why, run.printed)
@@ -672,10 +693,10 @@ class Runs(RunIndex):
         for after in seen:
             merge_into(run.after, after)
         if not reason:
-            run.state, self.done, self.failed = DONE, self.done + 1, self.failed - 1
+            run.state = DONE
             run.epoch = self.seal(run)  # as in the storage: it has a journal there, though no step has told its records
-        if run.id in self._ended:
-            self._bytes += run.bytes - before
+        if run in self._ended:
+            self._ended.add(run, run.bytes, run.state == FAILED)
 
     def abandon(self, run: RunRecord, now: float) -> None:
         """Forget an open run that another scheduler continues."""
@@ -698,7 +719,7 @@ class Runs(RunIndex):
                 why = f"no worker that has all its operators came within {limit:g} s after the scheduler started again"
             if run.waits and run.parent:
                 why = f"no worker that has {step.operator} came within the run's {limit:g} s"
-            ended = self.on_failed(run.id, why, run.ends, step.position)
+            ended = self.on_failed(run.id, why, run.ends, step.position, final=bool(run.parent))
             late += [ended] if ended else []
         return late
 
@@ -728,8 +749,6 @@ class Runs(RunIndex):
             run.turn = worker
 
     def _end(self, run: RunRecord, state: str, now: float, ago: float) -> RunRecord:
-        if run.parent is None:
-            self.durations[state].add(max(0.0, now - ago - run.started))
         now = max(now - ago, run.started)
         for each in run.chain:
             if each.position not in run.confirmed:

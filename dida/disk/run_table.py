@@ -30,6 +30,9 @@ CREATE TABLE IF NOT EXISTS runs (
 _DROP_NAMES = """
 DELETE FROM runs WHERE number IN (SELECT number FROM runs WHERE run IS NULL ORDER BY number DESC LIMIT -1 OFFSET ?)
 """
+_FAILED = """instr(run, '"state":"failed"') > 0"""
+"""Selects failed runs without parsing them. Quotes within JSON strings are escaped, so no input or output matches."""
+_ENDS = f"SELECT number, length(run), {_FAILED} FROM runs WHERE ended AND run IS NOT NULL ORDER BY number DESC"  # noqa: S608
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
 _NOT_SYNCED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC} | _DAMAGED
 """Errors after which it can't be known what is on the disk. After all others it has what it had before."""
@@ -55,9 +58,10 @@ def _code(problem: Exception) -> int:
 
 
 class RunTable:
-    """The table in a folder. Of the runs that have ended the newest `keep` stay whole, or as many as fit `max_bytes`.
+    """The table in a folder. Its methods block.
 
-    Its methods block.
+    The newest `keep` successes stay whole, or as many as fit `max_bytes`, and separately as many failures. So it has
+    whatever mixture of the two the scheduler keeps in memory.
     """
 
     def __init__(self, folder: DataFolder, keep: int, max_bytes: int) -> None:
@@ -110,16 +114,14 @@ class RunTable:
     def _drop(self, connection: sqlite3.Connection) -> None:
         """Forget the oldest ends, as far as newer ones need the room."""
         self._new = self._new_bytes = 0
-        kept = size = 0
-        oldest = -1
-        ends = "SELECT number, length(run) FROM runs WHERE ended AND run IS NOT NULL ORDER BY number DESC"
-        for number, length in connection.execute(ends):
-            kept, size = kept + 1, size + length
-            if kept > self._keep or size > self._max_bytes:
-                oldest = number
-                break
+        kept, size, surplus = [0, 0], [0, 0], []
+        for number, length, failed in connection.execute(_ENDS):
+            kept[failed] += 1
+            size[failed] += length
+            if kept[failed] > self._keep or size[failed] > self._max_bytes:
+                surplus.append((number,))
         with connection:
-            connection.execute("UPDATE runs SET run = NULL WHERE ended AND number <= ?", (oldest,))
+            connection.executemany("UPDATE runs SET run = NULL WHERE number = ?", surplus)
             connection.execute(_DROP_NAMES, (MAX_NAMES,))
 
     def _open(self) -> sqlite3.Connection:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 
-from dida.ledger.rows import Job, Key
+from dida.chains.ended_runs import EndedRuns
+from dida.ledger.rows import DONE, Job, Key
 from dida.ledger.table import Table
 
 MAX_BYTES = 2**27
@@ -20,14 +21,13 @@ AT_ONCE = 1000
 
 
 class Retention:
-    """The ended jobs, oldest first, and the run of each client id."""
+    """The ended jobs, and the run of each client id."""
 
     def __init__(self, table: Table, keep: int) -> None:
         self.runs = {key.id: key.run for key in table[Key].values()}
         self._table = table
         self._keep = keep
-        self._ended: OrderedDict[Job, int] = OrderedDict()
-        self._bytes = 0
+        self._ended: EndedRuns[Job] = EndedRuns()
         self._held: OrderedDict[Job, None] = OrderedDict()
         self._calls: deque[Job] = deque()
         """Those that are successful calls of flows. They go first, so that a large `map` displaces nothing else."""
@@ -42,14 +42,13 @@ class Retention:
         """Note that a job has ended; `more` are the bytes of other rows that go with it."""
         size = 400 + more + len(job.input) + len(str(job.failure))
         size += sum(200 + len(step.output) + len(step.printed) + 100 * len(step.records) for step in job.steps)
-        self._ended[job] = size
+        self._ended.add(job, size, failed=job.phase != DONE)
         if job.parent and not (more or job.failure):
             self._calls.append(job)
-        self._bytes += size
 
     def remove(self, job: Job) -> None:
         """Note that a job is open again."""
-        self._bytes -= self._ended.pop(job, 0)
+        self._ended.discard(job)
         self._held.pop(job, None)
 
     def expire(self, now: float, crowded: bool) -> Iterator[Job]:
@@ -62,14 +61,17 @@ class Retention:
         while self._held and now >= next(iter(self._held)).ended + UNPAID_AGE:
             self.add(self._held.popitem(last=False)[0])
         for _ in range(min(AT_ONCE, len(self._ended))):
-            job = next(iter(self._ended))
+            job = min(filter(None, map(self._ended.oldest, (False, True))), key=lambda each: each.ended)
             young = now < job.ended + (CROWDED_AGE if crowded else MAX_AGE)
-            full = len(self._ended) > self._keep or self._bytes > MAX_BYTES
+            too_large = self._ended.bytes > MAX_BYTES
+            full = len(self._ended) > self._keep or too_large
             if self._calls and (full or self._calls[0] is job and not young or len(self._calls) > self._keep // 10):
                 if (job := self._calls.popleft()) not in self._ended:
                     continue
             elif young and not full:
                 break
+            elif young:
+                job = self._ended.next_to_drop(too_large)
             self.remove(job)
             self._table.remove(job)
             if job.keyed and now < job.ended + KEY_AGE:

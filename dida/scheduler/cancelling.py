@@ -40,7 +40,7 @@ class Cancelling:
     def cancel(self, run: RunRecord, now: float, seconds: float) -> None:
         """End an open run. Within `seconds` it is announced: as cancelled, or as done after all."""
         position = run.current.position if run.current is not None else None
-        self._runs.on_failed(run.id, _reason(run, position), now, position)
+        self._runs.on_failed(run.id, _reason(run, position), now, position, final=False)
         self.settle(run, seconds / 2)
 
     def settle(self, run: RunRecord, seconds: float = PATIENCE) -> None:
@@ -82,6 +82,7 @@ class Cancelling:
                 run.untouched = all(each.journal.call // MAX_CALLS < at for each in updates)
                 run.after = merged(run.after, *(each.after for each in shards))  # a retry starts from it
         finally:
+            self._runs.finalize(run)
             self._tell(run)
 
 

@@ -113,3 +113,15 @@ def test_one_bad_byte(table, near):
                 refusals.append(str(problem))
     assert refusals
     assert all("runs.sqlite" in text and "put back a copy" in text and text.isprintable() for text in refusals)
+
+
+def test_successes_do_not_displace_failures(table: RunTable) -> None:
+    """Each kind has its own room, so the file has all that the scheduler keeps in memory."""
+    failure = '{"state":"failed"}'
+    table.save([Row("failed", True, failure)])
+    for number in range(50):
+        table.save([Row(f"r{number}", True, '{"input":"\\"state\\":\\"failed\\"","state":"done"}')])
+    assert [row.run for row in table.load() if row.id == "failed"] == [failure]
+    table.save([Row(f"f{number}", True, failure) for number in range(50)])
+    whole = {row.id for row in table.load() if row.run is not None}
+    assert whole == {f"r{number}" for number in range(30, 50)} | {f"f{number}" for number in range(30, 50)}

@@ -122,3 +122,27 @@ async def test_a_retry_sees_what_the_steps_before_have_written(system, monkeypat
     monkeypatch.setattr(system.scheduler.storage_client, "fence", fence)
     await system.ask(f"cancel {run}")
     assert system.scheduler.runs[run].after == {"s1": 7}
+
+
+@pytest.mark.parametrize("committed", [True, False])
+@pytest_twisted.ensureDeferred
+async def test_a_run_is_counted_once_its_outcome_is_final(system, monkeypatch, committed):
+    run, answered = await started(system, "A"), Deferred()
+    runs, fence = system.scheduler.runs, system.scheduler.storage_client.fence
+
+    async def slow(*arguments):
+        await answered
+        return await fence(*arguments)
+
+    def counts():
+        return [runs.done, runs.failed, *(sum(runs.durations[state].counts) for state in ("done", "failed"))]
+
+    monkeypatch.setattr(system.scheduler.storage_client, "fence", slow)
+    if committed:
+        commit(system, run, 0)
+    cancelled = system.ask(f"cancel {run}")
+    await system.ask(f'result {run} {{"timeout": 0}}')
+    meanwhile = counts()
+    answered.callback(None)
+    await cancelled
+    assert (meanwhile, counts()) == ([0] * 4, [committed, not committed] * 2)
