@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from dida.cli.output import say, warn
 from dida.errors import UserError
 
 _FOLDER = click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
@@ -23,19 +24,19 @@ def backup(folder: Path, file: Path) -> None:
     from dida.disk import archive
 
     saved = archive.backup(folder, file)
-    click.echo(f"saved {saved.records:,} records of {saved.id} in {file}")
+    say(f"saved {saved.records:,} records of {saved.id} in {file}")
     _also(saved.ledger)
     _warn(saved.id, saved.older)
 
 
 def _also(ledger: tuple[str, ...]) -> None:
     if ledger:
-        click.echo(f"it also has {', '.join(ledger)}")
+        say(f"it also has {', '.join(ledger)}")
 
 
 def _warn(id: str, older: str) -> None:
     if older:
-        click.echo(f"dida: the records of {id} may be out of date: {older}", err=True)
+        warn(f"the records of {id} may be out of date: {older}")
 
 
 @click.command()
@@ -57,9 +58,9 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
         target = data_folder(str(folder), id or archive.owner_of(file)["id"])
         raise UserError(f"{folder} holds the directories of all the project's nodes: restore to {target}")
     made = archive.restore(file, folder, id, replica)
-    click.echo(f"{folder} has {made.records:,} records, for storage {made.id} (--replica {made.replica})")
+    say(f"{folder} has {made.records:,} records, for storage {made.id} (--replica {made.replica})")
     _also(made.ledger)
-    click.echo(_next_step(folder, None if root is None else Path(data_folder(root, made.id))))
+    say(_next_step(folder, None if root is None else Path(data_folder(root, made.id))))
 
 
 def _project_data(folder: Path) -> str | None:
@@ -100,7 +101,7 @@ def check(folder: Path) -> None:
     from dida.disk import archive
 
     found = archive.show(folder)
-    click.echo(f"{folder}: ok, {found['records']:,} records")
+    say(f"{folder}: ok, {found['records']:,} records")
 
 
 @data.command()
@@ -110,7 +111,7 @@ def show(folder: Path) -> None:
     from dida.disk import archive
 
     for what, value in archive.show(folder).items():
-        click.echo(f"{what:9} {value:,}" if isinstance(value, int) else f"{what:9} {value}")
+        say(f"{what:9} {value:,}" if isinstance(value, int) else f"{what:9} {value}")
 
 
 @data.command()
@@ -124,7 +125,7 @@ def force(folder: Path) -> None:
     from dida.disk import archive
 
     made, aside = archive.force(folder)
-    click.echo(f"{made.id} will begin with {made.records:,} records; the old folder is {aside}")
+    say(f"{made.id} will begin with {made.records:,} records; the old folder is {aside}")
     _also(made.ledger)
     _warn(made.id, made.older)
     click.echo("start the rest of its group with empty directories")

@@ -28,6 +28,11 @@ def page() -> Page:
     return Page(get_terminal_size().columns, Style(not os.environ.get("NO_COLOR")))
 
 
+def say(text: str) -> None:
+    """Print a message on standard output, with any control characters escaped."""
+    click.echo(escape_controls(text))
+
+
 def warn(text: str, prefix: str = "dida: ") -> None:
     """Print a message on standard error, with any control characters escaped."""
     click.echo(prefix + escape_controls(text), err=True)

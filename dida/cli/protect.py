@@ -8,10 +8,11 @@ from pathlib import Path
 import click
 
 from dida.cli.connection import system, urls_of, with_form, with_url
-from dida.cli.output import emit
+from dida.cli.output import emit, say
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission
 from dida.protocols.clock import utc
+from dida.text import escape_controls
 
 FOLDER = Path("tls")
 TOKENS = Path("tokens")
@@ -53,7 +54,7 @@ def init_(cluster: str, folder: Path) -> None:
     from dida.security.authority import create
 
     made = create(folder, cluster, utc())
-    click.echo(f"{made}: copy it to each machine. {folder / 'ca.key'} stays here: only dida ca needs it.")
+    say(f"{made}: copy it to each machine. {folder / 'ca.key'} stays here: only dida ca needs it.")
 
 
 @ca.command()
@@ -69,7 +70,7 @@ def issue(kind: str, id: str, hosts: tuple[str, ...], days: int, folder: Path) -
     from dida.security.identity import Identity
 
     made = issued(folder, Identity(cluster_of(folder), kind, id), utc(), hosts, days)
-    click.echo(f"{made} and {made.with_suffix('.key').name}, valid for {days} days")
+    say(f"{made} and {made.with_suffix('.key').name}, valid for {days} days")
 
 
 @ca.command()
@@ -87,7 +88,7 @@ def renew(ids: tuple[str, ...], days: int, folder: Path) -> None:
     near = utc() + WARN
     names = ids or tuple(each.file.stem for each in issued_in(folder) if each.identity and each.ends < near)
     for name in names:
-        click.echo(f"{renewed(folder, name, utc(), days)}, valid for {days} days")
+        say(f"{renewed(folder, name, utc(), days)}, valid for {days} days")
     if not names:
         click.echo("no certificate expires within 30 days")
 
@@ -115,7 +116,7 @@ def show(folder: Path, form: str) -> None:
         width = max((len(str(each.identity)) for each in found), default=0)
         marks = ["!" if each.ends < near else " " for each in found]
         return [
-            f"{row['ends']} {mark} {row['identity']:{width}}  {' '.join(each.hosts)}".rstrip()
+            escape_controls(f"{row['ends']} {mark} {row['identity']:{width}}  {' '.join(each.hosts)}".rstrip())
             for row, mark, each in zip(rows, marks, found, strict=True)
         ]
 
@@ -153,7 +154,7 @@ def list_(file: Path, form: str) -> None:
     emit(
         form,
         {"tokens": rows},
-        lambda page: [f"{each.permission:7} {each.until:10} {each.name}" for each in found],
+        lambda page: [f"{each.permission:7} {each.until:10} {escape_controls(each.name)}" for each in found],
         [each.name for each in found],
         "tokens",
     )
@@ -170,7 +171,7 @@ def revoke(name: str, file: Path) -> None:
     from dida.security import tokens
 
     tokens.revoke(file, name)
-    click.echo(f"revoked {name}")
+    say(f"revoked {name}")
 
 
 @click.command()

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from dida.cli.output import say
 from dida.errors import UserError
 
 FILES = {
@@ -96,10 +97,10 @@ def init(folder: Path) -> None:
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(content)
-        click.echo(f"made     {path}")
+        say(f"made     {path}")
     click.echo("\nNext:")
     if folder != Path():
-        click.echo(f"  cd {folder}")
+        say(f"  cd {folder}")
     for command, what in (
         ("pytest", "test the operators"),
         ("dida up --detach", "start a local system"),
@@ -107,7 +108,7 @@ def init(folder: Path) -> None:
         ("dida map names --app greeting", "run them for each line of a file"),
         ("dida down", "stop the system"),
     ):
-        click.echo(f"  {command:32}  {what}")
+        say(f"  {command:32}  {what}")
 
 
 @click.command()

@@ -94,8 +94,8 @@ class Line:
 
     def __str__(self) -> str:
         """Return the line as messages name it."""
-        text = escape_controls(self.text if len(self.text) <= SHOWN else self.text[:SHOWN] + "…")
-        return f"{self.file} line {self.number}: {text}" if self.number else text
+        text = self.text if len(self.text) <= SHOWN else self.text[:SHOWN] + "…"
+        return escape_controls(f"{self.file} line {self.number}: {text}" if self.number else text)
 
 
 def parse_line(text: str, number: int = 0, file: str = SCRIPT) -> Line | None:

@@ -5,11 +5,16 @@ wcwidth measures and wraps text that is not ASCII. It is imported when it is fir
 
 from __future__ import annotations
 
+import re
+
 from msgspec import Struct
+
+from dida.text import escape_controls
 
 GOOD, BAD, ODD = "32", "31", "33"
 """Success; failure; something to look at."""
 STRONG, FAINT = "1", "2"
+_COLOUR = re.compile(rf"(\x1b\[(?:0|{GOOD}|{BAD}|{ODD}|{STRONG}|{FAINT})m)")
 
 
 class Style(Struct, frozen=True):
@@ -24,6 +29,11 @@ class Style(Struct, frozen=True):
         """Return the line with its first word coloured."""
         word, blank, rest = line.partition(" ")
         return self(tone, word) + blank + rest
+
+    def escaped(self, line: str) -> str:
+        """Return the line with escapes for all control characters but the colours of this style."""
+        parts = _COLOUR.split(line) if self.colours else [line]
+        return "".join(part if place % 2 else escape_controls(part) for place, part in enumerate(parts))
 
 
 PLAIN = Style()

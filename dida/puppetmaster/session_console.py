@@ -81,9 +81,9 @@ class SessionConsole:
     # --- output ---------------------------------------------------------------------------------
 
     def say(self, text: str) -> None:
-        """Print a line."""
+        """Print a line. Control characters other than the console's own colours are escaped."""
         if self.protocol.transport is not None:
-            self.protocol.say(text)
+            self.protocol.say(self.page.paint.escaped(text))
 
     def say_aside(self, text: str) -> None:
         """Print a line of minor importance."""

@@ -69,3 +69,9 @@ def test_rich_is_not_imported_early() -> None:
         + "; import sys; sys.exit('wcwidth' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_only_the_colours_of_a_style_are_left_unescaped():
+    line = Style(True)("31", "a\x1b]0;b\x1b[2J")
+    assert Style(True).escaped(line) == "\x1b[31ma\\x1b]0;b\\x1b[2J\x1b[0m"
+    assert "\x1b" not in Style(False).escaped(line)

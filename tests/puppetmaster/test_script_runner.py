@@ -520,6 +520,13 @@ async def test_map(scene: Scene, tmp_path: Path) -> None:
 
 
 @pytest_twisted.ensureDeferred
+async def test_map_escapes_the_names_of_its_files(scene: Scene, tmp_path: Path) -> None:
+    (tmp_path / "in\x1bputs").write_text("13")
+    await scene.play(NODES + 'map app "in\\u001bputs"\n')
+    assert scene.said[-1].startswith(r"map      app over in\x1bputs: 1 run")
+
+
+@pytest_twisted.ensureDeferred
 async def test_a_map_that_goes_wrong(scene: Scene, tmp_path: Path) -> None:
     """Of many failures the first are told and the others counted; a wrong file is told with its line."""
     (tmp_path / "inputs").write_text("x\n" * 50)

@@ -20,7 +20,7 @@ from dida.console.data_files import parse_inputs
 from dida.console.run_report import Outcome, run_report
 from dida.console.script import Line
 from dida.console.style import GOOD
-from dida.console.tables import run_line
+from dida.console.tables import printable, run_line
 from dida.console.words import quoted
 from dida.errors import TIMED_OUT, DidaError, UserError, plain
 from dida.puppetmaster.batch import Batch
@@ -169,7 +169,7 @@ class Map(Action[MapCommand]):
             context.work.counts.runs += batch.done + batch.failed
             context.work.counts.done += batch.done
         names = f"{os.path.basename(self.command.file)} over {os.path.basename(self.command.inputs)}"
-        context.say(f"map      {names}: {batch.summary()}")
+        context.say(f"map      {printable(names)}: {batch.summary()}")
 
 
 class Show(Action[ShowCommand]):
