@@ -5,19 +5,22 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
 from dida.cli.connection import system
-from dida.cli.output import warn
+from dida.cli.output import say, warn
 from dida.cli.state import FOLDER, STOP_ERRORS, read_state, running_pid
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.protocols.clock import monotonic, sleep
 
 if TYPE_CHECKING:
+    from dida.client.results import Phase, RunInfo
     from dida.client.sync import Client
 
 STOP_TIMEOUT = 120.0
@@ -64,43 +67,42 @@ def down(wait: float) -> None:
         sys.exit(1)
 
 
-def _wait_for_runs(seconds: float) -> list[dict[str, Any]]:
+def _wait_for_runs(seconds: float) -> list[RunInfo]:
     """Wait until no run is active, or the time is up; return the unfinished ones."""
-    from dida.wire.runs import ListRuns
-
     give_up = monotonic() + seconds
     with system(None, deadline=max(QUERY_TIMEOUT, min(seconds, 30.0))) as client:
         if seconds and _is_busy(client):
             warn(f"waiting up to {seconds:g} s for runs to finish")
             while monotonic() < give_up and _is_busy(client):
                 sleep(0.2)
-        runs: list[dict[str, Any]] = []
-        cursor: str | None = ""
-        while cursor is not None and len(runs) < MAX_COUNTED:
-            page = client.runs(ListRuns(state="going on", from_=cursor))
-            runs += page["runs"]
-            cursor = page.get("next")
-        return runs
+        return list(islice(_unfinished(client), MAX_COUNTED))
+
+
+def _unfinished(client: Client, phase: Phase | None = None) -> Iterator[RunInfo]:
+    cursor: str | None = ""
+    while cursor is not None:
+        page = client.runs(state="running", phase=phase, start=cursor)
+        yield from page.runs
+        cursor = page.next
 
 
 def _is_busy(client: Client) -> bool:
     """Return False if all unfinished runs wait for a time, a signal, a retry or a paused queue."""
-    from dida.wire.runs import ListRuns
-
     for _ in range(3):  # between two steps, a flow looks idle for a moment
-        runs = client.runs(ListRuns(state="going on", limit=200)).runs
+        runs = client.runs(state="running", limit=200).runs
         if not runs:
             break
-        runs += client.runs(ListRuns(phase="running", limit=200)).runs
         if any(not run.queue for run in runs):
             return True
         if any(queue.running or (queue.oldest_wait and not queue.paused) for queue in client.queues()):
+            return True
+        if any(not run.queue for run in _unfinished(client, "running")):
             return True
         sleep(0.1)
     return False
 
 
-def _report(runs: list[dict[str, Any]], memory_only: bool | None) -> None:
+def _report(runs: list[RunInfo], memory_only: bool | None) -> None:
     from dida.console.tables import counted
 
     if not runs:
@@ -109,7 +111,7 @@ def _report(runs: list[dict[str, Any]], memory_only: bool | None) -> None:
     count = "at least " * (len(runs) >= MAX_COUNTED) + counted(len(runs), "run")
     click.echo(f"interrupting {count}{fate} (--wait SECONDS lets runs finish):")
     for run in runs[::-1][:MAX_LISTED]:
-        click.echo(f"  {run['run']}  {' '.join(run['operators'])}")
+        say(f"  {run['run']}  {' '.join(run['operators'])}")
     if len(runs) > MAX_LISTED:
         click.echo(f"  and {len(runs) - MAX_LISTED} more")
 

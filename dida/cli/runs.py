@@ -313,7 +313,7 @@ def selection(app: str | None, since: str | None, state: str | None, **filters: 
     from dida.wire.settings import build, parse_duration
 
     begun = None if since is None else max(0.0, time_of_day() - parse_duration(since, "--since"))
-    return build(ListRuns, application=app, since=begun, state="going on" if state == "running" else state, **filters)
+    return build(ListRuns, application=app, since=begun, state=state, **filters)
 
 
 @click.command()
@@ -430,7 +430,9 @@ def signal(run: str, name: str, value: str, key: str | None, url: str | None, fo
 
     VALUE is JSON or text, `-` for standard input, or `@FILE`.
     """
+    from dida.console.tables import printable
+
     with system(url) as d:
         run = _whole(d, run)
         d.find(run).signal(name, argument_text(value), key=key)
-    emit(form, {"run": run, "signal": name}, lambda page: [f"sent {name} to run {run}"], [run])
+    emit(form, {"run": run, "signal": name}, lambda page: [f"sent {printable(name)} to run {run}"], [run])

@@ -15,7 +15,7 @@ from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.driver import Awaited
 from dida.client.outcomes import Outcome, Started
-from dida.client.streams import Map, Watch
+from dida.client.streams import DEFAULT_CONCURRENCY, Map, Watch, map_concurrency
 from dida.errors import DidaError
 from dida.functions.state import AsyncState
 from dida.functions.storage import AsyncListableStorage
@@ -158,16 +158,19 @@ class Client(BaseClient, Awaited):
         self,
         inputs: Iterable[object],
         operators: Sequence[Operator],
-        at_once: int = 50,
+        at_once: int = DEFAULT_CONCURRENCY,
         application: str = "",
         deadline: float | None = None,
+        *,
+        concurrency: int | None = None,
     ) -> AsyncIterator[Outcome]:
-        """Start a run for each input, `at_once` at a time, and yield the outcomes in the order of the inputs.
+        """Start a run for each input, `concurrency` (or `at_once`) at a time, and yield the outcomes in order.
 
         An input that is not a `str` becomes JSON. A failed run's outcome has a `reason`. `application` labels the
         runs, so that `runs` can filter by it.
         """
         waiting: deque[Any] = deque()
+        at_once = map_concurrency(concurrency, at_once)
         runs = Map(self._talk, operators, application, deadline)
         try:
             for run in runs.submit(inputs, self._drive, at_once, waiting):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypedDict, Unpa
 from dida.client.conversation import DURABLE_OPTIONS, LOOK, Call, Conversation
 from dida.client.deployments import CodeDeployment
 from dida.client.driver import driven
+from dida.client.filters import RunFilters, filtered
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
@@ -198,9 +199,18 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         return other
 
     @driven
-    def runs(self, request: ListRuns | None = None) -> Call[RunPage]:
-        """Return a page of runs, newest first: `runs`, and `next` if there are more. `request` selects some."""
-        return self._talk.runs(request or ListRuns())
+    def runs(self, request: ListRuns | None = None, **filters: Unpack[RunFilters]) -> Call[RunPage]:
+        """Return a page of runs, newest first: `runs`, and `next` if there are more. Keywords override `request`.
+
+        - `state`: "running" (not ended), "done" or "failed".
+        - `phase`, `queue`, `operator`: as the options of `dida runs`.
+        - `app` or `application`: the name of an application or schedule.
+        - `since`: a maximum age, such as "10m" or a timedelta; or a Unix time.
+        - `record`: the key of a record that the run has changed.
+        - `limit`: the size of the page, 1,000 by default.
+        - `start`: the `next` of the previous page.
+        """
+        return self._talk.runs(filtered(self._talk, request, filters))
 
     @driven
     def status(self) -> Call[list[NodeInfo]]:

@@ -101,6 +101,8 @@ LOOK = 30.0
 """The longest wait for the end of a run in one request, in seconds."""
 STANDBY_LOOK = 3.0
 """The same where there may be a standby, so that a silent leader is noticed soon."""
+MAX_WARNINGS = 1000
+"""The most warnings that a client remembers having logged."""
 DURABLE_OPTIONS = ("durable", "queue", "queue_key", "priority", "delay")
 
 
@@ -484,9 +486,20 @@ class Conversation:
         return not reply.words
 
     def runs(self, request: ListRuns) -> Call[RunPage]:
-        """Return a page of runs, newest first: `runs`, and `next` if there are more."""
-        reply = yield from self.ask_leader(request)
-        return RunPage(reply.object, runs=[RunInfo(run) for run in reply.object.get("runs", ())])
+        """Return a page of runs, newest first: `runs`, and `next` if there are more. Only the last page is short.
+
+        A scheduler looks at a bounded number of runs for one reply, so a page may take several.
+        """
+        runs: dict[str, RunInfo] = {}
+        part = request
+        while True:
+            found = (yield from self.ask_leader(part)).object
+            if "age" in found.get("ignored", ()):
+                raise BadRequest("the scheduler is too old to filter by age: upgrade it, or give since as a Unix time")
+            runs |= {run["run"]: RunInfo(run) for run in found.get("runs", ())}
+            if "next" not in found or len(runs) >= request.limit:
+                return RunPage(found, runs=list(runs.values()))
+            part = replace(request, from_=found["next"], limit=request.limit - len(runs))
 
     def with_key(self, key: str) -> Call[Started]:
         """Return the run that has an idempotency key. Raises no-such-run."""
@@ -547,8 +560,8 @@ class Conversation:
                     reply = yield Ask(leader, request, request.deadline + GRACE, token)
                 if self.nodes.schedulers[:1] != [leader]:
                     self.nodes.schedulers = list(dict.fromkeys([leader, *self.nodes.schedulers]))
-                if "warning" in reply.object:
-                    self._warn_once(reply.object["warning"])
+                for warning in reply.object.get("warning", "").splitlines():
+                    self._warn_once(warning)
                 return expect_ok(reply)
             if self._now() >= ends:
                 raise problem
@@ -559,6 +572,8 @@ class Conversation:
         if text not in self._warned:
             import logging  # slow to import
 
+            if len(self._warned) >= MAX_WARNINGS:
+                self._warned.clear()
             self._warned.add(text)
             logging.getLogger("dida").warning("dida: warning: %s", escape_controls(text))
 
@@ -589,12 +604,15 @@ class Conversation:
         if self.nodes.replicas.unknown:
             yield from self.find()
         yield from self._find_shards()
-        request = ListRecords(limit, start, prefix, after=self.seen.after)
-        pages = []
-        for group in self.nodes.replicas.apart():
-            operation = ListOperation(group, self.seen, self._now() + self.deadline, request)
-            pages.append((yield from self._carry_out(operation)))
-        return joined(pages, limit)
+        page = Page({}, start)
+        while not page.records and page.next is not None:  # a node's page may hold nothing but deleted records
+            request = ListRecords(limit, page.next, prefix, after=self.seen.after)
+            pages = []
+            for group in self.nodes.replicas.apart():
+                operation = ListOperation(group, self.seen, self._now() + self.deadline, request)
+                pages.append((yield from self._carry_out(operation)))
+            page = joined(pages, limit)
+        return page
 
     def _find_shards(self) -> Call[None]:
         """Ask a storage node how the keys are sharded, which `system` does not say."""

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 from attrs import frozen
 from twisted.internet.defer import Deferred, succeed
 
 from dida.addresses import Address
 from dida.client.conversation import Ask, Call, Conversation
+from dida.client.filters import RunFilters, filtered
 from dida.client.sessions import RequestIds
 from dida.client.system_client import Connections
 from dida.errors import TimedOut, Unavailable
@@ -154,9 +155,9 @@ class SchedulerClient:
         """Cancel a run; return False if it had already ended."""
         return await self._driver.result(self._talk.cancel(run))
 
-    async def runs(self, request: ListRuns | None = None) -> list[dict[str, Any]]:
-        """Return the runs that the scheduler knows, newest first; `request` selects some of them."""
-        return list((await self._driver.result(self._talk.runs(request or ListRuns()))).runs)
+    async def runs(self, request: ListRuns | None = None, **filters: Unpack[RunFilters]) -> list[dict[str, Any]]:
+        """Return the runs that the scheduler knows, newest first. The filters are those of `dida.Client.runs`."""
+        return list((await self._driver.result(self._talk.runs(filtered(self._talk, request, filters)))).runs)
 
     # --- the connection -------------------------------------------------------------------------
 

@@ -130,8 +130,12 @@ class StorageClient(AsyncListableStorage):
 
     async def _records(self, start: str, limit: int, at: StorageAddress | None, prefix: str) -> Page:
         groups = [ReplicaDirectory([at])] if at is not None else self.replicas.apart()
-        ends, request = self._ends(self.deadline), ListRecords(limit, start, prefix)
-        return joined([await self._carry_out(ListOperation(each, self.seen, ends, request)) for each in groups], limit)
+        page = Page({}, start)
+        while not page.records and page.next is not None:  # a node's page may hold nothing but deleted records
+            ends, request = self._ends(self.deadline), ListRecords(limit, page.next, prefix)
+            pages = [await self._carry_out(ListOperation(each, self.seen, ends, request)) for each in groups]
+            page = joined(pages, limit)
+        return page
 
     def ask_ledger(self, request: Request) -> Deferred[Ok | No]:
         """Return the reply of the ledger's group to a request that may be repeated. Raises DidaError."""

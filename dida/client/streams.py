@@ -16,6 +16,16 @@ from dida.timestamps import Timestamp
 T = TypeVar("T")
 Mapped = Outcome | DidaError | None
 """What became of one input; None if it was not submitted."""
+DEFAULT_CONCURRENCY = 50
+
+
+def map_concurrency(concurrency: int | None, at_once: int) -> int:
+    """Return the number of concurrent runs of a `map`, given its two names for that argument."""
+    if concurrency is not None and at_once not in (DEFAULT_CONCURRENCY, concurrency):
+        raise TypeError("concurrency and at_once are the same argument: give only one")
+    if concurrency is not None and (not isinstance(concurrency, int) or concurrency < 1):
+        raise BadRequest(f"invalid concurrency {concurrency!r}: give a whole number of 1 or more")
+    return at_once if concurrency is None else concurrency
 
 
 class Map:

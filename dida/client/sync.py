@@ -27,7 +27,7 @@ from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
 from dida.client.outcomes import Outcome, Started
 from dida.client.sockets import Connection, Connections
-from dida.client.streams import Map, Mapped, Watch
+from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
 from dida.errors import DidaError
 from dida.functions.state import AsyncState, State, awaitable, finish
 from dida.functions.storage import ListableStorage
@@ -175,11 +175,13 @@ class Client(BaseClient, driver.Blocking):
         self,
         inputs: Iterable[object],
         operators: Sequence[Operator],
-        at_once: int = 50,
+        at_once: int = DEFAULT_CONCURRENCY,
         application: str = "",
         deadline: float | None = None,
+        *,
+        concurrency: int | None = None,
     ) -> Iterator[Outcome]:
-        """Run a chain on each input, at most `at_once` concurrently, and yield the outcomes in input order.
+        """Run a chain on each input, `concurrency` (or `at_once`) at a time, and yield the outcomes in input order.
 
         An input that is not a `str` becomes JSON. A failed run yields an outcome with a `reason`. `application`
         labels the runs in listings.
@@ -187,6 +189,7 @@ class Client(BaseClient, driver.Blocking):
         from concurrent.futures import Future  # a tenth of the time that a short command takes
         from queue import Empty, SimpleQueue
 
+        at_once = map_concurrency(concurrency, at_once)
         runs = Map(self._talk, operators, application, deadline)
         todo: SimpleQueue[tuple[Future[Mapped], Call[Mapped]] | None] = SimpleQueue()
 

@@ -43,6 +43,8 @@ NO_VERSION = Version(MAX_NUMBER, 0)
 """A version that no record has."""
 MAX_ATTEMPTS = 100
 """How often a conditional update is tried while its record keeps changing."""
+_LIST_ELEMENT = re.compile(r'(?:[^,"]|"(?:[^"\\]|\\.)*+"?)++')
+"""One element of a header's comma-separated list; commas within quotes belong to it."""
 
 Text = Annotated[str, Meta(max_length=2**20)]
 
@@ -81,7 +83,7 @@ class WaitQuery(Query):
 
 
 class RunsQuery(Query):
-    state: Literal["going on", "done", "failed"] | None = None
+    state: Literal["running", "going on", "done", "failed"] | None = None
     phase: Phase | None = None
     queue: Name | None = None
     operator: Name | None = None
@@ -110,12 +112,12 @@ class RecordsQuery(Query):
 
 
 def _wait_of(headers: Mapping[str, str]) -> float:
-    """Return the seconds in `Prefer: wait=S`."""
-    for part in headers.get("prefer", "").split(","):
-        name, _, value = part.strip().partition("=")
-        if name.lower() == "wait":
+    """Return the seconds in `Prefer: wait=S` (RFC 7240). S may be quoted, and parameters may follow it."""
+    for part in _LIST_ELEMENT.findall(headers.get("prefer", "")):
+        name, _, value = part.partition(";")[0].partition("=")
+        if name.strip().lower() == "wait":
             try:
-                return min(MAX_WAIT, max(0.0, float(value)))
+                return min(MAX_WAIT, max(0.0, float(re.sub(r'^"(.*)"$', r"\1", value.strip()))))
             except ValueError:
                 raise BadRequest(f"invalid Prefer header: {part.strip()!r}: write wait=SECONDS") from None
     return 0.0
@@ -337,7 +339,7 @@ ROUTES = (
             202: "the run is still in progress",
             422: "the idempotency key belongs to another run",
         },
-        headers={"Prefer": r"^wait=[0-9]{1,2}$", **KEY_HEADER},
+        headers={"Prefer": r'^wait=([0-9]{1,2}|"[0-9]{1,2}")$', **KEY_HEADER},
     ),
     Route(
         "GET",

@@ -156,7 +156,7 @@ class ClientVerbs(NodeCommands, ABC):
     def cmd_queue(self, request: Request) -> Answer:
         return self._router.route(request, self.durable.answer)
 
-    cmd_schedule = cmd_queue
+    cmd_schedule = cmd_queue_if = cmd_schedule_if = cmd_queue
 
     def cmd_queues(self, request: Request) -> Answer:
         return self._router.route(request, lambda request: Deferred.fromCoroutine(self.durable.read(request)))
@@ -197,13 +197,15 @@ class ClientVerbs(NodeCommands, ABC):
             self.election.ledger()
         if not request.from_:
             return self._listed(request, None)
+        if first := self.runs.cursor(request.from_):
+            return self._listed(request, first)
         run = self._admission.find(request.from_, request.deadline)
         if isinstance(run, RunRecord):
             return self._listed(request, run)
         return run.addCallback(lambda run: self._listed(request, run))
 
     def _listed(self, request: ListRuns, first: RunRecord | None) -> Reply:
-        return Ok((), self.runs.listing(request, first))
+        return Ok((), self.runs.listing(request.at(self.election.around.wall()), first))
 
     def cmd_changes(self, request: Changes) -> Answer:
         return self._router.route(request, self._watching.watch)

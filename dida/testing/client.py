@@ -141,6 +141,7 @@ class LocalSystem(Driver):
             case _ if isinstance(request, DURABLE):
                 return self._settled(ledger.answer(request))
             case ListRuns():
+                request = request.at(START + self.durable.now())
                 return Ok((), runs.listing(request, self._find(request.from_) if request.from_ else None))
             case ListOperators():
                 folder = OperatorFolder(self._folder)

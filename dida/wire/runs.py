@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Annotated, ClassVar, Literal, get_args
 
 import msgspec
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from dida.permissions import Permission
 from dida.records import MAX_OPERATORS, is_class_name
@@ -107,7 +107,7 @@ class Result(Request, frozen=True):
 class ListRuns(Request, frozen=True):
     usage: ClassVar[str] = "runs"
     about: ClassVar[str] = (
-        "the runs, newest first; {limit, state, phase, queue, operator, application, since, key, record, from: RUN}"
+        "the runs, newest first; {limit, state, phase, queue, operator, application, since, age, key, record, from}"
     )
     limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
     state: str | None = None
@@ -125,8 +125,16 @@ class ListRuns(Request, frozen=True):
     queue: Name | None = None
     key: Name | None = None
     """The run that has this idempotency key."""
+    age: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    """Runs that began at most this many seconds ago."""
+
+    def at(self, now: float) -> ListRuns:
+        """Return the same request with its `age` as `since`, given the scheduler's time."""
+        return self if self.age is None else replace(self, age=None, since=max(self.since or 0.0, now - self.age))
 
     def __post_init__(self) -> None:
+        if self.state == "running":
+            force_setattr(self, "state", GOING_ON)
         if self.state not in (None, *STATES):
             raise ValueError(f"unknown state {self.state!r}: expected {', '.join(STATES)}")
         if self.operator is not None and not is_class_name(self.operator):

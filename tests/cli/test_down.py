@@ -1,0 +1,17 @@
+"""What `dida down --wait` waits for."""
+
+from dida.cli.down import _is_busy
+from dida.testing import local_client
+
+
+def test_a_running_run_is_seen_behind_any_number_of_newer_ones():
+    with local_client() as d:
+        runs = d.system._runs
+        runs.max_looked = 2
+        running = runs.on_run("", ["Slow"], {}, {"w1": ("h", 1)}, 0.0)
+        for _ in range(5):
+            run = runs.on_run("", ["Fast"], {}, {"w1": ("h", 1)}, 0.0)
+            runs.on_ended(run.id, run.chain, {}, 0.0)
+        assert _is_busy(d)
+        runs.on_ended(running.id, running.chain, {}, 0.0)
+        assert not _is_busy(d)
