@@ -96,6 +96,11 @@ def test_the_interfaces_are_those_of_the_code() -> None:
     assert {match[3] for match in _TABLE.finditer(text)} == {"IOperator", "IStorage"}
 
 
+def test_every_public_name_is_in_the_reference():
+    """The page calls everything internal that it does not name."""
+    assert set(dida.__all__) - set(re.findall(r"\bdida\.(\w+)", PYTHON.read_text())) == set()
+
+
 def test_every_command_of_the_console_is_explained() -> None:
     """The table of commands has each command in the form that its help shows, and no other."""
     text = CONSOLE.read_text().partition("## Commands")[2].partition("\n## ")[0]
@@ -427,7 +432,14 @@ def test_the_baseline(place: Place) -> None:
 @pytest.mark.system
 @pytest.mark.parametrize(
     "pages",
-    [[(README, "## Use it")], [(FIRST_RUN, "# The first run"), (FIRST_OPERATOR, "# The first operator")]],
+    [
+        [(README, "## Use it")],
+        [
+            (FIRST_RUN, "# The first run"),
+            (FROM_PYTHON, "## Call your functions"),
+            (FIRST_OPERATOR, "# The first operator"),
+        ],
+    ],
     ids=["readme", "tutorials"],
 )
 def test_getting_started(place, pages):
