@@ -43,6 +43,20 @@ groups:
         for: 5m
         annotations:
           summary: "{{ $value | humanizePercentage }} of the runs fail: dida runs --state failed"
+      # Only the leader reports these two. While there is none, the last value stands, so that the alert stays active.
+      - alert: ScheduleFailing
+        expr: |
+          (
+            max by (schedule) (dida_schedule_failing)
+            or (max by (schedule) (last_over_time(dida_schedule_failing[15m])) unless on () dida_flows_parked)
+          ) == 1
+        annotations:
+          summary: "the last run of schedule {{ $labels.schedule }} failed: dida runs --app {{ $labels.schedule }}"
+      - alert: FlowsParked
+        expr: (max(dida_flows_parked) or max(last_over_time(dida_flows_parked[15m]))) > 0
+        for: 1m
+        annotations:
+          summary: "parked flows ({{ $value }}) wait for a retry or a cancellation: dida runs --phase parked"
       - alert: ReplicationLags
         expr: dida_replication_lag_records > 1000
         for: 5m

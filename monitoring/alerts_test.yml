@@ -130,3 +130,32 @@ tests:
           - exp_labels: {role: http}
             exp_annotations:
               summary: "the certificate of the gateway or its CA expires within 14 days: dida ca show, dida ca renew"
+  - name: a failed schedule and a parked flow stay alerted across a failover, until they are repaired
+    interval: 1m
+    input_series:
+      - {series: 'dida_schedule_failing{node="sc1", schedule="nightly"}', values: "0x4 1x5 stale"}
+      - {series: 'dida_schedule_failing{node="sc1", schedule="deleted"}', values: "1x10 stale"}
+      - {series: 'dida_schedule_failing{node="sc1", schedule="fine"}', values: "0x10 stale"}
+      - {series: 'dida_flows_parked{node="sc1"}', values: "0x4 2x5 stale"}
+      - {series: 'dida_schedule_failing{node="sc2", schedule="nightly"}', values: "_x14 1x2 0x5"}
+      - {series: 'dida_flows_parked{node="sc2"}', values: "_x14 2x2 0x5"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FlowsParked}
+      - eval_time: 7m
+        alertname: FlowsParked
+        exp_alerts: &parked
+          - exp_annotations: {summary: "parked flows (2) wait for a retry or a cancellation: dida runs --phase parked"}
+      - {eval_time: 12m, alertname: FlowsParked, exp_alerts: *parked}
+      - {eval_time: 14m, alertname: FlowsParked, exp_alerts: *parked}
+      - {eval_time: 18m, alertname: FlowsParked}
+      - eval_time: 5m
+        alertname: ScheduleFailing
+        exp_alerts: &both
+          - exp_labels: {schedule: deleted}
+            exp_annotations: {summary: "the last run of schedule deleted failed: dida runs --app deleted"}
+          - &nightly
+            exp_labels: {schedule: nightly}
+            exp_annotations: {summary: "the last run of schedule nightly failed: dida runs --app nightly"}
+      - {eval_time: 12m, alertname: ScheduleFailing, exp_alerts: *both}
+      - {eval_time: 15m, alertname: ScheduleFailing, exp_alerts: [*nightly]}
+      - {eval_time: 18m, alertname: ScheduleFailing}

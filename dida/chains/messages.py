@@ -364,6 +364,8 @@ class Permit(Request, frozen=True):
     usage: ClassVar[str] = "permit RUN"
     about: ClassVar[str] = "from a worker: ok SECONDS until the rate of the run's queue allows another attempt"
     run: Name
+    within: Seconds | None = None
+    """If the wait is longer than this, nothing is reserved and the reply has `again`: the rate may yet change."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

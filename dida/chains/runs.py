@@ -702,8 +702,8 @@ class Runs(RunIndex):
         """Forget an open run that another scheduler continues."""
         self.remove(self._end(run, FAILED, now, 0.0))
 
-    def tick(self, now: float) -> list[RunRecord]:
-        """Fail the runs that are past their deadline."""
+    def tick(self, now: float, final: bool = True) -> list[RunRecord]:
+        """Fail the runs that are past their deadline. `final`: as for `on_failed`."""
         late = []
         for run in list(self._going_on.values()):
             if run.parent and run.unsent:  # a durable run waits for workers
@@ -719,7 +719,7 @@ class Runs(RunIndex):
                 why = f"no worker that has all its operators came within {limit:g} s after the scheduler started again"
             if run.waits and run.parent:
                 why = f"no worker that has {step.operator} came within the run's {limit:g} s"
-            ended = self.on_failed(run.id, why, run.ends, step.position, final=bool(run.parent))
+            ended = self.on_failed(run.id, why, run.ends, step.position, final=final or bool(run.parent))
             late += [ended] if ended else []
         return late
 

@@ -12,7 +12,7 @@ import click
 from dida.cli.connection import asks, system
 from dida.cli.output import as_table, emit, warn
 from dida.cli.queues import warn_of_missing
-from dida.client.project import CONFIG, project_around
+from dida.client.project import CONFIG, config_around, project_around
 from dida.errors import UserError
 
 if TYPE_CHECKING:
@@ -48,10 +48,12 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
         emit(
             form, now, lambda page: [text if now.version else "the workers use their own folders"], [now.version or ""]
         )
-        if declared:
+        if folder and declared:
             for line in declared.apply(d):
                 click.echo(line, err=form != "table")
             warn_of_missing(d, declared.operators)
+            for name in declared.left_behind(d) if config_around(folder) else ():
+                warn(f"warning: schedule {name} is not in {CONFIG}, but still exists: dida schedule delete {name}")
 
 
 def _code_in(folder: Path) -> Path:

@@ -324,7 +324,8 @@ def check(file: Path) -> None:
     if file.suffix == ".toml":
         project = load(file, Project)
         node_options(project, str(file))
-        Declared(project)
+        for warning in Declared(project).warnings:
+            warn(f"warning: {file}: {warning}")
         if project.operators and not os.path.isdir(file.parent / os.path.expanduser(project.operators)):
             raise UserError(f"{file}: invalid operators: {project.operators} is not a directory")
         click.echo(f"{file}: ok")

@@ -41,13 +41,22 @@ def _queue_rows(queues: Sequence[QueueInfo]) -> list[list[str]]:
     return rows
 
 
+def _last_outcome(schedule: ScheduleInfo) -> str:
+    from dida.ledger import calendar
+
+    if schedule.last_outcome is None or schedule.last_end is None:
+        return schedule.last_phase or "-"  # its first run, or an older scheduler
+    minute = calendar.shown(schedule.last_end, schedule.timezone)[:16]
+    return f"{schedule.last_outcome} {minute}"
+
+
 def _schedule_rows(schedules: Sequence[ScheduleInfo]) -> list[list[str]]:
-    rows = [["schedule", "when", "next", "skipped", "operators"]]
+    rows = [["schedule", "when", "next", "last outcome", "skipped", "operators"]]
     for each in schedules:
         when = f"every {_duration(each.every)}" if each.every else f"{each.cron} {each.timezone}"
         first, *later = each.next or ["paused" if each.paused else "blocked"]
-        rows.append([each.name, when, first, str(each.skipped), " ".join(each.operators)])
-        rows += [["", "", time, "", ""] for time in later]
+        rows.append([each.name, when, first, _last_outcome(each), str(each.skipped), " ".join(each.operators)])
+        rows += [["", "", time, "", "", ""] for time in later]
     return rows
 
 
@@ -114,7 +123,7 @@ def schedule() -> None:
 @click.argument("input")
 @click.argument("operators", nargs=-1)
 @click.option("--app", help="application file with the operators")
-@click.option("--cron", metavar="EXPR", help="cron expression, such as '0 3 * * *'")
+@click.option("--cron", metavar="EXPR", help="cron expression, such as '0 3 * * *' or @daily")
 @click.option("--timezone", metavar="ZONE", help="time zone of --cron, such as Europe/Lisbon (default UTC)")
 @click.option("--every", metavar="DURATION", help="interval: 30s, 10m, 1h")
 @click.option(
@@ -157,7 +166,7 @@ def warn_of_missing(d: Client, operators: set[str]) -> None:
 @schedule.command("list")
 @asks
 def list_schedules(url: str | None, form: str) -> None:
-    """List the schedules and their next times."""
+    """List the schedules, their next times and last outcomes."""
     with system(url) as d:
         found = d.schedules()
     _emit(form, {"schedules": found}, _schedule_rows(found), "schedules")

@@ -26,6 +26,8 @@ class Declared:
     def __init__(self, project: Project) -> None:
         self.queues = _tables("queues", project.queues, QUEUE, concurrency=0, rate=0, per_key=0)
         self.schedules = _tables("schedules", project.schedules, SCHEDULE, input="")
+        self.warnings: list[str] = []
+        """About settings that are valid but probably mistaken. The scheduler repeats them when they are applied."""
         for name, settings in self.queues.items():
             with _located("queues", name):
                 build(ChangeQueue, action="set", name=name, **settings)
@@ -33,7 +35,8 @@ class Declared:
             if isinstance(settings.get("operators"), str):
                 settings["operators"] = settings["operators"].replace(",", " ").split()
             with _located("schedules", name):
-                _check_schedule(name, **settings)
+                if warning := calendar.warning(_checked_schedule(name, **settings)):
+                    self.warnings.append(warning)
 
     def check(self, client: Client) -> None:
         """Raise UserError if a schedule names a queue that is neither declared nor in the system."""
@@ -47,6 +50,10 @@ class Declared:
         """The operators that the schedules run."""
         return {name for settings in self.schedules.values() for name in settings["operators"]}
 
+    def left_behind(self, client: Client) -> list[str]:
+        """Return the system's schedules that are not declared, except those that are known to be made by hand."""
+        return [each.name for each in client.schedules() if not each.manual and each.name not in self.schedules]
+
     def apply(self, client: Client) -> list[str]:
         """Create or update them all, and return a line for each."""
         self.check(client)
@@ -55,11 +62,11 @@ class Declared:
                 client.set_queue(name, **settings)
         for name, settings in self.schedules.items():
             with _located("schedules", name):
-                client.set_schedule(name, **settings)
+                client.set_schedule(name, **settings, declared=True)
         return [f"queue    {name}" for name in self.queues] + [f"schedule {name}" for name in self.schedules]
 
 
-def _check_schedule(name: str, input: Any, deadline: Any = None, **settings: Any) -> None:
+def _checked_schedule(name: str, input: Any, deadline: Any = None, **settings: Any) -> ChangeSchedule:
     spec = build(
         ChangeSchedule, action="set", name=name, input=encode(input, "input"), run_deadline=deadline, **settings
     )
@@ -67,6 +74,7 @@ def _check_schedule(name: str, input: Any, deadline: Any = None, **settings: Any
         raise BadRequest("set operators, and either cron or every")
     calendar.zone(spec.timezone)
     calendar.following(spec, 0.0)
+    return spec
 
 
 def _tables(kind: str, tables: dict[str, Any], names: tuple[str, ...], **defaults: Any) -> dict[str, dict[str, Any]]:

@@ -81,8 +81,12 @@ class QueuesAndSchedules:
         queue: str | None = None,
         priority: int | None = None,
         deadline: Duration | None = None,
+        declared: bool = False,
     ) -> Call[None]:
-        """Create or replace a schedule, with either `cron` or `every`. An `input` that is not a `str` becomes JSON."""
+        """Create or replace a schedule, with either `cron` or `every`. An `input` that is not a `str` becomes JSON.
+
+        `declared` marks it as part of `dida.toml`, so that `dida deploy` names it if the file lacks it.
+        """
         yield from self._change(
             ChangeSchedule,
             "set",
@@ -97,6 +101,7 @@ class QueuesAndSchedules:
             queue=queue,
             priority=priority,
             run_deadline=deadline,
+            declared=declared,
         )
 
     @driven

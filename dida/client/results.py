@@ -94,6 +94,8 @@ class QueueInfo(_Members):
     queued: int
     running: int
     oldest_wait: float
+    etag: str | None
+    """For `If-Match` over HTTP."""
 
 
 class ScheduleInfo(_Members):
@@ -113,6 +115,18 @@ class ScheduleInfo(_Members):
     last_run: str | None
     last_phase: Phase | None
     last_start: float | None
+    last_kept: bool | None
+    """False once `last_run` is no longer kept."""
+    last_outcome: Phase | None
+    """How the latest finished run, `last_outcome_run`, ended at the Unix time `last_end`."""
+    last_outcome_run: str | None
+    last_end: float | None
+    priority: int | None
+    run_deadline: float | None
+    manual: bool | None
+    """True if it was created by hand, and no `dida.toml` has declared it since."""
+    etag: str | None
+    """For `If-Match` over HTTP."""
     skipped: int
     problem: str | None
 

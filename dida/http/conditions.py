@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 
 from dida.errors import BadRequest
-from dida.http.exchange import Response, problem_response
+from dida.http.exchange import Response, Route, problem_response
 
 IF_MATCH, IF_NONE_MATCH = "If-Match", "If-None-Match"
 _TAG = r'(?:W/)?"[^\x00-\x20"\x7f]*"'
@@ -44,3 +44,10 @@ def conditional(headers: Mapping[str, str], response: Response) -> Response:
     if header == IF_NONE_MATCH:
         return Response(304, None, kept)
     return problem_response(412, "no", "If-Match does not name the current version", kept)
+
+
+def unsupported(route: Route, headers: Mapping[str, str]) -> Response | None:
+    """Return the refusal of a change whose `If-Match` names ETags, if its resource has none."""
+    if route.method == "GET" or IF_MATCH in route.headers or tags(headers, IF_MATCH) in (None, ["*"]):
+        return None
+    return problem_response(412, "no", f"{route.template} has no ETag: leave out If-Match")

@@ -2,23 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Annotated, Any, Literal
 
+from attrs import evolve
 from msgspec import Meta, Struct, field, to_builtins
 from msgspec.structs import asdict
 
 from dida.client import calls
 from dida.client.conversation import Call
-from dida.errors import FORBIDDEN, Forbidden
+from dida.errors import BAD_REQUEST, FORBIDDEN, UNKNOWN_VERB, Forbidden, UnknownVerb
 from dida.functions.encoding import encode
+from dida.http import conditions
 from dida.http.exchange import Exchange, Response, Route, problem_response
 from dida.http.idempotency import KEY_HEADER, key_of
 from dida.http.relay import NEEDS_TOKEN
-from dida.wire.durable import ChangeQueue, ChangeSchedule, Limit, ListQueues, ListSchedules, Retry
-from dida.wire.messages import Ok, Request
+from dida.wire.durable import (
+    UNMET,
+    ChangeQueue,
+    ChangeQueueIf,
+    ChangeSchedule,
+    ChangeScheduleIf,
+    Limit,
+    ListQueues,
+    ListSchedules,
+    Retry,
+)
+from dida.wire.messages import Ok, Request, verb_of
 from dida.wire.runs import ClientId, Deadline, Delay, Operators, Phase, Priority
 from dida.wire.settings import build
+
+CONDITIONAL: dict[type[Request], type[Request]] = {ChangeQueue: ChangeQueueIf, ChangeSchedule: ChangeScheduleIf}
+TOO_OLD = "the scheduler is too old for ETags of queues and schedules: upgrade it"
 
 
 class QueueSettings(Struct, forbid_unknown_fields=True):
@@ -74,13 +90,43 @@ def _list(verb: Request, request: Exchange) -> Call[Response]:
     return _response((yield from request.talk.ask_leader(verb)))
 
 
+def _etag(members: Mapping[str, Any]) -> dict[str, str]:
+    return {"ETag": members["etag"]} if "etag" in members else {}
+
+
+def _read(kind: type[Request], request: Exchange) -> Call[Response]:
+    """Answer with the settings that PUT takes. Counters are left out, because the ETag does not cover them."""
+    (name,) = request.words
+    verb = ListQueues() if kind is ChangeQueue else build(ListSchedules, name=name)
+    listing = (yield from request.talk.ask_leader(verb)).object[verb.usage]
+    if (found := next((each for each in listing if each["name"] == name), None)) is None:
+        return problem_response(404, BAD_REQUEST, f"there is no {verb_of(kind)} {name}")
+    if "etag" not in found:
+        return problem_response(501, UNKNOWN_VERB, TOO_OLD)
+    if kind is ChangeQueue:
+        return Response(200, {limit: found[limit] or 0 for limit in QueueSettings.__struct_fields__}, _etag(found))
+    settings = {setting: found[setting] for setting in ScheduleSettings.__struct_fields__}
+    return Response(200, settings | {"cron": found["cron"] or None}, _etag(found))
+
+
 def _change(kind: type[Request], action: str, request: Exchange) -> Call[Response]:
     (name,) = request.words
-    verb = build(kind, action=action, name=name, **asdict(request.body) if request.body else {})
+    members = asdict(request.body) if request.body else {}
+    wanted, unwanted = (conditions.tags(request.headers, header) for header in conditions.HEADERS)
+    if wanted or unwanted:
+        kind, strong = CONDITIONAL[kind], [tag.removeprefix("W/") for tag in unwanted or ()]
+        members |= {"if_match": wanted, "if_none_match": strong, "id": key_of(request)}
     try:
-        return _response((yield from request.talk.ask_leader(verb)), name=name)
+        reply = yield from request.talk.ask_leader(build(kind, action=action, name=name, **members))
     except Forbidden:
         return problem_response(403, FORBIDDEN, NEEDS_TOKEN)
+    except UnknownVerb:
+        return problem_response(501, UNKNOWN_VERB, f"{TOO_OLD}; nothing was changed")
+    if reply.words == (UNMET,):
+        header = conditions.failed(request.headers, reply.object.get("etag"))
+        state = f"has the ETag {reply.object['etag']}" if "etag" in reply.object else "does not exist"
+        return problem_response(412, "no", f"{header} is not met: {name} {state}", _etag(reply.object))
+    return evolve(_response(reply, name=name), headers=_etag(reply.object))
 
 
 def _retry(request: Exchange) -> Call[Response]:
@@ -105,7 +151,14 @@ def _children(request: Exchange) -> Call[Response]:
 
 def _admin(line: str, kind: type[Request], action: str, about: str, body: type[Struct] | None = None) -> Route:
     method, path = line.split()
-    return Route(method, path, about, partial(_change, kind, action), body=body, statuses={200: "done"}, admin=True)
+    statuses = {200: "done", 412: "a condition is not met", 501: "the scheduler is too old for conditions"}
+    answer, headers = partial(_change, kind, action), conditions.HEADERS | KEY_HEADER
+    return Route(method, path, about, answer, body=body, statuses=statuses, headers=headers, admin=True)
+
+
+def _settings(path: str, kind: type[Request], about: str) -> Route:
+    statuses = {200: "its settings", 304: "not modified", 501: "the scheduler is too old for ETags"}
+    return Route("GET", path, about, partial(_read, kind), statuses=statuses, headers=conditions.HEADERS)
 
 
 ROUTES = (
@@ -139,12 +192,14 @@ ROUTES = (
         statuses={200: "a page of children"},
     ),
     Route("GET", "/v1/queues", "List queues.", partial(_list, ListQueues()), statuses={200: "the queues"}),
+    _settings("/v1/queues/*", ChangeQueue, "A queue's limits, and its `ETag`."),
     _admin("PUT /v1/queues/*", ChangeQueue, "set", "Create a queue, or change its limits.", QueueSettings),
     _admin("DELETE /v1/queues/*", ChangeQueue, "delete", "Delete an empty queue."),
     _admin("POST /v1/queues/*/pause", ChangeQueue, "pause", "Pause a queue."),
     _admin("POST /v1/queues/*/resume", ChangeQueue, "resume", "Resume a queue."),
     _admin("POST /v1/queues/*/purge", ChangeQueue, "purge", "Cancel the runs that have not started."),
     Route("GET", "/v1/schedules", "List schedules.", partial(_list, ListSchedules()), statuses={200: "the schedules"}),
+    _settings("/v1/schedules/*", ChangeSchedule, "A schedule's settings, and its `ETag`."),
     _admin("PUT /v1/schedules/*", ChangeSchedule, "set", "Create or replace a schedule.", ScheduleSettings),
     _admin("DELETE /v1/schedules/*", ChangeSchedule, "delete", "Delete a schedule."),
     _admin("POST /v1/schedules/*/pause", ChangeSchedule, "pause", "Pause a schedule."),

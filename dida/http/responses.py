@@ -19,6 +19,7 @@ from dida.client.results import (
     StepInfo,
     WorkerInfo,
 )
+from dida.http.durable import QueueSettings, ScheduleSettings
 from dida.records import Access
 
 
@@ -167,6 +168,7 @@ class QueueList:
 
 class Changed(_Warned):
     name: str
+    etag: str | None
 
 
 class Purged:
@@ -300,12 +302,14 @@ RESPONSES: dict[str, Any] = {
     "POST /v1/runs/*/signals/*": SentSignal,
     "GET /v1/runs/*/children": ChildList,
     "GET /v1/queues": QueueList,
+    "GET /v1/queues/*": QueueSettings,
     "PUT /v1/queues/*": QueueInfo,
     "DELETE /v1/queues/*": Changed,
     "POST /v1/queues/*/pause": QueueInfo,
     "POST /v1/queues/*/resume": QueueInfo,
     "POST /v1/queues/*/purge": Purged,
     "GET /v1/schedules": ScheduleList,
+    "GET /v1/schedules/*": ScheduleSettings,
     "PUT /v1/schedules/*": Changed,
     "DELETE /v1/schedules/*": Changed,
     "POST /v1/schedules/*/pause": Changed,

@@ -30,7 +30,7 @@ from dida.errors import BadRequest, DidaError
 from dida.functions.json_text import read_exactly
 from dida.http import exchange
 from dida.http.api import match
-from dida.http.conditions import conditional
+from dida.http.conditions import conditional, unsupported
 from dida.http.events import RunEvents
 from dida.http.exchange import JSON, Applications, Exchange, Response, problem_response
 from dida.http.guard import Guard, lacking
@@ -384,6 +384,8 @@ class _Api(Resource):
         route, words = found
         request.route = route.path
         if refusal := lacking(route.permission, caller.granted):
+            return refusal
+        if refusal := unsupported(route, headers):
             return refusal
         query = _query(request)
         talk.token = caller.token

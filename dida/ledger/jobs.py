@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from itertools import islice
 
 from sortedcontainers import SortedSet
@@ -12,7 +13,7 @@ from dida.errors import BadRequest, Unavailable
 from dida.ledger.effects import Changed, Interrupt, Launch, Release, Surroundings
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.retention import Retention
-from dida.ledger.rows import CANCELLED, DEFAULT_QUEUE, DONE, ENDED, FAILED, QUEUED, RUNNING, Failure, Job, Queue
+from dida.ledger.rows import CANCELLED, DEFAULT_QUEUE, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Failure, Job, Queue
 from dida.ledger.table import Table
 
 MAX_RUNNING = 5000
@@ -40,6 +41,9 @@ class Jobs:
         self.number = 0
         self.scheduled: Counter[str] = Counter()
         """The open runs of each schedule."""
+        self.on_scheduled_end: Callable[[Job], None] = lambda job: None
+        """Called with a schedule's run when it ends."""
+        self.parked: set[Job] = set()
         self.unsaved: Counter[Job] = Counter()
         """Jobs whose end is not committed yet."""
         self.retention = Retention(table, around.keep)
@@ -58,6 +62,8 @@ class Jobs:
                 self.retention.runs[job.client_id] = job.id
             if job.phase not in ENDED:
                 self._opened(job)
+            if job.phase == PARKED:
+                self.parked.add(job)
         for job in sorted((job for job in jobs if job.phase in ENDED), key=lambda job: job.ended):
             self._retain(job)
 
@@ -103,6 +109,7 @@ class Jobs:
 
     def _enter(self, job: Job, phase: str) -> None:
         job.phase = phase
+        (self.parked.add if phase == PARKED else self.parked.discard)(job)
         self.table.put(job)
         self.table.effects.append(Changed(job, phase))
 
@@ -197,6 +204,8 @@ class Jobs:
         self.backlogs[job.queue].remove(job)
         self._enter(job, phase)
         self._retain(job)
+        if job.schedule:
+            self.on_scheduled_end(job)
 
     def cancel(self, job: Job) -> bool:
         """Cancel a run; a running one ends when its step is fenced. Return False if it has ended."""

@@ -6,12 +6,16 @@ from collections.abc import Mapping
 from itertools import count
 from typing import Any
 
+from msgspec.structs import replace
+
 from dida import errors
 from dida.chains.messages import Permit
 from dida.chains.records import short_id
 from dida.chains.run_ids import LENGTH, computed
 from dida.chains.run_record import RunRecord
 from dida.errors import BadRequest, DidaError
+from dida.ledger import calendar
+from dida.ledger.conditions import etag, holds
 from dida.ledger.deployments import Deployments
 from dida.ledger.effects import Surroundings
 from dida.ledger.families import MAX_PURGED
@@ -23,7 +27,19 @@ from dida.ledger.table import Table
 from dida.ledger.tree import tree
 from dida.ledger.turns import Turns
 from dida.timestamps import Timestamp, merge_into
-from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Retry, Retryable, Signal, Tree
+from dida.wire.durable import (
+    UNMET,
+    ChangeQueue,
+    ChangeQueueIf,
+    ChangeSchedule,
+    ChangeScheduleIf,
+    ListQueues,
+    ListSchedules,
+    Retry,
+    Retryable,
+    Signal,
+    Tree,
+)
 from dida.wire.messages import Ok, Request
 from dida.wire.runs import FAILED, Cancel, Run
 
@@ -113,17 +129,48 @@ class Ledger:
             case Tree():
                 return Ok((), tree(self.jobs, self.job(request.run), request))
             case Permit():
-                return Ok((str(self.jobs.backlog(self.job(request.run).queue).reserve(self.around.now())),))
+                backlog, now = self.jobs.backlog(self.job(request.run).queue), self.around.now()
+                if request.within is not None and (seconds := backlog.until_start(now)) > request.within:
+                    return Ok((str(seconds),), {"again": True})
+                return Ok((str(backlog.reserve(now)),))
+            case ChangeQueueIf() | ChangeScheduleIf():
+                return self._change_if(request)
             case ChangeQueue():
                 return self._queue(request)
             case ListQueues():
                 return Ok((), {"queues": [self._shown(each) for _, each in sorted(self.jobs.backlogs.items())]})
             case ChangeSchedule():
-                self.schedules.change(request)
-                return Ok((), self._warning() if request.action == "set" else {})
+                return self._schedule(request)
             case ListSchedules():
-                return Ok((), {"schedules": self.schedules.listing()})
+                return Ok((), {"schedules": self.schedules.listing(request.name)})
         raise AssertionError(request)
+
+    def _schedule(self, it: ChangeSchedule) -> Ok:
+        self.schedules.change(it)
+        if it.action == "delete":
+            return Ok()
+        warnings = [*self._warning().values(), calendar.warning(it)] if it.action == "set" else []
+        warning = "\n".join(filter(None, warnings))
+        return Ok((), {"etag": etag(self.table[Schedule][it.name]), **({"warning": warning} if warning else {})})
+
+    def _change_if(self, it: ChangeQueueIf | ChangeScheduleIf) -> Ok:
+        """Change a queue or schedule if the conditions hold, or if this request made the last conditional change."""
+
+        def current() -> Queue | Schedule | None:
+            if isinstance(it, ChangeScheduleIf):
+                return self.table[Schedule].get(it.name)
+            return backlog.settings if (backlog := self.jobs.backlogs.get(it.name)) else None
+
+        row = current()
+        change_id = it.id and computed(it.id, repr(replace(it, deadline=0.0)), (), "")
+        repeated = row is not None and it.id and row.change_id == change_id + etag(row)
+        if not (repeated or holds(it, row)):
+            return Ok((UNMET,), {"etag": etag(row)} if row else {})
+        reply = self._schedule(it) if isinstance(it, ChangeScheduleIf) else self._queue(it)
+        if row := current():
+            row.change_id = change_id + etag(row)
+            self.table.put(row)
+        return reply
 
     def _warning(self) -> dict[str, str]:
         warning = MEMORY_ONLY if self.storage.get("memory") else SPLITTABLE * self.around.splittable
@@ -197,9 +244,11 @@ class Ledger:
             self._delete(backlog)
             return Ok()
         if it.action == "set":
-            for name in ("concurrency", "rate", "per_key"):
+            for name in ("concurrency", "per_key"):
                 if getattr(it, name) is not None:
                     setattr(backlog.settings, name, getattr(it, name))
+            if it.rate is not None:
+                backlog.set_rate(it.rate, self.around.now())
             backlog.reorder()
         else:
             backlog.settings.paused = it.action == "pause"
@@ -227,6 +276,7 @@ class Ledger:
             "name": queue.id,
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},
             "paused": queue.paused,
+            "etag": etag(queue),
             "queued": len(backlog.queued) + len(backlog.returning),
             "running": len(backlog.running),
             "oldest_wait": round(max(0.0, now - oldest), 3),

@@ -109,7 +109,17 @@ class Backlog:
         settings = self.settings
         if settings.paused or not (self._ready and room) or len(self.running) >= (settings.concurrency or room):
             return NEVER
-        return max(0.0, self._last_start + SPACING / settings.rate - now) if settings.rate else 0.0
+        return self.until_start(now)
+
+    def until_start(self, now: float) -> float:
+        """Return the seconds until the rate allows another start."""
+        return max(0.0, self._last_start + SPACING / self.settings.rate - now) if self.settings.rate else 0.0
+
+    def set_rate(self, rate: float, now: float) -> None:
+        """Change the rate. If it rises, starts that are reserved ahead count at the new one."""
+        if self._last_start > now and not 0 < rate <= self.settings.rate:
+            self._last_start = now + (self._last_start - now) * (self.settings.rate / rate if rate else 0.0)
+        self.settings.rate = rate
 
     def reserve(self, now: float) -> float:
         """Take the next start that the rate allows; return the seconds until then."""

@@ -190,6 +190,18 @@ class Queue(Row, eq=False):
     rate: float = 0.0
     per_key: int = 0
     paused: bool = False
+    change_id: str = ""
+    """Identifies the last conditional change and its result, so that it can be repeated."""
+
+
+class LastOutcome(Struct, frozen=True, gc=False):
+    """How a run of a schedule has ended. `time` is the nominal time that it stands for."""
+
+    run: str
+    phase: str
+    time: float
+    start: float
+    ended: float
 
 
 class Schedule(Row, eq=False):
@@ -200,6 +212,12 @@ class Schedule(Row, eq=False):
     """The earliest nominal time that has been neither run nor skipped; None while it is paused."""
     last_run: str = ""
     skipped: int = 0
+    outcome: LastOutcome | None = None
+    """That of the latest nominal time whose run has ended."""
+    manual: bool = False
+    """True if it is known that no `dida.toml` has ever declared it."""
+    change_id: str = ""
+    """Identifies the last conditional change and its result, so that it can be repeated."""
 
 
 class Bundle(Row, eq=False):

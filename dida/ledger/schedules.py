@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from dida.chains.run_ids import computed
 from dida.errors import BadRequest, Unavailable
 from dida.ledger import calendar
+from dida.ledger.conditions import etag
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER
-from dida.ledger.rows import DEFAULT_QUEUE, Job, Schedule
+from dida.ledger.rows import DEFAULT_QUEUE, ENDED, Job, LastOutcome, Schedule
 from dida.records import is_class_name
 from dida.wire.durable import ChangeSchedule
 
@@ -29,6 +32,19 @@ class Schedules:
         self._all = jobs.table[Schedule]
         self._problems: dict[str, str] = {}
         self._due = 0.0
+        jobs.on_scheduled_end = self._record_outcome
+        for schedule in self._all.values():  # leaders of older releases record none
+            if (last := jobs.all.get(schedule.last_run)) and last.phase in ENDED:
+                self._record_outcome(last)
+
+    def _record_outcome(self, job: Job) -> None:
+        schedule = self._all.get(job.schedule)
+        outcome = LastOutcome(job.id, job.phase, job.not_before, job.start, job.ended)
+        if schedule is None or schedule.outcome == outcome:
+            return
+        if schedule.outcome is None or outcome.time >= schedule.outcome.time:
+            schedule.outcome = outcome
+            self._table.put(schedule)
 
     def change(self, request: ChangeSchedule) -> None:
         """Apply a request. Raises BadRequest, and then nothing has changed."""
@@ -45,7 +61,8 @@ class Schedules:
         self._problems.pop(schedule.id, None)
         (self._table.remove if request.action == "delete" else self._table.put)(schedule)
 
-    def _set(self, old: Schedule | None, spec: ChangeSchedule, now: float) -> Schedule:
+    def _set(self, old: Schedule | None, request: ChangeSchedule, now: float) -> Schedule:
+        spec = _settings(request)
         if bool(spec.cron) == bool(spec.every) or not spec.operators:
             raise BadRequest("a schedule needs operators, and either cron or every")
         for name in spec.operators:
@@ -57,10 +74,10 @@ class Schedules:
         calendar.zone(spec.timezone)
         first = calendar.following(spec, now)
         if old is None:
-            return Schedule(spec.name, spec, first)
+            return Schedule(spec.name, spec, first, manual=not request.declared)
         if old.next and (old.spec.cron, old.spec.timezone, old.spec.every) != (spec.cron, spec.timezone, spec.every):
             old.next = first
-        old.spec = spec
+        old.spec, old.manual = spec, old.manual and not request.declared
         return old
 
     def tick(self, now: float) -> float:
@@ -110,8 +127,10 @@ class Schedules:
             )
         return id
 
-    def listing(self) -> list[dict[str, Any]]:
-        """Return the schedules as `schedules` lists them."""
+    def listing(self, name: str = "") -> list[dict[str, Any]]:
+        """Return the schedules as `schedules` lists them, or only the one of that name, with its whole input."""
+        if name:
+            return [self._shown(one) | {"input": one.spec.input}] if (one := self._all.get(name)) else []
         return [self._shown(schedule) for _, schedule in sorted(self._all.items())]
 
     def _shown(self, schedule: Schedule) -> dict[str, Any]:
@@ -119,15 +138,30 @@ class Schedules:
         times = [schedule.next] if schedule.next and not problem else []
         while 0 < len(times) < 3:
             times.append(calendar.following(spec, times[-1]))
-        last = self._jobs.all.get(schedule.last_run)
-        names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", "queue")
+        outcome, kept = schedule.outcome, self._jobs.all.get(schedule.last_run)
+        last = kept or (outcome if outcome and outcome.run == schedule.last_run else None)
+        names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", "queue", "priority")
         return {name: getattr(spec, name) for name in names} | {
             "input": spec.input[:200],
+            "run_deadline": spec.run_deadline,
             "paused": schedule.next is None,
+            "manual": schedule.manual,
+            "etag": etag(schedule),
             "next": [calendar.shown(time, spec.timezone) for time in times],
             "last_run": schedule.last_run or None,
             "last_phase": last.phase if last else None,
             "last_start": last.start if last else None,
+            "last_kept": kept is not None,
+            "last_outcome": outcome.phase if outcome else None,
+            "last_outcome_run": outcome.run if outcome else None,
+            "last_end": round(outcome.ended, 3) if outcome else None,
             "skipped": schedule.skipped,
             "problem": problem,
         }
+
+
+def _settings(request: ChangeSchedule) -> ChangeSchedule:
+    """Return what is stored of a request. Equal settings give equal rows, which older releases can follow too."""
+    members = {name: getattr(request, name) for name in ChangeSchedule.__struct_fields__}
+    del members["deadline"], members["declared"]
+    return msgspec.convert(members | {"cron": calendar.expanded(request.cron)}, ChangeSchedule)

@@ -284,5 +284,11 @@ class Durable:
                 ("queue_paused", "paused", "1 if the queue is paused."),
             ):
                 yield Metric(name, text, [({"queue": queue["name"]}, float(queue[member])) for queue in queues])
-            skipped = [({"schedule": each["name"]}, each["skipped"]) for each in self._ledger.schedules.listing()]
+            schedules = [({"schedule": each["name"]}, each) for each in self._ledger.schedules.listing()]
+            skipped = [(labels, each["skipped"]) for labels, each in schedules]
             yield Metric("schedule_skipped_total", "Times that a schedule has skipped.", skipped, counter=True)
+            failing = [
+                (labels, int(each["last_outcome"] == FAILED and not each["paused"])) for labels, each in schedules
+            ]
+            yield Metric("schedule_failing", "1 if the last outcome of an active schedule is a failure.", failing)
+            yield gauge("flows_parked", "Flows that need a retry or a cancellation.", len(self._ledger.jobs.parked))

@@ -436,7 +436,7 @@ class SchedulerNode(ClientVerbs):
     def _tick(self) -> None:
         now = self._now()
         try:
-            for run in self.runs.tick(now):
+            for run in self.runs.tick(now, final=False):
                 (self._tell if run.parent else self._cancelling.settle)(run)
                 if run.queued is not None or any(worker.silent for worker in self.workers):
                     self.workers.tell(CancelStep(run.id))  # other steps meet the same deadline on their worker

@@ -13,6 +13,10 @@ from dida.wire.runs import MAX_DELAY, ClientId, Deadline, Phase, Priority
 Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
 Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
 """0: no limit."""
+EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
+"""Values of `etag` in the listings of queues and schedules, or `*` for any."""
+UNMET = "unmet"
+"""The word of the reply to a conditional change that was not made."""
 
 
 class ListQueues(Request, frozen=True):
@@ -34,10 +38,22 @@ class ChangeQueue(Request, frozen=True):
     per_key: Limit | None = None
 
 
+class ChangeQueueIf(ChangeQueue, frozen=True):
+    """A separate verb, because an older scheduler would ignore a condition in `queue` and make the change."""
+
+    usage: ClassVar[str] = "queue-if ACTION NAME"
+    about: ClassVar[str] = "as queue, if its etag is in {if_match} and not in {if_none_match}; {id}"
+    if_match: EntityTags | None = None
+    if_none_match: EntityTags = ()
+    id: ClientId = ""
+    """Makes the request safe to repeat."""
+
+
 class ListSchedules(Request, frozen=True):
     usage: ClassVar[str] = "schedules"
-    about: ClassVar[str] = "the schedules, with their next times and last runs"
+    about: ClassVar[str] = "the schedules, with their next times and last runs; {name}: only that, with its whole input"
     permission: ClassVar[Permission] = Permission.VIEWER
+    name: ClientId = ""
 
 
 class ChangeSchedule(Request, frozen=True):
@@ -56,6 +72,18 @@ class ChangeSchedule(Request, frozen=True):
     queue: ClientId = ""
     priority: Priority = 0
     run_deadline: Deadline | None = None
+    declared: bool = False
+    """True if it comes from a project's `dida.toml`."""
+
+
+class ChangeScheduleIf(ChangeSchedule, frozen=True):
+    """See `ChangeQueueIf`."""
+
+    usage: ClassVar[str] = "schedule-if ACTION NAME"
+    about: ClassVar[str] = "as schedule, if its etag is in {if_match} and not in {if_none_match}; {id}"
+    if_match: EntityTags | None = None
+    if_none_match: EntityTags = ()
+    id: ClientId = ""
 
 
 class Retry(Request, frozen=True):
@@ -104,4 +132,15 @@ class Tree(Request, frozen=True):
     phase: Phase | None = None
 
 
-DURABLE = (ListQueues, ChangeQueue, ListSchedules, ChangeSchedule, Retry, Retryable, Signal, Tree)
+DURABLE = (
+    ListQueues,
+    ChangeQueue,
+    ChangeQueueIf,
+    ListSchedules,
+    ChangeSchedule,
+    ChangeScheduleIf,
+    Retry,
+    Retryable,
+    Signal,
+    Tree,
+)

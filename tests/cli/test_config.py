@@ -1,8 +1,10 @@
 """dida.toml and the profile."""
 
 import pytest
+from click.testing import CliRunner
 
 from dida.cli.config import node_options
+from dida.cli.main import main
 from dida.client.declared import Declared
 from dida.client.project import Project, load
 from dida.errors import UserError
@@ -33,6 +35,12 @@ def test_node_options(tmp_path, encoding):
         (b'[storage]\ndata = "d"', "move it above the first table"),
         (b'[storage]\nid = "s"', "set by dida up"),
         (b'scheduler-nodes = 2\n[storage]\nmembership = "available"', 'a standby needs membership = "majority"'),
+        (b'[storage]\nmembership = "majorty"', r"f \[storage\]: membership: .*'majorty'.*available or majority"),
+        (b'[scheduler]\npolicy = "round_robin"', "policy: .*least-active, round-robin or affinity"),
+        (b'[worker]\noperator-sandbox = "landlok"', "operator-sandbox: .*none, landlock or bwrap"),
+        (b'[gateway]\nlog-format = "jsn"', "log-format: .*text or json"),
+        (b'[storage]\nsync = "alwys"', "sync: .*always"),
+        (b'[schedules.s]\noperators = "a"\ncron = "@reboot"', "@hourly, @daily"),
         (b"[queues.q]\nperkey = 1", "did you mean per-key"),
         (b"[queues]\nrate = 1", "rate is not a table"),
         (b'[queues.q]\nrate = "fast"', r"\[queues.q\]: invalid rate 'fast'"),
@@ -55,3 +63,14 @@ def test_mistakes(tmp_path, text, message):
 def check(project):
     node_options(project, "f")
     Declared(project)
+
+
+@pytest.mark.parametrize(
+    ("cron", "warning"),
+    [("@daily", ""), ("0 3 * * *", ""), ("0 3 * * * *", "hourly"), ("*/10 * * * * *", "every 10 seconds")],
+)
+def test_check_warns_of_a_sixth_cron_field(tmp_path, cron, warning):
+    (tmp_path / "f.toml").write_text(f'[schedules.nightly]\ncron = "{cron}"\noperators = ["Greet"]')
+    done = CliRunner().invoke(main, ["check", str(tmp_path / "f.toml")])
+    assert (done.exit_code, bool(done.stderr)) == (0, bool(warning))
+    assert not warning or all(part in done.stderr for part in ("nightly", "first field is seconds", f"runs {warning}"))

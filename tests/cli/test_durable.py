@@ -1,6 +1,7 @@
 """What `cancel`, `deploy`, `runs` and `retry` say about durable runs and flows."""
 
 import json
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -14,7 +15,14 @@ from tools.harness.nodes import free_port, until
 pytestmark = pytest.mark.system
 
 CODE = """
+import os
 import dida
+
+@dida.operator(retries=1, backoff=0)
+def fails_once(path: str) -> None:
+    if not os.path.exists(path):
+        os.mkdir(path)
+        raise ConnectionError
 
 @dida.operator
 def fine() -> None: ...
@@ -116,3 +124,54 @@ def test_up_warns_of_a_schedule_with_an_unknown_operator(tmp_path):
     finally:
         run_dida(tmp_path, "down")
     assert status == 0 and "no worker has fnie now" in text, text
+
+
+def test_deploy_names_schedules_that_are_no_longer_declared(url, d, tmp_path):
+    d.set_schedule("by-hand", "", "fine", every="1d")
+    assert cli(url, "deploy", project(tmp_path, "fine", "mail")).stderr == ""
+    d.set_schedule("s", "", "fine", every="2d")
+    (tmp_path / "dida.toml").write_text("")
+    done = cli(url, "deploy", tmp_path)
+    d.clear_deployment()
+    assert done.exit_code == 0
+    assert "dida schedule delete s\n" in done.stderr and "by-hand" not in done.stderr
+    assert {"s", "by-hand"} <= {each.name for each in d.schedules()}
+
+
+def test_schedule_list_shows_the_last_outcome(url, d):
+    d.set_schedule("failing", "", "broken", every=0.1)
+    until("it is shown", lambda: re.search(r"failing .* failed \d{4}-", cli(url, "schedule", "list").stdout))
+    d.delete_schedule("failing")
+
+
+def test_a_sixth_cron_field_gets_one_warning_everywhere(url, d, tmp_path, caplog):
+    d.set_schedule("six", "", "fine", cron="0 3 * * * *")
+    assert caplog.text.count("runs hourly") == 1
+    config = project(tmp_path, "fine", "mail") / "dida.toml"
+    config.write_text(config.read_text().replace('every = "1d"', 'cron = "0 3 * * * *"'))
+    try:
+        for words in (
+            ("up", "--detach", "--ports", str(free_port())),
+            ("deploy", "."),
+            ("schedule", "set", "t", "", "fine", "--cron", "0 3 * * * *"),
+        ):
+            status, text = run_dida(tmp_path, *words)
+            assert (status, text.count("runs hourly")) == (0, 1), text
+    finally:
+        run_dida(tmp_path, "down")
+
+
+def test_a_raised_rate_applies_to_a_waiting_retry(d, tmp_path):
+    d.set_queue("slow", rate="1/h")
+    retried = d.options(queue="slow").submit("fails_once", str(tmp_path / "tried"))
+    second = d.options(queue="slow").submit("fine")
+    until("it has failed", lambda: retried.status().get("last_error"))
+    assert (retried.status().phase, second.status().phase) == ("running", "queued")
+    d.set_queue("slow", rate="10/s")
+    assert [run.outcome(30).state for run in (retried, second)] == ["done", "done"]
+
+
+def test_signal_escapes_its_name(url, d):
+    run = d.submit("stubborn")
+    assert cli(url, "signal", run.id, "a\x1b]0;\nb").stdout == f"sent a\\x1b]0;\\nb to run {run.id}\n"
+    assert "\x1b" not in cli(url, "show", run.id).stdout

@@ -319,3 +319,71 @@ def test_an_input_may_be_an_object_or_an_array(port, given, text):
     assert ask(port, "PUT", "/v1/schedules/json", {"input": given, "operators": ["Fails"], "every": "1d"})[0] == 200
     assert ask(port, "GET", "/v1/schedules")[1]["schedules"][0]["input"] == text
     ask(port, "DELETE", "/v1/schedules/json")
+
+
+@pytest.mark.parametrize(
+    ("prefer", "status"),
+    [
+        ('wait="20"', 200),
+        ("respond-async, WAIT = 20; unit=s", 200),
+        ('note="a, wait=x", wait=20, wait=0', 200),
+        ("other; wait=20", 201),
+        ("wait=soon", 400),
+    ],
+)
+def test_prefer_follows_its_rfc(port, prefer, status):
+    assert ask(port, "POST", "/v1/runs", {"input": "0", "operators": ["Sleeps"]}, {"Prefer": prefer})[0] == status
+
+
+SETTINGS = pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        ("queues", lambda number: {"concurrency": number}),
+        ("schedules", lambda number: {"operators": ["Sleeps"], "every": "1d", "input": "x" * 300, "priority": number}),
+    ],
+    ids=["queues", "schedules"],
+)
+
+
+@SETTINGS
+def test_conditions_on_queues_and_schedules(port, kind, settings):
+    path = f"/v1/{kind}/guarded"
+    assert ask(port, "PUT", path, settings(1), {"If-Match": "*"})[0] == 412
+    assert ask(port, "GET", path)[0] == 404
+    status, _, headers = ask(port, "PUT", path, settings(1), {"If-None-Match": "*"})
+    first = headers["ETag"]
+    assert (status, ask(port, "PUT", path, settings(2), {"If-None-Match": "*"})[0]) == (200, 412)
+    assert ask(port, "GET", path, None, {"If-None-Match": first})[0] == 304
+    assert ask(port, "PUT", path, ask(port, "GET", path)[1], {"If-Match": first})[2]["ETag"] == first
+    second = ask(port, "PUT", path, settings(2), {"If-Match": f'"other", {first}'})[2]["ETag"]
+    for method, end, body in (("PUT", "", settings(3)), ("POST", "/pause", None), ("DELETE", "", None)):
+        for condition in ({"If-Match": first}, {"If-Match": f"W/{second}"}, {"If-None-Match": f"W/{second}"}):
+            status, _, headers = ask(port, method, path + end, body, condition)
+            assert (status, headers["ETag"]) == (412, second)
+    assert {it["name"]: it["etag"] for it in ask(port, "GET", f"/v1/{kind}")[1][kind]}["guarded"] == second
+    paused = ask(port, "POST", f"{path}/pause", None, {"If-Match": second})[2]["ETag"]
+    assert [ask(port, "DELETE", path, None, {"If-Match": tag})[0] for tag in (second, paused)] == [412, 200]
+
+
+@SETTINGS
+def test_one_of_many_conditional_changes_wins_and_may_be_repeated(port, kind, settings):
+    path = f"/v1/{kind}/contended"
+    etag = ask(port, "PUT", path, settings(99))[2]["ETag"]
+
+    def change(number):
+        return ask(port, "PUT", path, settings(number), {"If-Match": etag, "Idempotency-Key": f"k{number}"})[0]
+
+    with ThreadPoolExecutor(10) as threads:
+        statuses = list(threads.map(change, range(10)))
+    assert sorted(statuses) == [200] + [412] * 9
+    assert list(map(change, range(10))) == statuses
+
+
+def test_if_match_fails_where_there_is_no_etag(port):
+    body = {"input": "0", "operators": ["Sleeps"]}
+    assert [ask(port, "POST", "/v1/runs", body, {"If-Match": tag})[0] for tag in ('"4.1"', "*")] == [412, 201]
+
+
+def test_a_sixth_cron_field_gets_a_warning(port):
+    members = ask(port, "PUT", "/v1/schedules/six", {"operators": ["Sleeps"], "cron": "0 3 * * * *"})[1]
+    assert "runs hourly" in members["warning"]

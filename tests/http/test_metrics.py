@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+import dida
 from tests.support.whole import Whole
-from tools.harness.nodes import ROOT, NodeProcess, free_port
+from tools.harness.nodes import ROOT, NodeProcess, free_port, until
 
 pytestmark = pytest.mark.system
 MONITORING = ROOT / "monitoring"
@@ -183,6 +184,7 @@ def test_monitoring_asks_for_metrics_that_exist(targets: dict[str, str]) -> None
     }
     by_options = {"dida_disk_full", "dida_unsynced_entries", "dida_certificate_expiry_timestamp_seconds"}
     by_options |= {"dida_worker_drained_timestamp_seconds", "dida_schedule_skipped_total", "dida_deployment_current"}
+    by_options |= {"dida_schedule_failing"}
     for name in ("alerts.yml", "dashboard.json"):
         asked = set(re.findall(r"\b(?:dida|process)_\w+", (MONITORING / name).read_text()))
         assert len(asked) > 5
@@ -190,3 +192,24 @@ def test_monitoring_asks_for_metrics_that_exist(targets: dict[str, str]) -> None
     named = set(re.findall(r"`(dida_\w+)`", (ROOT / "docs" / "reference" / "metrics.md").read_text()))
     parts = re.compile("_(bucket|sum|count)$")
     assert named == {parts.sub("", name) for name in there if name.startswith("dida_")} | by_options
+
+
+def test_a_failing_schedule_is_reported_after_a_restart_until_it_is_paused(tmp_path):
+    whole = Whole(tmp_path, "--metrics", "0")
+
+    def failing():
+        (scheduler,) = (node for node in d.status() if node.role == "scheduler")
+        return re.findall(r'dida_schedule_failing{schedule="nightly"} (.*)', get(scheduler["metrics"])[1])
+
+    try:
+        with dida.connect(f"localhost:{whole.port}") as d:
+            d.set_schedule("nightly", "", "Fails", every=0.1)
+            until("it has failed", lambda: failing() == ["1.0"])
+            d.set_schedule("nightly", "", "Fails", every="1d")
+            whole.scheduler.kill()
+            whole.start_scheduler()
+            assert until("the scheduler leads again", failing, 60) == ["1.0"]
+            d.pause_schedule("nightly")
+            assert failing() == ["0.0"]
+    finally:
+        whole.end()

@@ -101,6 +101,7 @@ def test_responses_have_only_the_declared_members(url):
     for path in ("deployments/rollback", "deployments/clear", "queues/q/purge"):
         ask(f"POST /v1/{path}")
     for path in ("queues/q", "schedules/s"):
+        ask(f"GET /v1/{path}")
         ask(f"POST /v1/{path}/pause")
         ask(f"POST /v1/{path}/resume")
         ask(f"DELETE /v1/{path}")

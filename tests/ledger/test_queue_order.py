@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from dida.chains.messages import Permit
 from dida.errors import BadRequest, Unavailable
 from dida.wire.durable import ChangeQueue
 from dida.wire.runs import Cancel
@@ -122,3 +123,24 @@ def test_cancelled_runs_do_not_pile_up_behind_a_busy_key():
     assert sum(map(len, it.jobs.backlogs["q"]._blocked.values())) < 200
     it.finish(holder)
     assert it.advance() == [last]
+
+
+@pytest.mark.parametrize("rate", [10, 0])
+def test_a_raised_rate_does_not_wait_for_the_reservation_of_an_older_worker(rate):
+    it = with_queue(rate=1 / 60)
+    first, second = it.submit(queue="q"), it.submit(queue="q")
+    assert it.advance() == [first]
+    assert float(it.answer(Permit(first)).words[0]) > 60
+    it.answer(ChangeQueue("set", "q", rate=rate))
+    assert it.advance(0.25) == [second]
+    assert float(it.answer(Permit(first)).words[0]) < 0.25
+
+
+def test_a_retry_that_keeps_asking_keeps_the_rate_and_goes_before_queued_runs():
+    it = with_queue(rate=1 / 60)
+    first, second = it.submit(queue="q"), it.submit(queue="q")
+    assert it.advance() == [first]
+    while (reply := it.answer(Permit(first, within=2))).object.get("again"):
+        assert it.advance(1) == []
+    assert 60 <= it.now + float(reply.words[0]) <= 62
+    assert (it.advance(60), it.advance(3)) == ([], [second])

@@ -1,5 +1,7 @@
 """Schedules in virtual time."""
 
+import json
+import zoneinfo
 from datetime import datetime
 from random import Random
 
@@ -7,7 +9,8 @@ import pytest
 
 from dida.errors import BadRequest
 from dida.ledger import calendar
-from dida.wire.durable import ChangeSchedule
+from dida.ledger.rows import Failure
+from dida.wire.durable import ChangeSchedule, Retry
 from tests.support.ledgers import StoredLedger
 
 START = 1_800_000_000
@@ -143,3 +146,75 @@ def test_an_invalid_change_leaves_the_schedule_as_it_was(spec):
 def test_a_name_that_no_operator_can_have_is_refused():
     with pytest.raises(BadRequest, match="'jobs/nightly' is not the name of an operator"):
         StoredLedger().answer(ChangeSchedule("set", "s", operators=("a", "jobs/nightly"), every=1))
+
+
+def shown(it):
+    return it.ledger.schedules.listing()[0]
+
+
+@pytest.mark.parametrize(
+    ("nickname", "cron"),
+    [
+        ("@hourly", "0 * * * *"),
+        ("@daily", "0 0 * * *"),
+        (" @Midnight ", "0 0 * * *"),
+        ("@weekly", "0 0 * * 0"),
+        ("@monthly", "0 0 1 * *"),
+        ("@yearly", "0 0 1 1 *"),
+        ("@annually", "0 0 1 1 *"),
+    ],
+)
+def test_a_nickname_is_stored_as_five_fields_which_older_schedulers_read(nickname, cron):
+    assert scheduled(cron=nickname).records == scheduled(cron=cron).records
+
+
+def test_time_zones_need_no_files_of_the_system():
+    zoneinfo.reset_tzpath([])
+    try:
+        zoneinfo.ZoneInfo.clear_cache()
+        assert calendar.shown(0, "Asia/Tokyo") == "1970-01-01T09:00:00+09:00"
+    finally:
+        zoneinfo.reset_tzpath()
+
+
+def fail(it, run):
+    it.jobs.on_failure(it.jobs.all[run], Failure("raised"), 0, 0)
+
+
+def test_the_last_outcome_outlives_its_run_and_its_leader():
+    it = scheduled(every=60)
+    assert shown(it)["last_outcome"] is None
+    (failed,) = it.advance(60)
+    fail(it, failed)
+    it.advance()
+    it.fail_over()
+    assert failed not in it.jobs.all
+    assert [shown(it)[name] for name in ("last_outcome", "last_phase", "last_start")] == ["failed"] * 2 + [START + 60]
+    (running,) = it.advance(60)
+    assert [shown(it)[name] for name in ("last_outcome", "last_phase", "last_run")] == ["failed", "running", running]
+    it.finish(running)
+    assert (shown(it)["last_outcome"], shown(it)["last_outcome_run"]) == ("done", running)
+
+
+def test_the_last_outcome_is_that_of_the_latest_time_and_follows_a_retry():
+    it = StoredLedger(START)
+    it.answer(ChangeSchedule("set", "s", operators=("a",), overlap="allow", every=60))
+    earlier, later = it.advance(60) + it.advance(60)
+    fail(it, later)
+    it.finish(earlier)
+    assert shown(it)["last_outcome"] == "failed"
+    it.answer(Retry(later))
+    it.advance()
+    it.finish(later)
+    assert shown(it)["last_outcome"] == "done"
+
+
+def test_an_outcome_from_before_an_upgrade_is_found():
+    it = StoredLedger(START)
+    it.answer(ChangeSchedule("set", "s", operators=("a",), every=60))
+    fail(it, *it.advance(60))
+    it.advance()
+    row = json.loads(it.records["Schedule/s"])
+    it.records["Schedule/s"] = json.dumps({name: row[name] for name in ("id", "spec", "next", "last_run")})
+    it.fail_over()
+    assert shown(it)["last_outcome"] == "failed"

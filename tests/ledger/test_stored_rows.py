@@ -7,7 +7,7 @@ import pytest
 from dida.errors import DidaError
 from dida.ledger import retention, table
 from dida.ledger.effects import Release
-from dida.ledger.rows import Failure, Key
+from dida.ledger.rows import PARKED, Failure, Key
 from dida.wire.durable import Retry
 from tests.support.ledgers import StoredLedger, store
 
@@ -79,3 +79,48 @@ def test_a_retry_keeps_finished_steps_and_resumes_a_journal_with_updates(updates
     job = it.jobs.all[run]
     assert len(job.steps) == 1
     assert (job.child == child, job.epoch == 7, Release(child) not in effects + it.effects) == (resumes,) * 3
+
+
+def failed(it, **options):
+    run = it.submit(**options)
+    it.advance(1)
+    it.jobs.on_failure(it.jobs.all[run], Failure("raised"), 0, 0)
+    it.advance(1)
+    return run
+
+
+@pytest.fixture(params=["count", "bytes"])
+def room_for_twelve(request, monkeypatch):
+    if request.param == "bytes":
+        monkeypatch.setattr(retention, "MAX_BYTES", 131_000)
+    return StoredLedger(keep=12 if request.param == "count" else 100)
+
+
+def test_successes_are_dropped_before_failures(room_for_twelve):
+    it = room_for_twelve
+    failures, successes = [failed(it, input="x" * 10_000) for _ in range(3)], []
+    for _ in range(30):
+        successes.append(finished(it, input="x" * 10_000))
+        it.fail_over()
+    assert list(it.jobs.all) == failures + successes[-9:]
+    it.advance(retention.MAX_AGE - 1)
+    assert list(it.jobs.all) == successes[-9:]
+
+
+def test_old_failures_leave_room_for_new_successes(room_for_twelve):
+    it = room_for_twelve
+    failures = [failed(it, input="x" * 10_000) for _ in range(20)]
+    successes = [finished(it, input="x" * 10_000) for _ in range(3)]
+    assert list(it.jobs.all) == failures[-9:] + successes
+
+
+def test_parked_flows_are_known_to_the_next_leader():
+    it = StoredLedger()
+    run = it.submit()
+    it.advance()
+    it.jobs._enter(it.jobs.all[run], PARKED)
+    it.advance()
+    it.fail_over()
+    assert [job.id for job in it.jobs.parked] == [run]
+    it.jobs.on_failure(it.jobs.all[run], Failure("raised"), 0, 0)
+    assert not it.jobs.parked

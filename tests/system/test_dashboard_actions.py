@@ -139,6 +139,16 @@ def test_queues_and_schedules_are_paused(system, visit):
     check_accessibility(page)
 
 
+def test_a_failing_schedule_is_shown(system, visit):
+    system.client.set_schedule("doomed", "", ["absent"], every=0.1, deadline=0.1)
+    try:
+        page = visit("/")
+        page.get_by_text("The last finished run of schedule doomed failed.").get_by_role("link").click()
+        expect(page.get_by_role("row", name="doomed")).to_contain_text("failed")
+    finally:
+        system.client.delete_schedule("doomed")
+
+
 def test_a_viewer_can_change_nothing(system, visit):
     """The buttons are disabled, and the gateway refuses if they are enabled anyway."""
     waiting, failed = system.client.submit("checkout", "tea"), system.client.submit("reserve", "777")

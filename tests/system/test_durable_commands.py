@@ -214,6 +214,7 @@ def test_waiting_ends_when_a_flow_is_parked(system, tmp_path, monkeypatch):
     run = cli("run", tmp_path / "f", "fickle", status=1).split()[2]
     (tmp_path / "f").write_text("two")
     assert "is parked: fickle diverged" in cli("retry", run, status=1)
+    assert "\ndida_flows_parked 1.0" in system.ask("GET /metrics", system.viewer, at=schedulers()[0]["metrics"])[1]
 
 
 def test_the_documented_metrics_exist(system):

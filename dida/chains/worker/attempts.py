@@ -35,6 +35,8 @@ MAX_ERROR = 200
 """The most characters of an error that the scheduler shows during a retry."""
 PERMIT_TRIES = 600
 """How often a worker asks for a permit, a second apart, while no scheduler leads."""
+PERMIT_HORIZON = 2.0
+"""Seconds ahead that a permit is reserved. Until then the worker asks every second, so a new rate applies to it."""
 
 
 def committed(history: History, request: Execute) -> Outcome | None:
@@ -116,11 +118,17 @@ class Attempts:
 
     def _await_permit(self, run: str) -> Work[None]:
         self._budget.set_exempt(True, self._worker.now())
-        for _ in range(PERMIT_TRIES):
+        unanswered = 0
+        while unanswered < PERMIT_TRIES:
+            unanswered += 1
             with suppress(DidaError):
-                if isinstance(reply := (yield Ask(Permit(run), HOP_TIMEOUT)), Ok):
-                    yield Pause(float(reply.words[0]))
-                    return
+                if isinstance(reply := (yield Ask(Permit(run, PERMIT_HORIZON), HOP_TIMEOUT)), Ok):
+                    if not reply.object.get("again"):
+                        yield Pause(float(reply.words[0]))
+                        return
+                    unanswered = 0
+            if self._budget.stopping:
+                raise StepFailed("was stopped while it waited for the rate of its queue")
             yield Pause(1.0)
         raise StepFailed("was not retried: no scheduler was there to enforce the rate of its queue")
 

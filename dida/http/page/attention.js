@@ -36,6 +36,7 @@ export function inProgress(signal) {
       queues.filter((it) => (it.paused && it.queued) || it.oldest_wait > LONG_WAIT).sort((a, b) => b.oldest_wait - a.oldest_wait).slice(0, SHOWN).map((it) =>
         warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(it.queued, "run")}.`, it.oldest_wait > 0 && ` The oldest has waited ${took(1000 * it.oldest_wait)}.`)),
       schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", link("schedules", it.name), ` cannot start runs: ${it.problem}`)),
+      schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", link("schedules", it.name), " failed.")),
       section("In progress",
         h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total]) => runsLink({ state: phase }, state(phase), ` ${count(total)}`))),
         table(["run", "state", "operators:text", "input:text code", "details:text", "age:number"],

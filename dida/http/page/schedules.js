@@ -22,7 +22,15 @@ function row(it) {
     it.problem ? [state("failed"), note(it.problem)] : state(it.paused ? "paused" : "active"),
     [it.cron ? [code(it.cron), ` ${it.timezone}`] : `every ${took(1000 * it.every)}`, note(`overlap: ${it.overlap}, catch-up: ${it.catch_up}`)],
     next.length ? [h("span", { title: next.map(time).join("\n") }, time(next[0])), note(relative(next[0]))] : "–",
-    it.last_phase ? [runLink(it.last_run), note(state(it.last_phase), ` ${relative(it.last_start)}`)] : it.last_run ? "no longer retained" : "never",
-    count(it.skipped), pauseButton("schedule", it),
+    lastRun(it), count(it.skipped), pauseButton("schedule", it),
+  ];
+}
+
+function lastRun(it) {
+  if (!it.last_run) return "never";
+  return [
+    it.last_kept ?? it.last_phase ? runLink(it.last_run) : "no longer retained",
+    it.last_phase && note(state(it.last_phase), ` ${relative(it.last_start)}`),
+    it.last_outcome && it.last_outcome_run !== it.last_run && note("before: ", state(it.last_outcome), ` ${relative(it.last_end)}`),
   ];
 }
