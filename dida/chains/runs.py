@@ -576,7 +576,7 @@ class Runs(RunIndex):
             self.on_reassign(run.id, step.position, (step.worker,), workers, now, run.round)
         else:
             self.anew(run)
-        run.progress = now
+        run.progress = run.resent = now  # else the same loss would make it doubtful, if its worker is back already
         run.unsent = "its worker was lost"
         return None
 
