@@ -14,7 +14,7 @@ from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
 from dida.functions.warnings import MAX_WARNINGS
 from dida.ledger.families import Families
-from dida.ledger.history import History, digest
+from dida.ledger.history import History, digest, spellings
 from dida.ledger.inbox import number_of
 from dida.ledger.jobs import NO_QUEUE
 from dida.ledger.retries import START_OVER, RetryCheck, is_cleanup
@@ -220,7 +220,9 @@ class Flows(Families):
         self._progress(job)
         number, now, options = len(history.commands), self._time(), it.options or CallOptions()
         value = it.value if it.kind == "take" else digest(it.value)
-        spare = next(iter(history.spare.get((it.name, value), ())), None) if it.kind == "call" else None
+        known = spellings(it) if history.spare and it.kind == "call" else ()
+        spare = next((memo for each in known for memo in history.spare.get((it.name, each), ())), None)
+        value = spare.input if spare else value
         run = computed(f"{job.id} {job.generation} {number}", "", (), "") if it.kind in ("call", "owe") else ""
         until = 0.0 if it.seconds is None else now + it.seconds
         history.append(Issued(it.kind, now, it.name, value, spare.id if spare else run, it.target, until))

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Literal
 
 import mmh3
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from dida.ledger.inbox import MAX_CARRIED, Inbox
@@ -22,17 +23,29 @@ MAX_EARLIER = 1000
 REMEMBERED_SIGNALS = 100
 """The ids of read signals that survive a restart."""
 
+_read_object = json.Decoder(dict[str, Raw]).decode
+
 
 def digest(text: str) -> str:
     """Return a short text as it is, and a long one as its beginning and a hash."""
     return text if len(text) <= SHOWN else f"{text[:SHOWN]}… {mmh3.hash64(text, signed=False)[0]:x}"
 
 
+def spellings(call: Command) -> Iterator[str]:
+    """Yield the digests under which a call may be recorded: its function may have gained parameters since."""
+    yield digest(call.value)
+    if call.call and call.call.form == "named" and call.value:
+        arguments = [str(each, "utf-8") for each in _read_object(call.value).values()]
+        if len(arguments) < 2:
+            yield digest(text := "".join(arguments))
+            yield digest(json.decode(text) if text.startswith('"') else text)
+
+
 def difference(recorded: Issued, command: Command | None) -> str:
     """Return how a replayed command differs from the recorded one; empty if it does not."""
     if command and (recorded.kind, recorded.name, recorded.target) == (command.kind, command.name, command.target):
         same = (
-            recorded.value == digest(command.value)
+            recorded.value in spellings(command)
             if command.kind in ("call", "owe")
             else bool(recorded.value) == bool(command.value)
         )
