@@ -49,7 +49,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     epoch: Epoch = FIRST
     code: str = ""
     call: CallInfo | None = None
-    defaults: dict[int, str] = {}
+    defaults: tuple[tuple[int, str], ...] = ()
     retried: tuple[int, int, str] | None = None
     failures: int = 0
 
@@ -64,7 +64,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         life=run.life,
         code=run.code,
         call=run.call,
-        defaults=dict(run.defaults),
+        defaults=tuple(run.defaults.items()),
         since=run.since,
         client_id=run.client_id,
         application=run.application,

@@ -206,6 +206,7 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         - `phase`, `queue`, `operator`: as the options of `dida runs`.
         - `app` or `application`: the name of an application or schedule.
         - `since`: a maximum age, such as "10m" or a timedelta; or a Unix time.
+        - `key`: an idempotency key.
         - `record`: the key of a record that the run has changed.
         - `limit`: the size of the page, 1,000 by default.
         - `start`: the `next` of the previous page.

@@ -26,6 +26,7 @@ class RunFilters(TypedDict, total=False):
     application: str | None
     operator: Operator | None
     since: Duration | None
+    key: str | None
     record: str | None
     limit: int | None
     start: str | None

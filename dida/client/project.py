@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dida.errors import UserError, shown
+from dida.functions.json_text import read_float, with_floats
 from dida.text import decode_text
 
 S = TypeVar("S", bound=Struct)
@@ -44,7 +45,7 @@ def load(path: Path, kind: type[S]) -> S:
     import tomllib  # most commands need only the name of the file
 
     try:
-        table = tomllib.loads(decode_text(path.read_bytes(), str(path)))
+        table = tomllib.loads(decode_text(path.read_bytes(), str(path)), parse_float=read_float)
         return msgspec.convert(known_settings(table, kind.__struct_encode_fields__, str(path)), kind)
     except FileNotFoundError:
         return kind()
@@ -58,7 +59,7 @@ def load(path: Path, kind: type[S]) -> S:
 def known_settings(table: Mapping[str, Any], names: Collection[str], where: str) -> dict[str, Any]:
     """Check a table's keys against `names`, reading underscores as hyphens."""
     settings = {}
-    for key, value in table.items():
+    for key, value in with_floats(table, but="input").items():
         name = key.replace("_", "-")
         if name not in names:
             from difflib import get_close_matches

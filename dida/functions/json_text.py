@@ -39,6 +39,19 @@ read_exactly = msgspec.json.Decoder(float_hook=Number).decode
 """Parse JSON, with a `Number` for each float."""
 
 
+def with_floats(settings: Any, but: str) -> Any:
+    """Return an object whose own members have plain floats, as typed fields need, except for the member `but`."""
+    if not isinstance(settings, dict):
+        return settings
+    return {key: float(each) if isinstance(each, Number) and key != but else each for key, each in settings.items()}
+
+
+def read_float(text: str) -> float:
+    """Return a float of TOML, as a `Number` if JSON can spell it the same way."""
+    digits = text.replace("_", "").removeprefix("+")
+    return Number(digits) if digits[-1].isdigit() else float(text)
+
+
 def is_too_deep(text: str) -> bool:
     """Return True if a JSON text has more than MAX_DEPTH levels."""
     if len(text) <= MAX_DEPTH or text.count("[") + text.count("{") <= MAX_DEPTH:

@@ -27,7 +27,7 @@ from twisted.web.server import NOT_DONE_YET, Request, Site
 from dida.client.awaited import Drive
 from dida.client.conversation import Conversation
 from dida.errors import BadRequest, DidaError
-from dida.functions.json_text import read_exactly
+from dida.functions.json_text import read_exactly, with_floats
 from dida.http import exchange
 from dida.http.api import match
 from dida.http.conditions import conditional, unsupported
@@ -402,7 +402,7 @@ class _Api(Resource):
             words,
             headers,
             exchange.parsed(route.query, query, "query"),
-            exchange.parsed(route.body, body, "body"),
+            exchange.parsed(route.body, with_floats(body, but="value"), "body"),
             self._applications,
             caller,
             is_private(request.transport) and (self._guard.gate is not None or PROXIED.isdisjoint(headers)),

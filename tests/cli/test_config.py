@@ -8,6 +8,7 @@ from dida.cli.main import main
 from dida.client.declared import Declared
 from dida.client.project import Project, load
 from dida.errors import UserError
+from dida.functions.encoding import encode
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -74,3 +75,10 @@ def test_check_warns_of_a_sixth_cron_field(tmp_path, cron, warning):
     done = CliRunner().invoke(main, ["check", str(tmp_path / "f.toml")])
     assert (done.exit_code, bool(done.stderr)) == (0, bool(warning))
     assert not warning or all(part in done.stderr for part in ("nightly", "first field is seconds", f"runs {warning}"))
+
+
+def test_a_schedule_input_keeps_its_digits(tmp_path):
+    path = tmp_path / "dida.toml"
+    path.write_text('[schedules.fee]\nevery = 1.5\noperators = "charge"\ninput = {amount = +1_000.000000000000000010}')
+    settings = Declared(load(path, Project)).schedules["fee"]
+    assert (encode(settings["input"], "it"), settings["every"]) == ('{"amount":1000.000000000000000010}', 1.5)

@@ -2,15 +2,18 @@
 
 import json
 import re
+import shutil
 
 import pytest
 from click.testing import CliRunner
 
 import dida
 from dida.cli.main import main
+from tests.support import flows
 from tests.support.whole import Whole
 from tests.system.test_up import dida as run_dida
 from tools.harness.nodes import free_port, until
+from tools.harness.systems import DurableSystem
 
 pytestmark = pytest.mark.system
 
@@ -42,6 +45,14 @@ async def stubborn(flow: dida.Flow) -> None:
 async def doomed(flow: dida.Flow) -> None:
     flow.on_failure(broken)
     await flow.call(broken)
+
+@dida.flow
+async def tidy(flow: dida.Flow) -> None:
+    fine()
+    try:
+        await flow.call(broken)
+    finally:
+        await flow.call(fine)
 """
 
 
@@ -175,3 +186,28 @@ def test_signal_escapes_its_name(url, d):
     run = d.submit("stubborn")
     assert cli(url, "signal", run.id, "a\x1b]0;\nb").stdout == f"sent a\\x1b]0;\\nb to run {run.id}\n"
     assert "\x1b" not in cli(url, "show", run.id).stdout
+
+
+def test_a_dry_run_lists_only_what_would_be_retried(url, d):
+    run = d.options(application="tidy", key="tidy-1").submit("tidy")
+    assert run.outcome().reason
+    dry_run = "retry", "--failed", "--app", "tidy", "--dry-run"
+    assert f"{run.id} would be refused: tidy called fine after" in cli(url, *dry_run).stderr
+    assert [listed(url, *dry_run, *flag) for flag in ([], ["--fresh"], ["--continue"])] == [[], [run.id], [run.id]]
+    assert cli(url, "retry", run.id).exit_code == 2
+    assert "raised ValueError" in cli(url, "retry", run.id, "--continue").stderr
+    shown = " ".join(cli(url, "show", "--key", "tidy-1").stdout.split())
+    assert "(before the retry)" in shown and "calls the operator fine directly" in shown
+
+
+def test_an_expired_key_starts_a_run_that_can_write(tmp_path):
+    """The storage still refuses the journal of the key's first run."""
+    (tmp_path / "sitecustomize.py").write_text("import dida.ledger.retention as it; it.MAX_AGE = it.KEY_AGE = 1.0")
+    (tmp_path / "operators").mkdir()
+    shutil.copy(flows.__file__, tmp_path / "operators")
+    with DurableSystem(tmp_path, "s1 w1 sc1", {"PYTHONPATH": str(tmp_path)}) as system, system.connect() as client:
+        keyed = client.options(key="nightly", durable=True)
+        keyed.call("do", "a")
+        until("the key has expired", lambda: not client.runs(key="nightly").runs)
+        keyed.call("do", "a")
+        assert flows.log(client) == ["a", "a"]

@@ -387,3 +387,15 @@ def test_if_match_fails_where_there_is_no_etag(port):
 def test_a_sixth_cron_field_gets_a_warning(port):
     members = ask(port, "PUT", "/v1/schedules/six", {"operators": ["Sleeps"], "cron": "0 3 * * * *"})[1]
     assert "runs hourly" in members["warning"]
+
+
+def test_numbers_in_an_input_keep_their_digits(port):
+    """The key of a run whose numbers were rounded, as by release 0.2, still finds it."""
+    body = b'{"input": {"amount": 1.000000000000000001, "fee": 2.10}, "operators": ["Fails"], "deadline": 9.5}'
+    _, outcome, _ = ask(port, "POST", "/v1/runs", body, {"Prefer": "wait=10"})
+    assert outcome["input"] == '{"amount":1.000000000000000001,"fee":2.10}'
+    key = {"Idempotency-Key": "rounded"}
+    _, first, _ = ask(port, "POST", "/v1/runs", {"input": '{"amount":1.0,"fee":2.1}', "operators": ["Fails"]}, key)
+    assert ask(port, "POST", "/v1/runs", body, key)[1] == first
+    assert [each["run"] for each in ask(port, "GET", "/v1/runs?key=rounded")[1]["runs"]] == [first["run"]]
+    assert ask(port, "POST", "/v1/runs", body.replace(b"2.10", b"3.10"), key)[0] == 422

@@ -146,3 +146,15 @@ async def test_a_run_is_counted_once_its_outcome_is_final(system, monkeypatch, c
     answered.callback(None)
     await cancelled
     assert (meanwhile, counts()) == ([0] * 4, [committed, not committed] * 2)
+
+
+@pytest.mark.parametrize("committed", [False, True])
+@pytest_twisted.ensureDeferred
+async def test_the_storage_is_asked_about_a_run_that_passes_its_deadline(system, committed):
+    run = await started(system, "A")
+    if committed:
+        commit(system, run, 0)
+    system.scheduler.runs[run].ends = 0
+    told = await system.ask(f"result {run}")
+    assert told.words == ("done", "out0") if committed else "was not confirmed within" in told.words[1]
+    assert (system.scheduler.runs.done, system.scheduler.runs.failed) == (committed, not committed)

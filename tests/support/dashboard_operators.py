@@ -56,3 +56,12 @@ async def checkout(flow: dida.Flow, item: str) -> bool:
     await flow.call(reserve, item)
     await flow.call(restock, 3)
     return await flow.signal("approved", bool, timeout=3 * 86_400)
+
+
+@dida.flow
+async def publish(flow: dida.Flow, path: str) -> str:
+    try:
+        return await flow.call(upload, path)
+    except dida.StepFailed:
+        quote(await flow.call(reserve, "withdrawn"))
+        raise

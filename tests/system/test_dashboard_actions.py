@@ -123,6 +123,20 @@ def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
     check_accessibility(page)
 
 
+def test_a_flow_that_has_cleaned_up_is_retried_with_a_choice(system, visit, tmp_path):
+    run = system.client.submit("publish", f"{tmp_path}/late")
+    assert run.outcome(10).reason
+    (tmp_path / "late").write_text("published")
+    page = visit(f"/runs/{run.id}")
+    page.get_by_text("calls the operator quote directly").wait_for()
+    button(page, "Retry").click()
+    expect(page.get_by_role("dialog")).to_contain_text("publish called reserve after its failure")
+    page.get_by_label("How to retry").select_option("continue")
+    page.get_by_role("dialog").get_by_role("button", name="Retry").click()
+    expect(page.get_by_role("row", name="reserve")).to_contain_text("before the retry")
+    assert system.client.find(run.id).value(10) == "published"
+
+
 def test_queues_and_schedules_are_paused(system, visit):
     page = visit("/queues", "admin")
     button(page, "Pause mail").click()
