@@ -97,3 +97,32 @@ def test_a_directory_without_an_init_file_is_sent_to_an_engine(tmp_path, stateme
     assert output_of(folder.find("Hello")) == "ok"
     with Unpacked().folder(folder.sources("Hello")) as sent:
         assert output_of(OperatorFolder(sent).find("Hello")) == "ok"
+
+
+@pytest.mark.parametrize(
+    ("file", "statement", "value"),
+    [
+        ("cfg.py", "from operators import cfg", "cfg.x"),
+        ("cfg.py", "from operators import cfg, extra", "cfg.x + extra.x"),
+        ("cfg.py", "from operators.cfg import x", "x"),
+        ("cfg.py", "import operators.cfg", "operators.cfg.x"),
+        ("cfg.py", "import operators.cfg as c", "c.x"),
+        ("cfg.py", "def lazily():\n    from operators import cfg\n    return cfg.x", "lazily()"),
+        ("sub/deep.py", "from operators.sub import deep", "deep.x"),
+        ("sub/deep.py", "from operators.sub.deep import x", "x"),
+    ],
+)
+def test_a_file_can_wrap_the_module_of_its_own_name(tmp_path, file, statement, value):
+    """Its other imports still mean its own folder."""
+    write(tmp_path / "project/operators", {"sub/deep.py": "x = 'project'"})
+    folder = write(tmp_path / "timed", {"extra.py": "x = ''", file: importing(statement, value)})
+    assert output_of(folder.find("Hello")) == "project"
+    with Unpacked().folder(folder.sources("Hello")) as sent:
+        assert output_of(OperatorFolder(sent).find("Hello")) == "project"
+
+
+@pytest.mark.parametrize("in_project", [True, False])
+def test_a_file_that_imports_itself_keeps_its_version(tmp_path, in_project):
+    text = importing("def lazily():\n    from operators.ops import x\n    return x", "lazily()")
+    write(tmp_path / "project/operators", {"ops.py": text + "x = 'project'"} if in_project else {})
+    assert output_of(write(tmp_path / "v1", {"ops.py": text + "x = 'one'"}).find("Hello")) == "one"

@@ -2,7 +2,8 @@
 
 Nothing here executes a file. `Text` is one file as it was read; `neighbourly` turns its `import helper` into an import
 of the folder's own `helper.py`, and returns the modules of the folder that it may import, so that a change of one is
-noticed. It does the same for `operators.helper`, whatever the folder is called.
+noticed. It does the same for `operators.helper`, whatever the folder is called, except in a `helper.py` that wraps
+another module of that name.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 from types import CodeType
 
@@ -275,13 +279,51 @@ def neighbourly(
 ) -> tuple[ast.Module, frozenset[Parts], frozenset[str]]:
     """Return the file with absolute imports of modules that the folder `owns` made relative; the modules of the
     folder that it may import (attributes of such modules included); and the names that it imports from elsewhere."""
-    rewriting = _Neighbours(text, owns)
+    rewriting = _Neighbours(text, owns, wrapped_by(text, tree))
     tree = rewriting.visit(tree)
     return tree, frozenset(rewriting.needs), frozenset(rewriting.elsewhere)
 
 
+def installed_spec(module: Parts) -> ModuleSpec | None:
+    """Return where Python would find a module, without executing it or its packages."""
+    try:
+        spec = find_spec(module[0])
+    except (ImportError, ValueError):
+        return None
+    for part in module[1:]:
+        spec = spec and PathFinder.find_spec(part, list(spec.submodule_search_locations or ()))
+    return spec
+
+
+def wrapped_by(text: Text, tree: ast.Module) -> str:
+    """Return `operators.X` if the file X imports that name and means another module by it; otherwise nothing.
+
+    That is so if Python finds such a module, unless it imports itself too: then it is a version of the same file.
+    """
+    name = ".".join((PACKAGE, *text.module))
+    if text.package or PACKAGE.encode() not in text.content or not _imports(tree, name):
+        return ""
+    spec = installed_spec((PACKAGE, *text.module))
+    if spec is not None and spec.origin:
+        with suppress(OSError, Unreadable):
+            return "" if _imports(Text.read(spec.origin, text.module, False).tree(), name) else name
+    return ""
+
+
+def _imports(tree: ast.Module, module: str) -> bool:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import) and any(alias.name == module for alias in node.names):
+            return True
+        if isinstance(node, ast.ImportFrom) and not node.level:
+            names = (node.module, *(f"{node.module}.{alias.name}" for alias in node.names))
+            if module in names:
+                return True
+    return False
+
+
 class _Neighbours(ast.NodeTransformer):
-    def __init__(self, text: Text, owns: Callable[[str], bool]) -> None:
+    def __init__(self, text: Text, owns: Callable[[str], bool], wrapped: str) -> None:
+        self._wrapped = wrapped
         self.needs: set[Parts] = set()
         self.elsewhere: set[str] = set()
         self._parents = text.parents
@@ -293,6 +335,9 @@ class _Neighbours(ast.NodeTransformer):
         statements: list[ast.stmt] = []
         for alias in node.names:
             top, _, rest = alias.name.partition(".")
+            if alias.name == self._wrapped and not self._has(PACKAGE):
+                statements.append(ast.Import([alias]))
+                continue
             if rest and self._is_in_package(alias.name):
                 package, _, last = rest.rpartition(".")
                 bound = ast.alias(last, alias.asname or top)
@@ -320,7 +365,17 @@ class _Neighbours(ast.NodeTransformer):
                 self._note(statement)
         return statements
 
-    def visit_ImportFrom(self, node: ast.ImportFrom) -> ast.ImportFrom | list[ast.ImportFrom]:
+    def visit_ImportFrom(self, node: ast.ImportFrom) -> list[ast.ImportFrom]:
+        if node.level or not self._wrapped or self._has(PACKAGE):
+            return self._from_folder(node)
+        statements = []
+        for alias in node.names:
+            single = ast.copy_location(ast.ImportFrom(node.module, [alias], 0), node)
+            is_wrapped = self._wrapped in (node.module, f"{node.module}.{alias.name}")
+            statements += [single] if is_wrapped else self._from_folder(single)
+        return statements
+
+    def _from_folder(self, node: ast.ImportFrom) -> list[ast.ImportFrom]:
         if not node.level and node.module == PACKAGE and not self._has(PACKAGE):
             return [ast.copy_location(self._from_package(alias), node) for alias in node.names]
         if not node.level and node.module and self._is_in_package(node.module):
@@ -328,7 +383,7 @@ class _Neighbours(ast.NodeTransformer):
         elif not node.level and node.module and self._is_own(node.module.partition(".")[0]):
             node.level = self._to_the_top
         self._note(node)
-        return node
+        return [node]
 
     def _from_package(self, alias: ast.alias) -> ast.ImportFrom:
         """Return the statement for `from operators import NAME`: a module, or a name in the top `__init__.py`."""
