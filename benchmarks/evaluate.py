@@ -13,6 +13,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +43,10 @@ def main(words: Sequence[str]) -> int:
     options.add_argument("--turns", type=int, default=3, help="number of repetitions of each experiment (default 3)")
     options.add_argument("--scale", type=float, default=90.0, help="time for the simulations in seconds (default 90)")
     options.add_argument("--folder", type=Path, default=ROOT / "build" / "evaluation", help="folder for the results")
+    options.add_argument("--quick", action="store_true", help="only check that it all runs; the figures mean nothing")
     given = options.parse_args(words)
+    if given.quick:
+        given.turns, given.scale = 1, 0.0
     if given.turns < 1:
         options.error("--turns: at least 1")
     begun, clock = report.machine(), time.monotonic()
@@ -54,8 +58,8 @@ def main(words: Sequence[str]) -> int:
         found[name] = measure()
         print(f"{name:12} {time.monotonic() - since:.0f} s", flush=True)
 
-    measured("experiments", lambda: experiments(given.turns))
-    measured("crashes", lambda: [attrs.asdict(crash) for crash in crash_steps(given.turns)])
+    measured("experiments", lambda: experiments(given.turns, at_once=3 if given.quick else 1))
+    measured("crashes", lambda: [attrs.asdict(crash) for crash in crash_steps(given.turns, given.quick)])
     measured("policies", lambda: policies(given.turns))
     measured("scale", lambda: scaling(given.scale))
     report.save(given.folder / "evaluation.json", found)
@@ -71,7 +75,7 @@ def main(words: Sequence[str]) -> int:
 # --- the experiments --------------------------------------------------------------------------------
 
 
-def experiments(turns: int) -> dict[str, Any]:
+def experiments(turns: int, at_once: int = 1) -> dict[str, Any]:
     """The scripts, and the baseline over other numbers of replicas; times in milliseconds."""
     baseline = scripts.text_of("baseline")
     kinds: dict[str, Callable[[], Playing]] = {
@@ -87,9 +91,11 @@ def experiments(turns: int) -> dict[str, Any]:
         "best_case": lambda: scripts.play("best_case"),
     }
     played: dict[str, list[Playing]] = defaultdict(list)
-    for _ in range(turns):
-        for name, play in kinds.items():
-            played[name].append(play())
+    with ThreadPoolExecutor(at_once) as threads:
+        each_of = threads.map if at_once > 1 else map  # Ctrl-C interrupts only the main thread
+        for _ in range(turns):
+            for name, play in zip(kinds, each_of(lambda kind: kind(), kinds.values()), strict=True):
+                played[name].append(play)
     return {name: _summary(name, plays) for name, plays in played.items()}
 
 
@@ -122,7 +128,7 @@ def where(play: Playing, number: int, alone: bool) -> list[dict[str, float]]:
     run = play.runs[number]
     found: list[dict[str, float]] = []
     total = 0.0
-    for said in (each for each in play.times if each["run"] == run.run):
+    for said in (each for each in play.times if each["run"].startswith(run.run)):  # the console shortens ids
         step = dict.fromkeys(PARTS, 0.0)
         taken = 0.0
         for call, seconds in said["calls"]:
@@ -140,9 +146,10 @@ def where(play: Playing, number: int, alone: bool) -> list[dict[str, float]]:
     return found
 
 
-def crash_steps(turns: int) -> list[crashes.Crash]:
-    """A kill at each step of the commit, of either side."""
-    return crashes.measure(crashes.COORDINATOR + crashes.PARTICIPANT, turns)
+def crash_steps(turns: int, quick: bool = False) -> list[crashes.Crash]:
+    """A kill at each step of the commit, of either side; if `quick`, only at the first."""
+    steps = 1 if quick else None
+    return crashes.measure(crashes.COORDINATOR[:steps] + crashes.PARTICIPANT[:steps], turns)
 
 
 def policies(turns: int, runs: int = 40) -> dict[str, Any]:

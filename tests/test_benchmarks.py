@@ -200,8 +200,8 @@ def test_a_script_can_have_any_number_of_storage_nodes() -> None:
 
 def test_all_of_a_run_is_accounted_for() -> None:
     """What a run waited for adds up to its time."""
-    step = {"run": "r", "seconds": 0.25, "calls": [["update_if_value_is", 0.12], ["read", 0.1]]}
-    play = scripts.Playing((scripts.Played("r", 300.0, 1.0),), (step,))
+    step = {"run": "r1-abcdefghijklmn", "seconds": 0.25, "calls": [["update_if_value_is", 0.12], ["read", 0.1]]}
+    play = scripts.Playing((scripts.Played("r1-abcdef", 300.0, 1.0),), (step,))
     split = where(play, 0, alone=False)
     assert sum(part for step in split for part in step.values()) == pytest.approx(300)
     assert [round(split[0][part]) for part in PARTS] == [30, 100, 100, 20, 0]
