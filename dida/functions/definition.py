@@ -9,6 +9,7 @@ from copy import copy
 from functools import cached_property, partial, wraps
 from itertools import chain, count
 from pathlib import PurePath
+from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from dida.errors import InvalidValue, NonRetryable, UserError
@@ -310,7 +311,8 @@ def definition_in(module: object, name: str) -> Definition | None:
     """Return the module's decorated function with that operator name, if it has one."""
     members = dict(vars(module))
     for each in filter(callable, members.values()):
-        found = inspect.getattr_static(each, "__dida__", None)
+        plain = type(each) is FunctionType  # getattr_static is slow
+        found = vars(each).get("__dida__") if plain else inspect.getattr_static(each, "__dida__", None)
         if isinstance(found, Definition) and found.name == name and found.function.__module__ == members["__name__"]:
             outer: Any = members.get(found.function.__name__)  # functools.wraps copies `__dida__` to a wrapper
             return found.around(outer if inspect.getattr_static(outer, "__dida__", None) is found else each)
