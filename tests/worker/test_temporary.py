@@ -48,3 +48,35 @@ def test_folders_of_killed_processes(tmp_path: Path) -> None:
     for process in (living, last):
         process.communicate("\n", timeout=20)
     assert not list(tmp_path.iterdir())
+
+
+FORKS = """
+import os, sys
+from dida.worker.code.temporary import own_folder
+from dida.worker.runtime.isolated import TO_WORKER, _Piped
+
+def status_of_child(work):
+    if not (child := os.fork()):
+        sys.exit(work())
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+def daemon():
+    os.closerange(3, 50)
+    files = [os.open("lines", os.O_WRONLY | os.O_APPEND | os.O_CREAT) for _ in range(20)]
+    return status_of_child(lambda: any(os.write(each, b"x") != 1 for each in files))
+
+os.dup2(1, TO_WORKER)
+held = HOLDER()
+status = status_of_child(daemon)
+print(status, os.path.getsize("lines"), not isinstance(held, str) or os.path.isdir(held), flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("holder", ["own_folder", "_Piped"])
+def test_a_grandchild_keeps_the_files_that_its_parent_opened(tmp_path, holder):
+    """Neither of them removes the worker's folder when it exits."""
+    command = [sys.executable, "-c", FORKS.replace("HOLDER", holder)]
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as it:
+        assert it.stdout.read() == b"0 20 True\n"

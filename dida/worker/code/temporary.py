@@ -9,7 +9,6 @@ import atexit
 import fcntl
 import os
 from contextlib import suppress
-from functools import partial
 from glob import glob
 from shutil import rmtree
 from tempfile import gettempdir, mkdtemp
@@ -17,6 +16,7 @@ from threading import Thread
 
 PREFIX = "dida-worker-"
 _own: list[str] = []
+_locks: list[int] = []
 
 
 def own_folder() -> str:
@@ -25,14 +25,28 @@ def own_folder() -> str:
         Thread(target=_remove_what_is_left, args=(gettempdir(),), daemon=True).start()
         new = mkdtemp(prefix="dida-new-")
         lock = os.open(new, os.O_RDONLY)  # until the process ends; not in a child that an operator forks
-        os.register_at_fork(after_in_child=partial(os.close, lock))
+        _locks.append(lock)
         with suppress(OSError):  # some file systems have no locks
             fcntl.flock(lock, fcntl.LOCK_EX)
         place = new.replace("dida-new-", PREFIX)
         os.rename(new, place)
-        atexit.register(remove, place)
+        atexit.register(_remove_at_exit, place, os.getpid())
         _own.append(place)
     return _own[-1]
+
+
+def _close_locks() -> None:
+    """Close each only once: in a child's child, their numbers may stand for the operator's own files."""
+    while _locks:
+        os.close(_locks.pop())
+
+
+os.register_at_fork(after_in_child=_close_locks)
+
+
+def _remove_at_exit(folder: str, owner: int) -> None:
+    if os.getpid() == owner:  # a forked child inherits the exit handlers
+        remove(folder)
 
 
 def remove(folder: str) -> None:

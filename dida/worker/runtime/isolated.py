@@ -60,6 +60,7 @@ class _Piped:
         self._input = os.fdopen(os.dup(0), "rb")
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.set_inheritable(TO_WORKER, False)
+        self._inherited = [TO_WORKER, self._input.fileno()]
         os.register_at_fork(after_in_child=self._let_go)
         self._lines: SimpleQueue[bytes] = SimpleQueue()
         self._asking = Lock()
@@ -67,10 +68,10 @@ class _Piped:
 
     def _let_go(self) -> None:
         """A child that the operator forks has no worker: it neither replies for the operator nor keeps its pipe
-        open."""
+        open. In that child's own children, the numbers may stand for other files."""
         nothing = os.open(os.devnull, os.O_RDWR)
-        for number in (self._output.fileno(), self._input.fileno()):
-            os.dup2(nothing, number, inheritable=False)
+        while self._inherited:
+            os.dup2(nothing, self._inherited.pop(), inheritable=False)
         os.close(nothing)
 
     def ask(self, **members: Any) -> dict[str, Any]:
