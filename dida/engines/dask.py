@@ -10,6 +10,7 @@ from asyncio import wait_for
 from collections import deque
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Any
 
 from dida.engines.engine import (
@@ -40,6 +41,8 @@ class Dask:
         """The thread of all clients that there will be."""
         self._client: Any = None
         self._futures: dict[str, Any] = {}
+        self._submissions = count()
+        """Makes Dask's keys unique: a task that is sent again must not get the future that was cancelled."""
         self._workers: dict[str, Any] = {}
         self._pinned: dict[str, list[str]] = {}
         """The addresses of the workers that are large enough, for tasks whose needs cannot be reserved."""
@@ -125,7 +128,8 @@ class Dask:
         if restrictions.get("workers") == []:
             raise EngineAway("the workers that fit have just left")
         try:
-            future = self._client.submit(self._execute, task, key=key, pure=False, retries=0, **restrictions)
+            name = f"{key}-{next(self._submissions)}"
+            future = self._client.submit(self._execute, task, key=name, pure=False, retries=0, **restrictions)
             self._futures[key] = future
             future.add_done_callback(partial(_over, key, on_over))
         except Exception as problem:  # noqa: BLE001 - of a client that has closed itself; its classes differ by version

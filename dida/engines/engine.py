@@ -40,8 +40,9 @@ class Engine(Protocol):
     """One engine. Its methods may block, and are called in one thread."""
 
     def connect(self, look: str) -> None:
-        """Connect, and let processes of the engine look whether they can do its work. Replaces an old connection.
+        """Connect, and let processes of the engine look whether they can do its work.
 
+        It may replace an old connection, but ends no task that is running over a sound one.
         Raises EngineAway, and EngineRefused if none of those that reply can.
         """
 
@@ -52,7 +53,7 @@ class Engine(Protocol):
         """Let one process of the engine execute the task, once. Raises EngineAway."""
 
     def abandon(self, key: str, begun: bool) -> None:
-        """Forget a task, and cancel it if it has not begun. A key that is not known is ignored."""
+        """Forget a task, and cancel it as far as the engine can. A key that is not known is ignored."""
 
     def close(self) -> None:
         """Close the connection."""

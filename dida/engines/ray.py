@@ -13,8 +13,11 @@ from typing import Any
 
 from dida.engines.engine import CONNECT, EngineAway, EngineRefused, Execute, Look, OnOver, Survey, in_one_line
 from dida.functions.needs import Amounts, canonical
+from dida.protocols.clock import monotonic
 
 _OPTIONS = {"cores": "num_cpus", "gpus": "num_gpus", "memory": "memory"}
+GRACE = 1.0
+"""Seconds for a task to return by itself once its step has ended."""
 
 
 class Ray:
@@ -25,7 +28,9 @@ class Ray:
         self._execute = execute
         self._look = look
         self._remote: Any = None
-        self._results: dict[str, Any] = {}
+        self._results: dict[str, tuple[Any, Future[Any]]] = {}
+        self._abandoned: list[tuple[float, Any, Future[Any]]] = []
+        """Tasks that may still be running after their steps, each with the time at which it is killed."""
 
     def connect(self, look: str) -> None:
         """Connect to the cluster, and look at one of its processes."""
@@ -33,32 +38,45 @@ class Ray:
         import ray
         from ray.exceptions import GetTimeoutError, RayTaskError
 
-        self.close()
         try:
-            ray.init(self._address, log_to_driver=False, ignore_reinit_error=True)
-            self._remote = ray.remote(max_retries=0, num_cpus=1)(self._execute)
+            if not self._is_connected():  # closing a connection kills its tasks
+                self.close()
+                ray.init(self._address, log_to_driver=False, ignore_reinit_error=True)
+                self._remote = ray.remote(max_retries=0, num_cpus=1)(self._execute)
             problem = ray.get(ray.remote(max_retries=0, num_cpus=0)(self._look).remote(look), timeout=2 * CONNECT)
         except GetTimeoutError:
             return  # all processes are busy: each step looks for itself
         except RayTaskError as found:
             raise EngineRefused(f"the processes of Ray lack DIDA ({_last_line(found)}): install it there") from None
         except (ConnectionError, RuntimeError, TimeoutError, OSError) as found:
+            if "version mismatch" in str(found).lower():  # of Ray or of Python; it has no class of its own
+                raise EngineRefused(f"{in_one_line(found)}: install the same") from None
             raise EngineAway(in_one_line(found)) from None
         if problem:
             raise EngineRefused(f"a process of Ray {problem}")
 
+    def _is_connected(self) -> bool:
+        if self._remote is not None:
+            with suppress(EngineAway):
+                self.survey()
+                return True
+        return False
+
     def survey(self) -> Survey:
-        """Return the resources of the living nodes."""
+        """Return the resources of the living nodes, and kill the tasks that have outlived their steps."""
         import ray
 
         try:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
         except Exception as problem:  # noqa: BLE001 - as in `submit`
             raise EngineAway(f"no reply from {self._address} ({type(problem).__name__})") from None
+        self._kill_abandoned()
         return Survey([{canonical(name): amount for name, amount in node.items()} for node in nodes])
 
     def submit(self, key: str, task: str, on_over: OnOver, needs: Amounts) -> None:
         """Submit the task; Ray does not retry it."""
+        if key in self._results and not self._results[key][1].done():
+            return  # it is still waiting there
         options = {_OPTIONS[name]: amount for name, amount in needs.items() if name in _OPTIONS}
         named = {name: amount for name, amount in needs.items() if name not in _OPTIONS}
         try:
@@ -68,27 +86,46 @@ class Ray:
             return
         try:
             result = remote.remote(task)
-            self._results[key] = result
-            result.future().add_done_callback(partial(_over, key, on_over))
+            self._results[key] = result, (future := result.future())
+            future.add_done_callback(partial(_over, key, on_over))
         except Exception as problem:  # noqa: BLE001 - of a client that has lost its cluster; its classes are many
             raise EngineAway(in_one_line(problem)) from None
 
     def abandon(self, key: str, begun: bool) -> None:
-        """Cancel a task that has not begun. To cancel one that is just ending can block the client for ever."""
-        import ray
+        """Cancel a task that has not begun. One that has is killed by a later survey, unless it has returned by then.
 
-        result = self._results.pop(key, None)
-        if result is not None and not begun:
-            with suppress(Exception):  # the connection on which it was submitted is lost
-                ray.cancel(result)
+        Most are just returning, and to cancel one at that moment can block the client for ever.
+        """
+        if key not in self._results:
+            return
+        result, future = self._results.pop(key)
+        if not begun:
+            _cancel(result, force=False)
+        elif not future.done():
+            self._abandoned.append((monotonic() + GRACE, result, future))
+
+    def _kill_abandoned(self) -> None:
+        running, self._abandoned = [each for each in self._abandoned if not each[2].done()], []
+        for due, result, future in running:
+            if monotonic() < due:
+                self._abandoned.append((due, result, future))
+            else:
+                _cancel(result, force=True)
 
     def close(self) -> None:
         """Close the connection."""
         import ray
 
-        self._results.clear()
+        self._remote, self._results, self._abandoned = None, {}, []
         with suppress(Exception):  # it is lost already
             ray.shutdown()
+
+
+def _cancel(result: Any, force: bool) -> None:
+    import ray
+
+    with suppress(Exception):  # the connection on which it was submitted is lost
+        ray.cancel(result, force=force)
 
 
 def _over(key: str, on_over: OnOver, future: Future[Any]) -> None:

@@ -160,6 +160,23 @@ async def test_what_the_engine_says_of_a_step_that_has_begun(stage: Stage, engin
 
 @pytest.mark.system
 @pytest_twisted.ensureDeferred
+async def test_a_task_that_is_lost_before_it_begins_is_sent_again_on_the_same_connection(stage, engine, monkeypatch):
+    put(stage, "return 'out'")
+    await until(lambda: stage.workers["w1"].operators.engines.states == {"dask": "connected"})
+    connections = []
+
+    def lose(key, task, on_over, needs):
+        del engine.submit
+        on_over(key, "")
+
+    monkeypatch.setattr(engine, "connect", connections.append)
+    engine.submit = lose
+    assert isinstance(await stage.outcome(stage.request("Op@w1")), Ended)
+    assert connections == []
+
+
+@pytest.mark.system
+@pytest_twisted.ensureDeferred
 async def test_a_step_past_its_time(stage: Stage, engine: LocalEngine) -> None:
     """It is given up at once, and what it does there later has no effect."""
     put(stage, "self.storage.write('begun', ''); time.sleep(8.5); self.storage.write('late', '')", "timeout = 8.0")

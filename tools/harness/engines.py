@@ -132,6 +132,11 @@ class RayCluster:
                 os.kill(pid, signal.SIGKILL)
                 return
 
+    def restart(self) -> None:
+        """Kill the node, and start another at the same address."""
+        self.end()
+        self._node = self._start()
+
     def end(self) -> None:
         while processes := self._processes():
             for pid, _ in processes:

@@ -41,6 +41,8 @@ AGAIN = 1.0
 """Pause before another attempt to reach an engine, in seconds."""
 REFUSED_FOR = 10.0
 """The same when its processes can't execute steps: somebody must mend that."""
+RESEND_PAUSE = 0.2
+"""Seconds before a task that the engine has lost is sent again."""
 SURVEY_INTERVAL = 2.0
 """Seconds between two checks that a connected cluster is alive, and which workers it has."""
 PATIENCE = 60.0
@@ -133,7 +135,8 @@ class EngineSteps:
         budget.set_queued(True, self._reactor.seconds())
         step.timer = self._reactor.callLater(limit, self._late, step)
         self._steps[ticket] = step
-        link.submit(key, Task(home=self._home(ticket), files=files, step=task), step)
+        shared = engine != "ray"  # Ray gives each client processes of its own
+        link.submit(key, Task(home=self._home(ticket), files=files, step=task, shared=shared), step)
         try:
             return await step.outcome
         finally:
@@ -311,6 +314,8 @@ class EngineLink:
         self._note(failure.getErrorMessage(), False)
         if any(step.begun for _, step in self._tasks.values()):  # Ray ends the tasks of a client that disconnects
             self._after(SURVEY_INTERVAL, self._survey)
+            for key in [key for key, (_, step) in self._tasks.items() if step.held]:
+                self._send(key)
         else:
             self._reconnect()
 
@@ -329,8 +334,9 @@ class EngineLink:
             return  # its connection tells how it ends
         if problem:
             step.end({"failed": f"was not executed by {self.name}: {problem}"})
-        else:
-            self._reconnect()
+        elif not (self._connecting or self._stopped):
+            step.held = True  # the survey sends it again, or finds that the connection is lost too
+            self._after(RESEND_PAUSE, self._survey)
 
     def _reconnect(self) -> None:
         """Connect, and again after a while if that fails; then send all tasks that have not begun."""

@@ -8,6 +8,7 @@ its step by the context, which the threads and coroutines of a step share.
 from __future__ import annotations
 
 import io
+import logging
 import sys
 from collections.abc import Callable
 from contextvars import ContextVar, Token
@@ -15,6 +16,7 @@ from typing import Any
 
 from twisted.logger import Logger
 
+from dida.worker import loaded
 from dida.worker.runtime.isolated import log_all
 
 MAX_PRINTED = 64 * 1024
@@ -122,16 +124,34 @@ class Streams:
     def __init__(self) -> None:
         self._before: tuple[Any, Any] | None = None
 
-    def start(self) -> None:
-        """Replace the streams."""
+    def start(self, shared: bool = False) -> None:
+        """Replace the streams. In a process that is `shared` with other programs, only operators' loggers change."""
         self._before = sys.stdout, sys.stderr
         sys.stdout, sys.stderr = _Stream(sys.stdout, 1), _Stream(sys.stderr, 2)
-        log_all()
+        if shared:
+            logger = logging.getLogger(loaded.__name__)  # the parent of each operator file's `getLogger(__name__)`
+            logger.setLevel(logging.INFO)
+            logger.addHandler(_LastResort())
+        else:
+            log_all()
 
     def stop(self) -> None:
         """Restore the streams."""
         if self._before is not None and isinstance(sys.stdout, _Stream) and isinstance(sys.stderr, _Stream):
             sys.stdout, sys.stderr = self._before
+
+
+class _LastResort(logging.Handler):
+    """Prints what no other handler takes, like `logging.lastResort` but at any level."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None:
+            if any(handler is not self for handler in logger.handlers):
+                return
+            logger = logger.parent
+        if logging.lastResort is not None:
+            logging.lastResort.handle(record)
 
 
 class _Stream(io.TextIOBase):
@@ -141,7 +161,7 @@ class _Stream(io.TextIOBase):
     errors = "backslashreplace"
 
     def __init__(self, behind: Any, number: int) -> None:
-        self.buffer = _Bytes(self)
+        self.buffer = _Bytes(self, getattr(behind, "buffer", None))
         self._behind = behind
         self._number = number
 
@@ -161,8 +181,12 @@ class _Stream(io.TextIOBase):
     def fileno(self) -> int:
         return self._number
 
+    def isatty(self) -> bool:
+        return _step.get() is None and bool(self._behind.isatty())
+
     def flush(self) -> None:
-        """Do nothing: the text is not buffered."""
+        if _step.get() is None:  # a step's text is not buffered
+            self._behind.flush()
 
     def close(self) -> None:
         """Do nothing: all steps share the stream."""
@@ -174,16 +198,19 @@ class _Stream(io.TextIOBase):
 class _Bytes(io.BufferedIOBase):
     """Its `buffer`."""
 
-    def __init__(self, text: _Stream) -> None:
+    def __init__(self, text: _Stream, behind: Any) -> None:
         self._text = text
+        self._behind = behind
 
     def write(self, data: Any) -> int:
         taken = bytes(data)
         step = _step.get()
-        if step is None:
-            self._text.write(taken.decode(errors="backslashreplace"))
-        else:
+        if step is not None:
             step.write(taken)
+        elif self._behind is not None:
+            self._behind.write(taken)
+        else:
+            self._text.write(taken.decode(errors="backslashreplace"))
         return len(taken)
 
     def writable(self) -> bool:
@@ -193,7 +220,7 @@ class _Bytes(io.BufferedIOBase):
         return self._text.fileno()
 
     def flush(self) -> None:
-        """Do nothing: the text is not buffered."""
+        self._text.flush()
 
     def close(self) -> None:
         """Do nothing: all steps share the stream."""

@@ -63,6 +63,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     """The operator's file and those that it may import, by their names in the folder."""
     step: Mapping[str, Any]
     """As a separate process gets it (`dida.worker.runtime.isolated`)."""
+    shared: bool = False
+    """True if the process also runs other programs' tasks."""
 
 
 def versions() -> str:
@@ -90,7 +92,7 @@ def look(text: str) -> str:
 def execute(text: str) -> None:
     """Execute a step, unless it has begun elsewhere. The outcome goes to its worker; DidaError if that is gone."""
     task = msgspec.json.decode(text, type=Task)
-    _prepare()
+    _prepare(task.shared)
     printed = Printed()
     worker = _Connected(task, printed)
     if not worker.begin():
@@ -168,12 +170,12 @@ _connected: WeakSet[_Connected] = WeakSet()
 
 
 @cache
-def _prepare() -> None:
+def _prepare(shared: bool) -> None:
     """Let what operators print go to their steps, and let them spread their functions over the cluster.
 
     These go as text, too: the other processes do not have the files. A child that an operator forks has no worker.
     """
-    Streams().start()
+    Streams().start(shared)
     Thread(target=_tell_printed, daemon=True).start()
     os.register_at_fork(after_in_child=_let_go)
     for name in ("cloudpickle", "ray.cloudpickle"):
