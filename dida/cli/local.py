@@ -1,4 +1,4 @@
-"""Commands that start a system on this machine: `up`, `check`, `play`.
+"""Commands that start a system on this machine: `up` and `play`.
 
 `up` writes a script for the puppetmaster, and keeps that running: there is one way to start nodes.
 """
@@ -28,7 +28,7 @@ from dida.cli.output import warn
 from dida.cli.queues import warn_of_missing
 from dida.cli.state import FOLDER, LAST_DATA, STATE, STOP_ERRORS, SystemState, claim, read_state
 from dida.client.project import CONFIG, Project, load
-from dida.console.data_files import MAX_SIZE, decoded_lines
+from dida.console.data_files import MAX_SIZE
 from dida.errors import DidaError, UserError
 from dida.security.files import write
 
@@ -315,42 +315,16 @@ def _pass_on(output: IO[str], errors: list[str]) -> None:
 
 
 @click.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-def check(file: Path) -> None:
-    """Check a script, application, operator file or dida.toml for errors."""
-    from dida.client.declared import Declared
-    from dida.console.application import Application
-
-    if file.suffix == ".toml":
-        project = load(file, Project)
-        node_options(project, str(file))
-        for warning in Declared(project).warnings:
-            warn(f"warning: {file}: {warning}")
-        if project.operators and not os.path.isdir(file.parent / os.path.expanduser(project.operators)):
-            raise UserError(f"{file}: invalid operators: {project.operators} is not a directory")
-        click.echo(f"{file}: ok")
-        return
-    if file.suffix == ".py":
-        from dida.worker.code.loading import operators_in
-
-        click.echo(f"{file}: ok, {' '.join(operators_in(file)) or 'no class with a method process_record'}")
-        return
-
-    content = read_input(str(file), MAX_SIZE)
-    words = (word for _, text, _ in decoded_lines(content) for word in text.partition("#")[0].split())
-    if next(words, "") == "operator":
-        names = Application.parse(content, str(file)).operators
-        click.echo(f"{file}: ok, {' '.join(names)}")
-        return
-    _become_puppetmaster(file, "--check")
-
-
-@click.command()
 @click.argument("script", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--keep", is_flag=True, help="leave the nodes running at the end")
 def play(script: Path, keep: bool) -> None:
     """Play a puppetmaster script, then stop its nodes."""
     _become_puppetmaster(script, *(["--keep"] if keep else []))
+
+
+def check_script(script: Path) -> None:
+    """Replace this process with a puppetmaster that checks the script."""
+    _become_puppetmaster(script, "--check")
 
 
 def _become_puppetmaster(script: Path, *words: str) -> None:

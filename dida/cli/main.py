@@ -21,7 +21,8 @@ from dida.text import escape_controls
 
 INTERRUPTED = 130
 COMMANDS = {
-    "local": ("up", "check", "play"),
+    "local": ("up", "play"),
+    "check": ("check",),
     "down": ("down",),
     "deploy": ("deploy",),
     "runs": ("run", "map", "runs", "show", "cancel", "signal"),
@@ -35,7 +36,7 @@ COMMANDS = {
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 SECTIONS = {
-    "Project": ("start", "local", "down", "deploy"),
+    "Project": ("start", "local", "check", "down", "deploy"),
     "Runs": ("runs", "retry", "queues"),
     "Records": ("records",),
     "Nodes": ("nodes",),

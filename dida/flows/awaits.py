@@ -23,23 +23,46 @@ def forgotten_await(function: Callable[..., Any], name: str) -> str:
             tree = ast.parse(textwrap.dedent("".join(lines)))
     except (OSError, SyntaxError, SystemError):  # the last: other code than ours parses without the lock
         return ""
-    return forgotten_await_in(ast.increment_lineno(tree, first - 1).body[0], name)
-
-
-def forgotten_await_in(tree: ast.AST, name: str) -> str:
-    """Do the same for the syntax tree of a flow's definition."""
-    parameters = [*tree.args.posonlyargs, *tree.args.args] if isinstance(tree, ast.AsyncFunctionDef) else []
-    if not parameters:
-        return ""
-    awaited = re.compile(rf"{parameters[0].arg}(\.options\(.*\))?\.(call|run|map|gather|first|sleep|signal)")
-    parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
-    for call in (node for node in parents if isinstance(node, ast.Call)):
-        if awaited.fullmatch(ast.unparse(call.func)) and all(_is_dropped(use, parents) for use in _uses(call, parents)):
+    calls, parents = _calls_in(ast.increment_lineno(tree, first - 1).body[0])
+    for call in calls:
+        if all(_is_dropped(use, parents) for use in _uses(call, parents)):
             return f"line {call.lineno} of the flow {name} would do nothing: put await before the call"
     return ""
 
 
-def _uses(call: ast.Call, parents: dict[ast.AST, ast.AST]) -> list[ast.AST]:
+def discarded_calls(tree: ast.AST) -> list[int]:
+    """Return the lines where a flow's definition collects calls, as in a comprehension, and drops the collection."""
+    calls, parents = _calls_in(tree)
+    collected = ((call, whole) for call in calls if (whole := _collection_of(call, parents)) is not call)
+    return sorted(
+        {call.lineno for call, whole in collected if all(_is_dropped(use, parents) for use in _uses(whole, parents))}
+    )
+
+
+def _calls_in(tree: ast.AST) -> tuple[list[ast.Call], dict[ast.AST, ast.AST]]:
+    """Return the calls in a flow's definition that must be awaited, and the parent of each node."""
+    parameters = [*tree.args.posonlyargs, *tree.args.args] if isinstance(tree, ast.AsyncFunctionDef) else []
+    if not parameters:
+        return [], {}
+    awaited = re.compile(rf"{parameters[0].arg}(\.options\(.*\))?\.(call|run|map|gather|first|sleep|signal)")
+    parents = {child: parent for parent in ast.walk(tree) for child in ast.iter_child_nodes(parent)}
+    calls = [node for node in parents if isinstance(node, ast.Call) and awaited.fullmatch(ast.unparse(node.func))]
+    return calls, parents
+
+
+def _collection_of(value: ast.AST, parents: dict[ast.AST, ast.AST]) -> ast.AST:
+    """Return the outermost expression that merely holds the value."""
+    match parent := parents[value]:
+        case ast.List() | ast.Tuple() | ast.Set() | ast.Dict() | ast.IfExp() | ast.Starred():
+            return _collection_of(parent, parents)
+        case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
+            return _collection_of(parent, parents)
+        case ast.Call(func=ast.Name(id="list" | "tuple" | "set")):
+            return _collection_of(parent, parents)
+    return value
+
+
+def _uses(call: ast.AST, parents: dict[ast.AST, ast.AST]) -> list[ast.AST]:
     """Return the call, or where the variable is read that it is assigned to."""
     match parents[call]:
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):

@@ -132,7 +132,8 @@ class Deploying:
         if not manifests:
             raise Unavailable(f"no worker can check the code: {'; '.join(warnings) or 'start one first'}")
         details = {name: detail for each in manifests for name, detail in each.details.items()}
-        return replace(manifests[0], details=details), warnings
+        warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
+        return replace(manifests[0], details=details, warnings=()), warnings
 
     async def _let_standbys_notice(self) -> None:
         """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""

@@ -137,7 +137,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         fail(options.command, f"--operators {operators}: no such folder")
     folder = OperatorFolder(operators or stock_folder("operators"))
     folders = options["files"] or [stock_folder("pmscripts")]
-    session = Session(reactor or shared_reactor(), options, folders, folder.operators)
+    session = Session(reactor or shared_reactor(), options, folders, folder.candidates)
     if options["step"] and not os.isatty(0):
         try:
             session.read_keys(os.open("/dev/tty", os.O_RDONLY))

@@ -11,16 +11,17 @@ from dida.cli.main import main
 from tools.harness.nodes import free_port
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("text", "status", "said"),
     [
         ("class AOperator:\n    def process_record(self, meta, input, previous):\n        pass\n", 0, "ok, AOperator"),
-        ("x = 1\n", 0, "ok, no class with a method process_record"),
+        ("x = 1\n", 0, "ops.py: decorate a function with `@dida.operator`"),
         ("class AOperator:\n    def process_record(self:\n", 2, "line 2: '(' was never closed"),
     ],
 )
 def test_a_file_of_operators_is_checked(text: str, status: int, said: str, tmp_path: Path) -> None:
-    """It is read, not executed."""
+    """The operators are named, or the mistake with its line."""
     file = tmp_path / "ops.py"
     file.write_text(text)
     done = CliRunner().invoke(main, ["check", str(file)])
@@ -33,6 +34,7 @@ def test_a_value_with_a_minus_sign() -> None:
     assert "cannot connect to" in done.output
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("statement", "status"),
     [("await f.call(a)", 0), ("f.on_failure(a)", 0), ("f.call(a)", 2), ("f.options(queue='q').map(a, [])", 2)],
@@ -45,6 +47,7 @@ def test_check_finds_a_call_that_a_flow_does_not_await(statement, status, tmp_pa
     assert ("line 4 of the flow trip would do nothing" if status else "ok, trip") in done.output
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("text", "status", "said"),
     [

@@ -132,6 +132,24 @@ def test_the_command_applies_dida_toml(cluster, d, tmp_path):
     assert done.stdout.split()[1] in cluster.cli("deploy", "--list").stdout
 
 
+def test_the_command_names_both_files_of_a_duplicate(cluster, d, tmp_path):
+    (folder := release(tmp_path, "v3")).joinpath("old").mkdir()
+    (folder / "old/ops.py").write_text("import dida\n@dida.operator\ndef tag(): return 'old'")
+    done = cluster.cli("deploy", folder)
+    assert (done.returncode, d.call("tag")) == (0, "v3")
+    assert "warning: tag is defined in ops.py and old/ops.py" in done.stderr
+
+
+@pytest.mark.smoke
+def test_thousands_of_files_keep_their_signatures(d, tmp_path):
+    for number in range(2500):
+        text = f"import dida\n@dida.operator\ndef op{number}(name: str, count: int = 1) -> str: return name"
+        (tmp_path / f"op{number}.py").write_text(text)
+    d.deploy(tmp_path)
+    assert [each.signature for each in d.operators()] == ["(name: str, count: int = 1) -> str"] * 2500
+    assert d.call("op2499", name="a") == "a"
+
+
 @pytest.mark.long
 def test_through_the_gateway(cluster, d, tmp_path):
     cluster.start("g1")

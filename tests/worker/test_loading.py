@@ -509,3 +509,28 @@ def test_another_thread_imports_while_the_modules_are_listed(tmp_path, monkeypat
         gc.set_threshold(*threshold)
         gc.callbacks.remove(another_thread)
         sys.modules.pop("imported_meanwhile", None)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        ("# coding: latin-1" + operator("Ação", "olá")).encode("latin-1"),
+        operator("Ac\u0327a\u0303o", "olá").encode(),
+    ],
+    ids=["latin-1", "decomposed"],
+)
+def test_a_class_name_is_read_as_python_reads_it(tmp_path, content):
+    (tmp_path / "ops.py").write_bytes(content)
+    assert output_of(OperatorFolder(str(tmp_path)).find("Ação")) == "olá"
+
+
+def test_describing_all_operators_looks_at_each_file_a_few_times(tmp_path, monkeypatch):
+    count = 100
+    for number in range(count):
+        (tmp_path / f"p{number}").mkdir()
+        put(tmp_path, f"p{number}/ops.py", f"import dida\n@dida.operator\ndef op{number}(n: int) -> int: ...")
+    folder, looked, stat = OperatorFolder(str(tmp_path)), [], os.stat
+    monkeypatch.setattr(os, "stat", lambda path, **more: looked.append(path) or stat(path, **more))
+    details = folder.details(folder.operators())
+    assert [each["signature"] for each in details.values()] == ["(n: int) -> int"] * count
+    assert len(looked) < 20 * count

@@ -15,7 +15,7 @@ import errno
 import inspect
 import os
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
@@ -28,7 +28,8 @@ from dida.errors import DidaError, UserError
 from dida.functions.definition import definition_in
 from dida.records import is_class_name
 from dida.worker import loaded
-from dida.worker.code.sources import Outline, Parts, Stamp, Text, engine_of, processes, stamp_of
+from dida.worker.code.names import Names
+from dida.worker.code.sources import Outline, Parts, Stamp, Text, stamp_of
 from dida.worker.loaded import Loader
 
 MAX_FILES = 5000
@@ -94,6 +95,10 @@ class OperatorFolder:
     """The folder and its sub-folders, as they were when they were scanned."""
     _files: dict[str, Outline] = field(factory=dict, init=False)
     """By name within the folder, the nearest first."""
+    _index: dict[str, list[Outline]] | None = field(default=None, init=False)
+    """The files that may define each name."""
+    _libraries: dict[str, Outline] = field(factory=dict, init=False)
+    """The files of installed packages in which base classes were looked up."""
     _found: dict[str, tuple[type[Any], Loader]] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -118,19 +123,35 @@ class OperatorFolder:
             return None
         return kind if loader.is_fresh() and loaded.is_current(loader) else None
 
-    def find(self, name: str) -> type[Any]:
-        """Return the class. A LoadingError says why it is not available."""
+    def find(self, name: str, rescan: bool = True) -> type[Any]:
+        """Return the class. A LoadingError says why it is not available.
+
+        A scan looks at every file: to find many classes, call `operators` once, and then this without `rescan`.
+        """
         if not is_class_name(name):
             raise NoSuchOperator(f"{name!r} is not a class name")
+        if rescan and not (self.shipped and self._files):  # a deployment does not change
+            self._scan()
         kind, loader = self._load(name)
         if not loader.is_fresh():  # it has changed since its import began, maybe in another thread
+            self._scan()
             kind, loader = self._load(name)
         self._found[name] = kind, loader
         return kind
 
+    def holders(self, name: str) -> list[Outline]:
+        """Return the files of the last scan that define a class or an operator of that name, the nearest first."""
+        if (index := self._index) is None:
+            files, index = self._files, {}
+            for file in files.values():
+                for each in file.may_define:
+                    index.setdefault(each, []).append(file)
+            self._index = index if files is self._files else None
+        found = (file for file in index.get(name, ()) if name in file.classes)
+        return sorted(found, key=lambda file: len(file.text.module))
+
     def _load(self, name: str) -> tuple[type[Any], Loader]:
-        self._scan()
-        holders = [file for file in self._files.values() if file.defines(name)]
+        holders = self.holders(name)
         if not holders:
             if hint := self.hints().get(name):
                 raise NoSuchOperator(hint)
@@ -146,16 +167,44 @@ class OperatorFolder:
             )
         return load(self._root, holders[0].text.module, name)
 
-    def operators(self) -> dict[str, str]:
-        """Return all classes that look like operators, with their files; no file is executed for it."""
-        self._scan()
-        modules = {file.text.module: file for file in self._files.values()}
+    def operators(self, only: str = "") -> dict[str, str]:
+        """Return the operators of the folder, or of `only` one file, with their files. No file is executed for it.
+
+        A class whose source does not show whether it is one counts once it was found.
+        """
         found: dict[str, str] = {}
-        for file in self._files.values():
-            for name in file.classes:
-                if name[0] != "_" and name not in found and processes(name, file, modules):
-                    found[name] = file.name
+        for name, file, verdict in self._verdicts(only):
+            if verdict or (verdict is None and self.module_of(name) == file.text.module):
+                found.setdefault(name, file.name)
         return found
+
+    def candidates(self, only: str = "") -> dict[str, str]:
+        """Return the same, and the classes that may turn out to be operators when they are imported."""
+        found: dict[str, str] = {}
+        for name, file, verdict in self._verdicts(only):
+            if verdict is not False:
+                found.setdefault(name, file.name)
+        return found
+
+    def _verdicts(self, only: str) -> Iterator[tuple[str, Outline, bool | None]]:
+        self._scan()
+        names = Names(self._files.values(), self._libraries)
+        for file in self._files.values():
+            for name in file.classes if only in ("", file.name) else ():
+                if name[0] != "_":
+                    yield name, file, names.is_operator(name, file)
+
+    def duplicates(self, operators: Mapping[str, str]) -> Iterator[str]:
+        """Yield a warning for each of the operators that shares its name with another, or that a class hides."""
+        names = Names(self._files.values(), self._libraries)
+        for name in operators:
+            if len(holders := self.holders(name)) < 2:
+                continue
+            nearest = [file for file in holders if len(file.text.module) == len(holders[0].text.module)]
+            rivals = [file.name for file in holders if file in nearest or names.is_operator(name, file)]
+            if len(rivals) > 1:
+                effect = f"use the one in {rivals[0]}" if len(nearest) == 1 else "fail"
+                yield f"{name} is defined in {' and '.join(rivals)}, so runs of that name {effect}: rename one"
 
     def flows(self, operators: Mapping[str, str]) -> list[str]:
         """Return those of the operators that are flows."""
@@ -169,11 +218,14 @@ class OperatorFolder:
         }
 
     def details(self, operators: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-        """Return the description of each operator that is a function, or its `problem`. This imports their files."""
+        """Return the description of each operator that is a function, or its `problem`.
+
+        This imports their files, as the last scan found them.
+        """
         found = {}
         for name in [name for name, file in operators.items() if self._files[file].classes[name].lines]:
             try:
-                found[name] = (self.known(name) or self.find(name)).definition.describe()
+                found[name] = self.find(name, rescan=False).definition.describe()
             except LoadingError as problem:
                 found[name] = {"problem": str(problem)}
         return found
@@ -189,8 +241,8 @@ class OperatorFolder:
 
     def engines(self, operators: Mapping[str, str]) -> dict[str, str]:
         """Return those of the operators that name an engine in their text, each with the engine."""
-        modules = {file.text.module: file for file in self._files.values()}
-        named = {name: engine_of(name, self._files[file], modules) for name, file in operators.items()}
+        names = Names(self._files.values())
+        named = {name: names.engine_of(name, self._files[file]) for name, file in operators.items()}
         return {name: engine for name, engine in named.items() if engine}
 
     def sources(self, name: str) -> dict[str, bytes]:
@@ -253,7 +305,7 @@ class OperatorFolder:
                     self._look(entry, parts, files)
                 elif entry.is_dir(follow_symlinks=False) and len(waiting) < MAX_FILES:
                     waiting.append((*parts, entry.name))
-        self._folders, self._files = folders, files
+        self._folders, self._files, self._index = folders, files, None
         loaded.forget_stale(self._root)
         self._found = {name: found for name, found in self._found.items() if loaded.is_current(found[1])}
 
@@ -279,16 +331,6 @@ class OperatorFolder:
         if broken:
             return f"; not readable: {', '.join(broken)}"
         return f"; only the nearest {MAX_FILES} files are read" if len(self._files) >= MAX_FILES else ""
-
-
-def operators_in(path: Path) -> list[str]:
-    """Return the operators of one file, which is not executed; UserError if it could not be loaded."""
-    folder = OperatorFolder(str(path.parent))
-    operators = folder.operators()
-    outline = Outline(path.name, Text.read(str(path), (path.stem,), False))
-    if problem := outline.problem or outline.forgotten_await:
-        raise UserError(f"{path} {problem}")
-    return [name for name, file in operators.items() if file == path.name]
 
 
 def load(folder: str, module: Parts, name: str) -> tuple[type[Any], Loader]:

@@ -9,7 +9,6 @@ another module of that name.
 from __future__ import annotations
 
 import ast
-import builtins
 import os
 import re
 import sys
@@ -17,19 +16,18 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec
+from importlib.util import decode_source, find_spec
 from pathlib import Path
 from types import CodeType
+from unicodedata import normalize
 
-from attrs import define, evolve, field, frozen
+from attrs import define, evolve, frozen
 
-from dida.flows.awaits import AST_LOCK, forgotten_await_in
-from dida.worker.code.decorated import Function, options_of, roughly
+from dida.flows.awaits import AST_LOCK
+from dida.worker.code.decorated import Function, constants_in, options_of, roughly
 
 MAX_FILE = 4 * 2**20
 """The most bytes of an operator file."""
-MAX_DEPTH = 20
-"""The most levels of base classes that are followed."""
 PACKAGE = "operators"
 """The name by which tests and clients import the folder, and which its own files may use, too."""
 
@@ -93,6 +91,14 @@ class Text:
         """The package from which its relative imports start."""
         return self.module if self.package else self.module[:-1]
 
+    def decoded(self) -> str:
+        """Return its text in the encoding that it declares, with names spelt as Python's parser spells them."""
+        try:
+            text = decode_source(self.content)
+        except (SyntaxError, ValueError, LookupError):
+            text = self.content.decode(errors="replace")
+        return normalize("NFKC", text)
+
     def tree(self) -> ast.Module:
         """Return its syntax tree. Raises Unreadable."""
         if len(self.content) > MAX_FILE:
@@ -113,16 +119,17 @@ class Outline:
     name: str
     """The file's name within the folder."""
     text: Text
-    mentioned: frozenset[str] = field(init=False)
-    """Names of classes, and maybe others, that occur in it."""
 
-    def __attrs_post_init__(self) -> None:
-        text = self.text.content.decode(errors="replace")
-        self.mentioned = frozenset([*_CLASS.findall(text), *roughly(text)])
+    @cached_property
+    def mentioned(self) -> frozenset[str]:
+        """Names of classes, and maybe others, that occur in it."""
+        text = self.text.decoded()
+        return frozenset([*_CLASS.findall(text), *roughly(text)])
 
-    def defines(self, name: str) -> bool:
-        """Return True if it has a class or an operator of that name. Most files need not be parsed for that."""
-        return (name in self.mentioned or b"dida" in self.text.content) and name in self.classes
+    @property
+    def may_define(self) -> Iterable[str]:
+        """The names of its classes and operators, and maybe others. Most files need not be parsed for that."""
+        return self.classes if b"dida" in self.text.content else self.mentioned
 
     @cached_property
     def problem(self) -> str:
@@ -163,13 +170,13 @@ class Outline:
         for node in _definitions(self.tree.body):
             if isinstance(node, ast.ClassDef):
                 before = found.get(name := node.name)
-                found[name] = _class(node)
+                found[name] = class_of(node)
                 if before and before.lines and not found[name].processes:  # its argument's type, for example
                     found[name] = before
                     continue
                 if before and before.lines and name in lines:
                     found[name] = evolve(found[name], lines=(*lines[name], node.lineno))
-            elif (options := options_of(node, self.imported, self.tree.body)) is not None:
+            elif options := self.decorated.get(node):
                 name = options.get("name", node.name)
                 found[name] = Class(
                     True,
@@ -184,22 +191,36 @@ class Outline:
                 lines.setdefault(name, []).append(node.lineno)
         return found
 
-    @property
-    def forgotten_await(self) -> str:
-        """Where one of its flows discards a call, for which loading would refuse it; empty if none does."""
-        for node in _definitions(self.tree.body):
-            options = options_of(node, self.imported, self.tree.body) if isinstance(node, Function) else None
-            if not options or options["@"] != "dida.flow":
-                continue
-            if problem := forgotten_await_in(node, options.get("name", node.name)):
-                return problem
-        return ""
+    @cached_property
+    def decorated(self) -> dict[Function, dict[str, str]]:
+        """Its operators and flows that are functions, each with the options of its decorator."""
+        constants = constants_in(self.tree.body)
+        functions = (node for node in _definitions(self.tree.body) if isinstance(node, Function))
+        return {node: options for node in functions if (options := options_of(node, self.imported, constants))}
+
+    @cached_property
+    def bindings(self) -> dict[str, list[ast.ClassDef | Function | ast.expr]]:
+        """What its top level defines or assigns under each name."""
+        found: dict[str, list[ast.ClassDef | Function | ast.expr]] = {}
+        for node in _top_level(self.tree.body):
+            match node:
+                case ast.ClassDef() | ast.FunctionDef() | ast.AsyncFunctionDef():
+                    found.setdefault(node.name, []).append(node)
+                case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)) if node.value:
+                    found.setdefault(name, []).append(node.value)
+        return found
+
+    @cached_property
+    def star_imports(self) -> list[tuple[int, str]]:
+        """The level and the module of each `from MODULE import *`."""
+        imports = (node for node in _top_level(self.tree.body) if isinstance(node, ast.ImportFrom))
+        return [(node.level, node.module or "") for node in imports if node.names[0].name == "*"]
 
     @cached_property
     def undecorated(self) -> list[str]:
         """Its public functions that are no operators."""
         functions = (node for node in self.tree.body if isinstance(node, Function) and node.name[0] != "_")
-        return [node.name for node in functions if options_of(node, self.imported, ()) is None]
+        return [node.name for node in functions if node not in self.decorated]
 
     @cached_property
     def imported(self) -> dict[str, tuple[int, str, str]]:
@@ -214,64 +235,6 @@ class Outline:
                     top = alias.name.partition(".")[0]
                     found[alias.asname or top] = (0, alias.name if alias.asname else top, "")
         return found
-
-
-def processes(name: str, file: Outline, modules: dict[Parts, Outline]) -> bool:
-    """Return True if a class of the file, or a base of it, has or may have the method of an operator.
-
-    Bases are looked up in the files of the folder, `modules`; a base from elsewhere, except from Python itself, may
-    have it.
-    """
-    return any(each is None or each.processes for each in _ancestry(name, file, modules))
-
-
-def engine_of(name: str, file: Outline, modules: dict[Parts, Outline]) -> str:
-    """Return the engine that a class of the file, or a base of it, names in its text; empty if none."""
-    named = (each.engine for each in _ancestry(name, file, modules) if each is not None and each.engine is not None)
-    return next(named, "")
-
-
-def _ancestry(
-    name: str, file: Outline, modules: dict[Parts, Outline], depth: int = MAX_DEPTH
-) -> Iterator[Class | None]:
-    """Return the class and its bases, the nearest first; None stands for one from elsewhere."""
-    found = file.classes.get(name)
-    if found is None or not depth:
-        return
-    yield found
-    for base in found.bases:
-        yield from _base(base, file, modules, depth - 1)
-
-
-def _base(base: ast.expr, file: Outline, modules: dict[Parts, Outline], depth: int) -> Iterator[Class | None]:
-    if isinstance(base, ast.Subscript):
-        base = base.value
-    words: list[str] = []
-    while isinstance(base, ast.Attribute):
-        words.insert(0, base.attr)
-        base = base.value
-    if not isinstance(base, ast.Name):
-        yield None
-        return
-    if not words and base.id in file.classes:
-        yield from _ancestry(base.id, file, modules, depth)
-        return
-    if base.id not in file.imported:
-        if words or not hasattr(builtins, base.id):
-            yield None
-        return
-    level, module, attribute = file.imported[base.id]
-    parents = file.text.parents
-    start = parents[: len(parents) - level + 1] if level else ()
-    path = (*start, *filter(None, (*module.split("."), attribute)), *words)
-    if not level and path[0] == PACKAGE and not any(each[0] == PACKAGE for each in modules):
-        path = path[1:] or path
-    for end in range(len(path) - 1, 0, -1):
-        if path[:end] in modules:
-            yield from _ancestry(path[-1], modules[path[:end]], modules, depth)
-            return
-    if level > 0 or path[0] not in sys.stdlib_module_names:
-        yield None
 
 
 def neighbourly(
@@ -424,7 +387,8 @@ class _Neighbours(ast.NodeTransformer):
         self.needs.update((*path, alias.name) for alias in node.names)
 
 
-def _class(node: ast.ClassDef) -> Class:
+def class_of(node: ast.ClassDef) -> Class:
+    """Return what the definition of a class shows."""
     methods = (each.name for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
     engine = None
     for each in node.body:
@@ -439,11 +403,15 @@ def _class(node: ast.ClassDef) -> Class:
 
 def _definitions(body: Iterable[ast.stmt]) -> Iterator[ast.ClassDef | Function]:
     """Return the classes and functions that a module defines, also within an if or try."""
+    return (node for node in _top_level(body) if isinstance(node, ast.ClassDef | Function))
+
+
+def _top_level(body: Iterable[ast.stmt]) -> Iterator[ast.stmt]:
     for node in body:
-        if isinstance(node, ast.ClassDef | Function):
-            yield node
-        elif isinstance(node, ast.If | ast.Try):
+        if isinstance(node, ast.If | ast.Try):
             for part in (node.body, node.orelse, getattr(node, "finalbody", [])):
-                yield from _definitions(part)
+                yield from _top_level(part)
             for caught in getattr(node, "handlers", []):
-                yield from _definitions(caught.body)
+                yield from _top_level(caught.body)
+        else:
+            yield node

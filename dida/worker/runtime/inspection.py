@@ -1,82 +1,201 @@
-"""The check of a bundle before it is deployed. It has its own process, so that broken code cannot harm the worker."""
+"""The check of operator files, for `dida deploy` and `dida check`. It has its own process, so that broken code cannot
+harm the caller."""
 
 from __future__ import annotations
 
+import json  # unlike msgspec, it takes file names that are not UTF-8
 import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from copy import copy
 from tempfile import TemporaryFile
+from typing import Any
 
 import msgspec
 
 from dida.chains.worker.effects import StepFailed
-from dida.errors import BadRequest
+from dida.errors import BadRequest, InvalidValue
+from dida.functions.definition import Definition
 from dida.wire.deployments import Manifest
-from dida.worker.code.loading import BrokenFile, LoadingError, NoOperator, OperatorFolder
+from dida.worker.code.loading import BrokenFile, LoadingError, NoOperator, OperatorFolder, load
+from dida.worker.code.mistakes import mistakes_in
+from dida.worker.code.names import Names, dotted
 from dida.worker.runtime.execution import DEFAULT_TIMEOUT, policy_of
 
-MAX_DETAILS = 400_000
-"""The most bytes of signatures and schemas in a manifest, which must fit a line."""
+MAX_DETAILS = 4 * 2**20
+"""The most bytes of signatures and schemas in a manifest, which the ledger keeps for each version."""
+MAX_WARNINGS = 10
+"""The most warnings of a deployment."""
+
+
+class Check(msgspec.Struct, frozen=True):
+    """What `dida check` asks about a folder."""
+
+    file: str = ""
+    """Check only this file of the folder."""
+    inputs: tuple[tuple[str, str, str], ...] = ()
+    """Inputs that must fit: where each is declared, its operator, and its text."""
+
+
+class _Question(msgspec.Struct, frozen=True):
+    path: str
+    seconds: float
+    engines: list[str] | None = None
+    """Operators that need another engine are not imported; None: all are."""
+    check: Check | None = None
+
+
+class _Refused(Exception):
+    """The text says what is wrong with the code."""
 
 
 def inspect_folder(path: str, engines: list[str], seconds: float) -> Manifest:
-    """Return what the folder has, for a worker with these engines. Blocks; raises BadRequest and OSError."""
-    with TemporaryFile() as result:
-        command = [sys.executable, "-m", __name__, path, str(seconds), *engines]
-        try:
-            status = subprocess.call(command, stdin=subprocess.DEVNULL, stdout=result, timeout=seconds)  # noqa: S603
-        except subprocess.TimeoutExpired:
-            raise BadRequest(f"importing takes over {seconds:.0f} s: move slow work into a @dida.resource") from None
-        result.seek(0)
-        found: Manifest | str = f"importing the code ended its process (exit status {status})"
-        with suppress(msgspec.DecodeError):
-            found = msgspec.json.decode(result.read(), type=Manifest | str)
+    """Return what a bundle's folder has, for a worker with these engines. Blocks; raises BadRequest and OSError."""
+    found = _ask(_Question(path, seconds, engines), None)
     if isinstance(found, str):
         raise BadRequest(found.replace(path + os.sep, "").replace(path, "the bundle")[:1000])
     return found
 
 
-def _inspect(folder: OperatorFolder, engines: list[str]) -> Manifest | str:
-    """Return the manifest, or what is wrong. Only files with operators are imported: others may be scripts."""
-    operators = folder.operators()
-    for file in folder.files.values():
-        if file.problem:
-            return f"{file.name} {file.problem}"
-    if not operators:
-        return "the folder has no operators: mark a function with @dida.operator"
-    needed = folder.engines(operators)
-    mine = {name: file for name, file in operators.items() if name not in needed or needed[name] in engines}
-    for name, path in mine.items():
-        outline = folder.files[path].classes[name]
+def check_folder(path: str, check: Check, seconds: float, directory: str) -> Manifest | str:
+    """Return what a folder or one of its files has, or what is wrong. The imports run in that working `directory`."""
+    found = _ask(_Question(path, seconds, check=check), directory)
+    return found.replace(path + os.sep, "") if isinstance(found, str) else found
+
+
+def _ask(question: _Question, directory: str | None) -> Manifest | str:
+    with TemporaryFile() as result:
         try:
-            policy_of(folder.find(name), DEFAULT_TIMEOUT)
-        except StepFailed as problem:
-            return f"{name} in {path} {problem}"
-        except BrokenFile as problem:
-            return f"{problem}{': install it there' * ('ModuleNotFoundError' in str(problem))}"
-        except LoadingError as problem:  # a mixin, or a subclass of a library's class, only looks like an operator
-            if outline.lines if isinstance(problem, NoOperator) else outline.processes:
-                return str(problem)
-    details = folder.details(mine)
+            status = subprocess.run(  # noqa: S603
+                [sys.executable, "-m", __name__],
+                input=_encode(question),
+                stdout=result,
+                cwd=directory,
+                timeout=question.seconds,
+                check=False,
+            ).returncode
+        except subprocess.TimeoutExpired:
+            return f"importing takes over {question.seconds:.0f} s: move slow work into a @dida.resource"
+        result.seek(0)
+        found: Manifest | str = f"importing the code ended its process (exit status {status})"
+        with suppress(ValueError):
+            found = msgspec.convert(json.load(result), Manifest | str)
+    return found
+
+
+def _encode(message: object) -> bytes:
+    return json.dumps(msgspec.to_builtins(message)).encode()
+
+
+def _inspect(folder: OperatorFolder, engines: list[str] | None, check: Check | None) -> Manifest:
+    """Only files that may have operators are imported: others may be scripts. Raises _Refused."""
+    only = check.file if check else ""
+    listed, candidates = folder.operators(only), folder.candidates(only)
+    if only and only not in folder.files:
+        raise _Refused(f"workers do not load {only}: they skip hidden files, virtual environments and outside links")
+    files = [file for file in folder.files.values() if only in ("", file.name)]
+    for file in files:
+        if file.problem:
+            raise _Refused(f"{file.name} {file.problem}")
+    needed = folder.engines(candidates)
+    mine = {
+        name: file
+        for name, file in candidates.items()
+        if engines is None or name not in needed or needed[name] in engines
+    }
+    warnings = [text for name, file in mine.items() for text in _load(folder, name, file, name in listed, check)]
+    operators = folder.operators(only)
+    if not (operators or check):
+        raise _Refused("the folder has no operators: mark a function with @dida.operator")
+    warnings += folder.duplicates(operators)
+    details = {} if check else folder.details({name: file for name, file in operators.items() if name in mine})
+    if check:
+        _check_inputs(folder, check, operators)
+        names = Names(folder.files.values())
+        warnings += (text for file in files for text in mistakes_in(file, names))
+    warnings = list(dict.fromkeys(text.replace(folder.path + os.sep, "") for text in warnings))
+    if not check and len(warnings) > MAX_WARNINGS:
+        warnings[MAX_WARNINGS:] = [f"dida check lists {len(warnings) - MAX_WARNINGS} more warnings"]
+    if len(msgspec.json.encode(details)) > MAX_DETAILS:
+        details = _without_schemas(details)
+        warnings.append(f"the operators' schemas exceed {MAX_DETAILS >> 20} MiB, so they are not listed")
     return Manifest(
         operators=operators,
         classes=tuple(sorted(set(folder.defined()) - set(operators))),
         flows=tuple(folder.flows(operators)),
         engines=needed,
         hints=folder.hints(),
-        details=details if len(msgspec.json.encode(details)) <= MAX_DETAILS else {},
+        details=details,
+        warnings=tuple(warnings),
     )
 
 
-def _main(path: str, seconds: str, *engines: str) -> None:
-    signal.alarm(int(float(seconds)) + 2)  # in case the worker dies first
+def _load(folder: OperatorFolder, name: str, path: str, listed: bool, check: Check | None) -> Iterator[str]:
+    """Import what may be an operator, and yield warnings. Raises _Refused."""
+    file = folder.files[path]
+    try:
+        if check and check.file and len(folder.holders(name)[0].text.module) < len(file.text.module):
+            kind = load(folder.path, file.text.module, name)[0]
+        else:
+            kind = folder.find(name, rescan=False)
+        policy_of(kind, DEFAULT_TIMEOUT)
+    except StepFailed as problem:
+        raise _Refused(f"{name} in {path} {problem}") from None
+    except BrokenFile as problem:
+        if listed:
+            raise _Refused(f"{problem}{': install it there' * ('ModuleNotFoundError' in str(problem))}") from None
+        yield f"cannot tell whether {path} has operators: {problem}"
+    except LoadingError as problem:  # a mixin only looks like an operator
+        if file.classes[name].lines if isinstance(problem, NoOperator) else file.classes[name].processes:
+            raise _Refused(str(problem)) from None
+        if check and listed and isinstance(problem, NoOperator) and not _is_base(name, folder):
+            yield str(problem)
+
+
+def _is_base(name: str, folder: OperatorFolder) -> bool:
+    classes = (each for file in folder.files.values() for each in file.classes.values())
+    return any(dotted(base)[-1:] == (name,) for each in classes for base in each.bases)
+
+
+def _check_inputs(folder: OperatorFolder, check: Check, operators: Mapping[str, str]) -> None:
+    for where, name, text in check.inputs:
+        definition = getattr(folder.known(name), "definition", None) if name in operators else None
+        if isinstance(definition, Definition):  # a class takes any text
+            try:
+                _bind(definition, text)
+            except Exception as problem:  # noqa: BLE001 - a validator of the user's may raise anything
+                reason = " ".join(problem.words) if isinstance(problem, InvalidValue) else repr(problem)
+                raise _Refused(f"{where}: the input does not fit {name}{definition.signature.text}: {reason}") from None
+
+
+def _bind(definition: Definition, text: str) -> None:
+    """Raise InvalidValue if an input does not fit a function's parameters."""
+    signature = copy(definition.signature)
+    signature._function = lambda *args, **kwargs: None
+    signature.call(text)
+
+
+def _without_schemas(details: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    brief = {name: {key: value for key, value in each.items() if key != "schema"} for name, each in details.items()}
+    return brief if len(msgspec.json.encode(brief)) <= MAX_DETAILS else {}
+
+
+def _main() -> None:
+    question = msgspec.convert(json.load(sys.stdin), _Question)
+    signal.alarm(int(question.seconds) + 2)  # in case the caller dies first
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        result.write(msgspec.json.encode(_inspect(OperatorFolder(path), list(engines))))
+        found: Manifest | str
+        try:
+            found = _inspect(OperatorFolder(question.path), question.engines, question.check)
+        except (_Refused, LoadingError) as problem:
+            found = str(problem)
+        result.write(_encode(found))
     os._exit(0)  # the code may have started threads
 
 
 if __name__ == "__main__":
-    _main(*sys.argv[1:])
+    _main()

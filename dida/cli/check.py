@@ -1,0 +1,118 @@
+"""`dida check`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from dida.cli.config import node_options
+from dida.cli.inputs import read_input
+from dida.cli.local import check_script
+from dida.cli.output import warn
+from dida.client.project import Project, config_around, load
+from dida.console.data_files import MAX_SIZE, decoded_lines
+from dida.errors import UserError
+
+if TYPE_CHECKING:
+    from dida.wire.deployments import Manifest
+
+IMPORT_TIMEOUT = 60.0
+"""Seconds for importing the operators."""
+
+
+@click.command()
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+def check(file: Path) -> None:
+    """Check a script, application, operator file or dida.toml for errors.
+
+    An operator file is imported, in a separate process. For dida.toml all the project's operators are, and the inputs
+    of its schedules must fit them.
+    """
+    if file.suffix == ".toml":
+        _check_project(file)
+    elif file.suffix == ".py":
+        _check_operators(file)
+    else:
+        _check_text(file)
+
+
+def _check_project(file: Path) -> None:
+    from dida.client.declared import Declared
+    from dida.functions.encoding import encode
+    from dida.services.stock import stock_folder
+
+    project = load(file, Project)
+    node_options(project, str(file))
+    declared = Declared(project)
+    folder = _operators_of(project, file)
+    if not folder.is_dir():
+        if project.operators:
+            raise UserError(f"{file}: invalid operators: {project.operators} is not a directory")
+        folder = Path(stock_folder("operators"))
+    inputs = tuple(
+        (f"{file} [schedules.{name}]", settings["operators"][0], encode(settings["input"], "input"))
+        for name, settings in declared.schedules.items()
+    )
+    found = _imported(folder, file.parent, inputs=inputs)
+    for name, settings in declared.schedules.items():
+        for operator in dict.fromkeys(settings["operators"]):
+            if operator not in found.operators:
+                warn(f"warning: {file} [schedules.{name}]: there is no operator {operator}: {_hint(operator, found)}")
+    click.echo(f"{file}: ok")
+
+
+def _hint(operator: str, found: Manifest) -> str:
+    from difflib import get_close_matches
+
+    if near := get_close_matches(operator, found.operators, n=1):
+        return f"did you mean {near[0]}?"
+    return found.hints.get(operator, "add it to the project, or correct the name")
+
+
+def _check_operators(file: Path) -> None:
+    """Import the file as a part of its operators folder, in the directory of its project."""
+    path = file.parent.resolve() / file.name
+    config = config_around(path.parent)
+    folder = next((each for each in path.parents if each.name == "operators"), path.parent)
+    if config:
+        own = _operators_of(load(config, Project), config).resolve()
+        folder = own if path.is_relative_to(own) else folder
+    if not path.resolve().is_relative_to(folder):  # a link
+        path = path.resolve()
+        folder = path.parent
+    directory = config.parent if config else folder.parent if Path.cwd().is_relative_to(folder) else Path.cwd()
+    if operators := _imported(folder, directory, path.relative_to(folder).as_posix()).operators:
+        click.echo(f"{file}: ok, {' '.join(operators)}")
+    else:
+        click.echo(f"no operators found in {file}: decorate a function with `@dida.operator`")
+
+
+def _operators_of(project: Project, config: Path) -> Path:
+    return config.parent / os.path.expanduser(project.operators or "operators")
+
+
+def _imported(folder: Path, directory: Path, file: str = "", inputs: tuple[tuple[str, str, str], ...] = ()) -> Manifest:
+    """Return what the folder or its file has, and print the warnings. Raises UserError."""
+    from dida.worker.runtime.inspection import Check, check_folder
+
+    found = check_folder(str(folder.resolve()), Check(file, inputs), IMPORT_TIMEOUT, str(directory))
+    if isinstance(found, str):
+        raise UserError(found)
+    for text in found.warnings:
+        warn(f"warning: {text}")
+    return found
+
+
+def _check_text(file: Path) -> None:
+    """Check an application or a script."""
+    from dida.console.application import Application
+
+    content = read_input(str(file), MAX_SIZE)
+    words = (word for _, text, _ in decoded_lines(content) for word in text.partition("#")[0].split())
+    if next(words, "") == "operator":
+        click.echo(f"{file}: ok, {' '.join(Application.parse(content, str(file)).operators)}")
+    else:
+        check_script(file)
