@@ -58,9 +58,9 @@ def main(words: Sequence[str]) -> int:
         found[name] = measure()
         print(f"{name:12} {time.monotonic() - since:.0f} s", flush=True)
 
-    measured("experiments", lambda: experiments(given.turns, at_once=3 if given.quick else 1))
+    measured("experiments", lambda: experiments(given.turns, at_once=4 if given.quick else 1))
     measured("crashes", lambda: [attrs.asdict(crash) for crash in crash_steps(given.turns, given.quick)])
-    measured("policies", lambda: policies(given.turns))
+    measured("policies", lambda: policies(given.turns, 8) if given.quick else policies(given.turns))
     measured("scale", lambda: scaling(given.scale))
     report.save(given.folder / "evaluation.json", found)
     from benchmarks import page  # needs matplotlib, which nothing before does
