@@ -44,6 +44,7 @@ class Catalog:
         """The classes that are in all lists. Most are, and every run asks."""
         self._flows: frozenset[str] = frozenset()
         """The flows that are in any list."""
+        self._broken: frozenset[str] = frozenset()
         self.ever: set[str] = set()
         """The operators that any worker has listed, up to MAX_NAMES."""
         self.threads: dict[str, int] = {}
@@ -101,6 +102,7 @@ class Catalog:
         lists = self._lists.values()
         self._everywhere = frozenset.intersection(*(known.classes for known in lists)) if lists else frozenset()
         self._flows = frozenset().union(*(known.flows for known in lists))
+        self._broken = frozenset().union(*((it.classes & it.unable.keys()) - it.operators for it in lists))
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that are not known to lack the operator."""
@@ -142,6 +144,10 @@ class Catalog:
             return True
         lists = [known.classes for id in workers if (known := self._lists.get(id))]
         return all(any(name in classes for classes in lists) for name in set(operators))
+
+    def were_broken(self, operators: Collection[str]) -> bool:
+        """Return True if one of the operators was last seen in a broken file. It may be repaired, and be a flow."""
+        return not self.current and not self._broken.isdisjoint(operators)
 
     def missing(self, operators: Iterable[str], workers: Places) -> str | None:
         """Return the first operator that all these workers are known to lack; None without workers."""

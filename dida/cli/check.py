@@ -11,7 +11,7 @@ import click
 from dida.cli.config import node_options
 from dida.cli.inputs import read_input
 from dida.cli.local import check_script
-from dida.cli.output import warn
+from dida.cli.output import say, warn
 from dida.client.project import Project, config_around, load
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import UserError
@@ -31,7 +31,7 @@ def check(file: Path) -> None:
     An operator file is imported, in a separate process. For dida.toml all the project's operators are, and the inputs
     of its schedules must fit them.
     """
-    if file.suffix == ".toml":
+    if file.suffix.lower() == ".toml":
         _check_project(file)
     elif file.suffix == ".py":
         _check_operators(file)
@@ -47,6 +47,8 @@ def _check_project(file: Path) -> None:
     project = load(file, Project)
     node_options(project, str(file))
     declared = Declared(project)
+    for warning in declared.warnings:
+        warn(f"warning: {file}: {warning}")
     folder = _operators_of(project, file)
     if not folder.is_dir():
         if project.operators:
@@ -61,7 +63,7 @@ def _check_project(file: Path) -> None:
         for operator in dict.fromkeys(settings["operators"]):
             if operator not in found.operators:
                 warn(f"warning: {file} [schedules.{name}]: there is no operator {operator}: {_hint(operator, found)}")
-    click.echo(f"{file}: ok")
+    say(f"{file}: ok")
 
 
 def _hint(operator: str, found: Manifest) -> str:
@@ -85,9 +87,9 @@ def _check_operators(file: Path) -> None:
         folder = path.parent
     directory = config.parent if config else folder.parent if Path.cwd().is_relative_to(folder) else Path.cwd()
     if operators := _imported(folder, directory, path.relative_to(folder).as_posix()).operators:
-        click.echo(f"{file}: ok, {' '.join(operators)}")
+        say(f"{file}: ok, {' '.join(operators)}")
     else:
-        click.echo(f"no operators found in {file}: decorate a function with `@dida.operator`")
+        say(f"no operators found in {file}: decorate a function with `@dida.operator`")
 
 
 def _operators_of(project: Project, config: Path) -> Path:
@@ -113,6 +115,6 @@ def _check_text(file: Path) -> None:
     content = read_input(str(file), MAX_SIZE)
     words = (word for _, text, _ in decoded_lines(content) for word in text.partition("#")[0].split())
     if next(words, "") == "operator":
-        click.echo(f"{file}: ok, {' '.join(Application.parse(content, str(file)).operators)}")
+        say(f"{file}: ok, {' '.join(Application.parse(content, str(file)).operators)}")
     else:
         check_script(file)

@@ -136,7 +136,7 @@ class Flow:
         name = name_of(target)
         if not (isinstance(name, str) and is_class_name(name)):
             raise InvalidValue(f"{target!r} is not an operator: give a decorated function, a class or a name")
-        self._replay.targets[name] = target
+        self._replay.targets[target] = None
         return name
 
     @_awaited

@@ -71,8 +71,8 @@ class Replay:
         self.history_bytes = 0
         """At most the size of its history so far."""
         self.closed = False
-        self.targets: dict[str, Any] = {}
-        """The functions that it has called, by name: tests run these, wherever they are defined."""
+        self.targets: dict[Any, None] = {}
+        """The functions that it has called: tests run these, wherever they are defined."""
         self._main = main
         self._root: Task | None = None
         self._current: Task | None = None

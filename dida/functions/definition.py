@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import os
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from copy import copy
 from functools import cached_property, partial, wraps
 from itertools import chain, count
-from pathlib import PurePath
 from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
@@ -136,11 +137,6 @@ class Definition:
 
     def _signature(self, legacy: bool) -> Signature:
         return Signature(self.function, self.name, legacy=legacy)
-
-    @cached_property
-    def file(self) -> str:
-        """The end of the path of the file that defines it, by which a worker tells two of one name apart."""
-        return "/".join(PurePath(inspect.unwrap(self.function).__code__.co_filename).parts[-PATH_PARTS:])[-200:]
 
     @cached_property
     def kind(self) -> type[Any]:
@@ -326,10 +322,18 @@ def name_of(target: object) -> str:
     return definition_of(target).name if callable(target) else target  # type: ignore[return-value]
 
 
+def file_of(target: object) -> str:
+    """Return the end of the path of a function's or class's file, by which a worker tells two of one name apart."""
+    if isinstance(target, type):
+        path = getattr(sys.modules.get(target.__module__), "__file__", None) or ""
+    else:
+        path = inspect.unwrap(definition_of(target).function).__code__.co_filename if callable(target) else ""
+    return "/".join(path.split(os.sep)[-PATH_PARTS:]).encode(errors="replace").decode()[-200:]
+
+
 def call_info(targets: Iterable[object], form: str = "") -> CallInfo | None:
     """Return what the worker must know about a call of these functions, classes or names; None if nothing."""
-    found = (getattr(each, "__dida__", None) for each in targets if not isinstance(each, str | type))
-    files = {each.name: each.file for each in found if isinstance(each, Definition)}
+    files = {name_of(each): file for each in targets if (file := file_of(each))}
     return CallInfo(form, files) if form or files else None
 
 

@@ -142,7 +142,8 @@ class Admission:
         return self._runs.catalog.of(self._runs.catalog.current)
 
     def _has_operators(self, request: Run) -> bool:
-        return self._catalog.all_found(request.operator, self._workers.reachable)
+        found = self._catalog.all_found(request.operator, self._workers.reachable)
+        return found and not self._runs.catalog.were_broken(request.operator)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
         """Ask all workers for their operators; no-such-operator when all of them lack one."""

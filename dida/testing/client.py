@@ -21,7 +21,6 @@ from dida.client.outcomes import Outcome, Started
 from dida.client.project import Project, project_around
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
-from dida.functions.definition import name_of
 from dida.functions.warnings import DidaWarning
 from dida.ledger.ledger import check_plain_retry
 from dida.security.client import Access
@@ -74,7 +73,7 @@ class _Conversation(Conversation):
         self._system = system
 
     def names(self, operators: Sequence[Operator]) -> list[str]:
-        self._system.catalog.given.update((name_of(each), each) for each in operators if callable(each))
+        self._system.catalog.add(operators)
         return super().names(operators)
 
     def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
@@ -186,7 +185,9 @@ class LocalSystem(Driver):
         local = LocalRun(kinds, self.storage, None, None, False, run.defaults)
         try:
             for step in run.chain:
-                kinds.append(self.catalog.kind(step.operator))
+                kinds.append(
+                    self.catalog.kind(step.operator, run.call.files.get(step.operator, "") if run.call else "")
+                )
                 policy_of(kinds[-1], DEFAULT_TIMEOUT)  # refuses the options that a worker would
             done, _ = driven(local.execute(request))
         except Exception as problem:  # noqa: BLE001 - whatever an operator raises is its failure

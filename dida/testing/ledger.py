@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from dida.chains.catalog import Catalog, Places
@@ -12,6 +12,7 @@ from dida.chains.runs import Runs
 from dida.errors import DidaError
 from dida.flows.definition import FlowDefinition
 from dida.flows.sessions import Sessions
+from dida.functions.definition import file_of, name_of
 from dida.ledger.children import Children
 from dida.ledger.effects import Changed, Interrupt, Launch, Surroundings
 from dida.ledger.ledger import Ledger
@@ -36,12 +37,19 @@ class LocalCatalog(Catalog):
     def __init__(self, folder: str) -> None:
         super().__init__()
         self.given: dict[str, Operator] = {}
+        self._by_file: dict[str, dict[str, Operator]] = {}
         self.threads["w1"] = THREADS
         self._folder = folder
 
-    def kind(self, name: str) -> type[Any]:
-        """Return an operator's class. Raises DidaError."""
-        return kind_of(self.given.get(name, name), self._folder)
+    def add(self, operators: Iterable[Operator]) -> None:
+        """Take note of the functions and classes among these."""
+        for each in filter(callable, operators):
+            self.given[name_of(each)] = self._by_file.setdefault(name_of(each), {})[file_of(each)] = each
+
+    def kind(self, name: str, file: str = "") -> type[Any]:
+        """Return an operator's class. `file` decides between several of that name. Raises DidaError."""
+        rivals = self._by_file.get(name, {})
+        return kind_of(rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name), self._folder)
 
     def is_flow(self, name: str, code: str = "") -> bool:
         try:
@@ -153,10 +161,12 @@ class LocalLedger:
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
-            replay = replay or self._catalog.kind(turn.flow).definition.replay(turn.run, turn.input, turn.scheduled)
+            replay = replay or self._catalog.kind(turn.flow, turn.file).definition.replay(
+                turn.run, turn.input, turn.scheduled
+            )
             self._sessions.keep(turn, replay, reply := replay.turn(turn.events))
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
-            self._catalog.given.update((name, each) for name, each in replay.targets.items() if callable(each))
+            self._catalog.add(replay.targets)
         self._close_evicted()
         self.ledger.turns.on_reply(turn, reply)
 

@@ -1,5 +1,6 @@
 """Each attempt has a context of its own, resources outlive it, and exception groups count by what is in them."""
 
+import runpy
 import shutil
 
 import pytest
@@ -81,3 +82,44 @@ def test_a_run_is_found_by_its_key(d):
 def test_workers_keep_generated_defaults(real, function, durable):
     first, second = (real.options(durable=durable).run({"what": "x"}, [function]).value() for _ in range(2))
     assert first != second
+
+
+TWIN = """
+import dida
+
+@dida.operator
+def send() -> str:
+    return {name!r}
+
+@dida.flow
+async def notify(flow) -> str:
+    return {name!r}
+"""
+
+
+@pytest.mark.system
+def test_a_call_never_runs_another_function_of_the_same_name(whole, real):
+    modules = []
+    for name in ("mail", "phone/mail"):
+        (path := whole.folder / f"operators/{name}.py").parent.mkdir(exist_ok=True)
+        path.write_text(TWIN.format(name=name))
+        modules.append(runpy.run_path(str(path)))
+    for name in ("send", "notify"):
+        assert real.call(modules[0][name]) == real.call(name) == "mail"
+        with pytest.raises(dida.RunFailed, match=r"defined in mail\.py and phone/mail\.py"):
+            real.call(modules[1][name])
+
+    @dida.flow
+    async def both(flow) -> list[str]:
+        return await flow.gather(*(flow.call(each["send"]) for each in modules))
+
+    assert local_client().call(both) == ["mail", "phone/mail"]
+
+
+@pytest.mark.system
+def test_a_flow_runs_as_soon_as_its_file_is_repaired(whole, real):
+    text = TWIN.format(name="fine").replace("notify", "repaired").replace("send", "unused")
+    (path := whole.folder / "operators/repaired.py").write_text(text + "(")
+    assert "was never closed" in real.submit("repaired").outcome().reason
+    path.write_text(text)
+    assert real.call("repaired") == "fine"

@@ -150,6 +150,18 @@ class OperatorFolder:
         found = (file for file in index.get(name, ()) if name in file.classes)
         return sorted(found, key=lambda file: len(file.text.module))
 
+    def check_origin(self, name: str, path: str) -> None:
+        """Raise AmbiguousOperator if a caller means another file's operator than the one that `find` has returned.
+
+        `path` is the end of the path of the caller's copy. One that matches no file is taken for a stub.
+        """
+        if not path or len(holders := self.holders(name)) < 2:
+            return
+        matches = [file for file in holders if f"/{path}".endswith(f"/{file.name}") or file.name.endswith(f"/{path}")]
+        if matches and matches[-1] is not holders[0]:
+            text = f"{name} is defined in {holders[0].name} and {matches[-1].name}, and the call means the second"
+            raise AmbiguousOperator(f"{text}, which the first hides: rename one")
+
     def _load(self, name: str) -> tuple[type[Any], Loader]:
         holders = self.holders(name)
         if not holders:
@@ -268,8 +280,10 @@ class OperatorFolder:
         return found
 
     def defined(self) -> list[str]:
-        """Return the names of all classes that `find` would look for, also in files that can't be parsed."""
-        self._scan()
+        """Return the names of all classes that `find` would look for, also in files that can't be parsed.
+
+        They are those of the last scan, so that they agree with `operators`.
+        """
         return [name for file in self._files.values() for name in file.classes]
 
     def module_of(self, name: str) -> Parts:

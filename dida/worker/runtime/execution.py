@@ -248,6 +248,7 @@ class Operators:
         if known is None:
             known = self._described(await self.find(name, budget.left(self._reactor.seconds()), folder, request.code))
             self._resources.look()
+        check_origin(folder, name, request.call.files.get(name, "") if request.call else "")
         kind, policy, asynchronous = known.kind, known.policy, known.asynchronous
         if request.apart and not asynchronous and policy.isolation != "process":
             policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
@@ -519,6 +520,14 @@ class Operators:
         why = own if limit == policy.timeout else "the run's deadline"
         rest = "" if not thread else "; its thread can't be stopped and keeps running"
         return f"did not return within {limit:.1f} s, {why}{rest}"
+
+
+def check_origin(folder: OperatorFolder, name: str, path: str) -> None:
+    """Raise StepFailed if the caller means another operator of that name than the one that was found."""
+    try:
+        folder.check_origin(name, path)
+    except DidaError as problem:
+        raise StepFailed(f"was not executed: {problem}") from None
 
 
 def _in_own_span(request: Execute, provider: Any) -> Execute:

@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from copy import copy
 from tempfile import TemporaryFile
 from typing import Any
 
@@ -165,17 +164,10 @@ def _check_inputs(folder: OperatorFolder, check: Check, operators: Mapping[str, 
         definition = getattr(folder.known(name), "definition", None) if name in operators else None
         if isinstance(definition, Definition):  # a class takes any text
             try:
-                _bind(definition, text)
+                definition.signature.bind(text)
             except Exception as problem:  # noqa: BLE001 - a validator of the user's may raise anything
                 reason = " ".join(problem.words) if isinstance(problem, InvalidValue) else repr(problem)
                 raise _Refused(f"{where}: the input does not fit {name}{definition.signature.text}: {reason}") from None
-
-
-def _bind(definition: Definition, text: str) -> None:
-    """Raise InvalidValue if an input does not fit a function's parameters."""
-    signature = copy(definition.signature)
-    signature._function = lambda *args, **kwargs: None
-    signature.call(text)
 
 
 def _without_schemas(details: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:

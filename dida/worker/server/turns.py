@@ -23,7 +23,7 @@ from dida.protocols.links import ignored
 from dida.wire.flows import TURN_SECONDS, Turn, Turned
 from dida.wire.messages import No, Ok, Reply
 from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.execution import CodeLacking, Operators
+from dida.worker.runtime.execution import CodeLacking, Operators, check_origin
 from dida.worker.runtime.interrupts import Blocked
 from dida.worker.runtime.threads import Threads, TimedOut
 from dida.worker.server.bundles import Bundles
@@ -83,6 +83,7 @@ class Turns:
 
     async def _find(self, turn: Turn, folder: OperatorFolder) -> FlowDefinition:
         kind = folder.known(turn.flow) or await self._operators.find(turn.flow, turn.deadline, folder, turn.code)
+        check_origin(folder, turn.flow, turn.file)
         definition = getattr(kind, "definition", None)
         if not isinstance(definition, FlowDefinition):
             raise StepFailed("is no longer a flow")
