@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
-from dida.functions.link import StepLink
 from dida.permissions import Permission
 from dida.wire import messages
 from dida.wire.deployments import DEPLOYMENT, Inspect
@@ -151,11 +150,6 @@ class Execute(Request, frozen=True, kw_only=True):
         meta = self.meta.of_step(self.next)
         meta.run, meta.position = self.place
         return meta
-
-    def step_link(self) -> StepLink:
-        """Return the link for an attempt at the step."""
-        form = self.call.form if self.call and not self.place[1] else ""
-        return StepLink(self.assignment.attempt, self.start, self.parent.scheduled if self.parent else 0.0, form)
 
     def began_in(self, life: str) -> bool:
         """Return True if that incarnation of a scheduler started the run."""

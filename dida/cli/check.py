@@ -50,7 +50,7 @@ def _check_project(file: Path) -> None:
     for warning in declared.warnings:
         warn(f"warning: {file}: {warning}")
     folder = _operators_of(project, file)
-    if not folder.is_dir():
+    if not (has_code := folder.is_dir()):
         if project.operators:
             raise UserError(f"{file}: invalid operators: {project.operators} is not a directory")
         folder = Path(stock_folder("operators"))
@@ -61,7 +61,7 @@ def _check_project(file: Path) -> None:
     found = _imported(folder, file.parent, inputs=inputs)
     for name, settings in declared.schedules.items():
         for operator in dict.fromkeys(settings["operators"]):
-            if operator not in found.operators:
+            if has_code and operator not in found.operators:
                 warn(f"warning: {file} [schedules.{name}]: there is no operator {operator}: {_hint(operator, found)}")
     say(f"{file}: ok")
 

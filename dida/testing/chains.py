@@ -34,6 +34,7 @@ from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, Step, steps
 from dida.chains.texts import NotAnOutput, output_of, raised
 from dida.chains.worker.attempts import committed
+from dida.chains.worker.budget import link_of
 from dida.chains.worker.effects import Outcome
 from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.functions.definition import Stop, definition_in, definition_of, instantiate, is_final
@@ -249,7 +250,7 @@ class LocalRun:
             if (outcome := committed(history, request)) is not None:
                 return self._done(request, history, outcome)
             before = replace(request, meta=request.meta.copy())
-            keep, link = partial(self._defaults.setdefault, request.next), request.step_link()
+            keep, link = partial(self._defaults.setdefault, request.next), link_of(request)
             view = StepView(self._storage, request.meta, history, request.known, keep)
             dies = self._crash if self._crash is not None and self._crash.position == request.next else None
             go_on: Callable[[], None] | None = None

@@ -59,3 +59,11 @@ class Budget:
         self._left, self._since = self.left(now), now
         self.exempt, self.granted = exempt and self.flexible, self._left
         self.changed |= self.exempt
+
+
+def link_of(request: Execute) -> StepLink:
+    """Return the link for an attempt at a request's step."""
+    form = request.call.form if request.call and not request.place[1] else ""
+    return StepLink(
+        request.assignment.attempt, request.start, request.parent.scheduled if request.parent else 0.0, form
+    )

@@ -27,7 +27,7 @@ from dida.chains.journal import History
 from dida.chains.messages import Execute
 from dida.chains.records import Mark
 from dida.chains.texts import NotAnOutput, Raised, output_of, raised, shown
-from dida.chains.worker.budget import Budget
+from dida.chains.worker.budget import Budget, link_of
 from dida.chains.worker.effects import MAX_PAUSE, NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.client.blocking import BlockingStorage
 from dida.client.sessions import KNOWN_VALUES, KnownValues
@@ -270,7 +270,7 @@ class Operators:
         storage = RunStorage(
             storage_client, request.meta, deadline, history, apart, request.known, self.known_values, keep
         )
-        link = budget.link = request.step_link()
+        link = budget.link = link_of(request)
         stop = False
         self._resources.enter(link)
         try:

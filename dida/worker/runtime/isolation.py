@@ -20,6 +20,7 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 from dida.chains.messages import Execute
+from dida.chains.worker.budget import link_of
 from dida.client.verbs import CALLS, decode_call, encode_result
 from dida.errors import DidaError
 from dida.functions.link import StepLink
@@ -76,7 +77,7 @@ def environment() -> dict[str, str]:
 
 def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
     """Return what a process needs to know of the next step; `deadline` is that of a storage call, in seconds."""
-    link = request.step_link()
+    link = link_of(request)
     return {
         "operator": request.assignment.operator,
         "module": module,
