@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from datetime import datetime, timedelta
 from functools import partial, wraps
 from itertools import islice
+from math import inf
 from random import Random
 from typing import Any, NoReturn, TypedDict, TypeVar, Unpack, cast, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
@@ -98,9 +99,11 @@ class Flow:
         """
         return await self._call_one(function, args, kwargs)
 
-    async def _call_one(self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    async def _call_one(
+        self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any], since: float = inf
+    ) -> Any:
         input, result = encode_call(function, args, kwargs, self._replay.legacy)
-        number, event = await self._call([function], input, args, kwargs)
+        number, event = await self._call([function], input, args, kwargs, since)
         return self._replay.decode(number, event, result, f"result of {name_of(function)}")
 
     @_awaited
@@ -116,14 +119,14 @@ class Flow:
         return event.value
 
     async def _call(
-        self, chain: Sequence[Target], input: Input, args: Sequence[Any], kwargs: Mapping[str, Any]
+        self, chain: Sequence[Target], input: Input, args: Sequence[Any], kwargs: Mapping[str, Any], since: float = inf
     ) -> tuple[int, Event]:
         name = " ".join(map(self._name, chain))
         command = Command("call", name, _fitting(input).text, options=self._options, call=call_info(chain, input.form))
         if self._undo:
             undo = self._compensation(self._undo, args, kwargs)
             command = msgspec.structs.replace(command, undo=(undo.name, undo.value), undo_call=undo.call)
-        number, event = await self._replay.outcome(command)
+        number, event = await self._replay.outcome(command, since)
         if event.kind == "error":
             raise self._replay.call_failed(StepFailed(name, event.name, event.value, event.id))
         return number, event
@@ -153,7 +156,8 @@ class Flow:
             items = sorted(items, key=lambda item: encode(item, "an item", legacy=True))
         if not self._replay.legacy:
             items = _within(items, MAX_BYTES - self._replay.history_bytes)
-        calls = (self._call_one(function, (item,), {}) for item in items)
+        since = self._replay.events
+        calls = (self._call_one(function, (item,), {}, since) for item in items)
         return await self._all(calls, min(concurrency, MAX_OPEN // 2), return_exceptions)
 
     @_awaited
@@ -214,6 +218,7 @@ class Flow:
 
     def now(self) -> datetime:
         """Return the time, in UTC, of the event that last woke the flow."""
+        self._replay.varied = self._replay.events
         return EPOCH + timedelta(seconds=self._replay.time)
 
     @property
@@ -224,6 +229,7 @@ class Flow:
     def uuid(self) -> UUID:
         """Return a new UUID. Every replay gets the same sequence."""
         self._replay.uuids += 1
+        self._replay.varied = self._replay.events
         return uuid5(NAMESPACE_URL, f"dida:{self._replay.seed}/{self._replay.uuids}")
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import os
 import re
 import textwrap
 from collections.abc import Callable
@@ -15,15 +16,36 @@ AST_LOCK = Lock()
 raises SystemError when it does not fit (https://github.com/python/cpython/issues/106905)."""
 
 
-def forgotten_await(function: Callable[..., Any], name: str) -> str:
-    """Return a message about a call of the flow that is certainly never awaited; empty if there is none."""
+def _tree_of(function: Callable[..., Any]) -> ast.AST:
     try:
         lines, first = inspect.getsourcelines(function)
         with AST_LOCK:
             tree = ast.parse(textwrap.dedent("".join(lines)))
     except (OSError, SyntaxError, SystemError):  # the last: other code than ours parses without the lock
-        return ""
-    calls, parents = _calls_in(ast.increment_lineno(tree, first - 1).body[0])
+        return ast.Pass()
+    return ast.increment_lineno(tree, first - 1).body[0]
+
+
+def discarded_helpers(function: Callable[..., Any]) -> list[str]:
+    """Return a warning for each statement of a flow that only calls a coroutine function."""
+    function = inspect.unwrap(function)
+    try:
+        variables = inspect.getclosurevars(function)
+    except ValueError:  # a variable of the enclosing function is not assigned yet
+        return []
+    known = {**variables.globals, **variables.nonlocals}
+    found = []
+    for node in ast.walk(_tree_of(function)):
+        match node:
+            case ast.Expr(ast.Call(ast.Name(name))) if inspect.iscoroutinefunction(known.get(name)):
+                where = f"{os.path.basename(function.__code__.co_filename)} line {node.lineno}"
+                found.append(f"{where} never awaits {name}(…), so it does nothing: put await before it")
+    return found
+
+
+def forgotten_await(function: Callable[..., Any], name: str) -> str:
+    """Return a message about a call of the flow that is certainly never awaited; empty if there is none."""
+    calls, parents = _calls_in(_tree_of(function))
     for call in calls:
         if all(_is_dropped(use, parents) for use in _uses(call, parents)):
             return f"line {call.lineno} of the flow {name} would do nothing: put await before the call"

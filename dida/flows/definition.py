@@ -10,10 +10,11 @@ from typing import Any, overload
 from dida.chains.texts import output_of
 from dida.errors import NonRetryable, UserError
 from dida.flows.api import Flow
-from dida.flows.awaits import forgotten_await
+from dida.flows.awaits import discarded_helpers, forgotten_await
 from dida.flows.replay import Replay
 from dida.functions.definition import Definition, F, FunctionOperator, Stop
 from dida.functions.signature import Signature, signature_of
+from dida.functions.warnings import warn
 from dida.wire.flows import Event
 
 
@@ -52,6 +53,10 @@ class FlowDefinition(Definition):
             raise UserError(problem)
         return type(self.name, (_NotAStep,), {"signature": self.signature, "definition": self})
 
+    @cached_property
+    def _warnings(self) -> list[str]:
+        return discarded_helpers(self.function)
+
     def describe(self) -> dict[str, Any]:
         return super().describe() | {"flow": True}
 
@@ -59,6 +64,8 @@ class FlowDefinition(Definition):
         """Return a new execution, which begins at its start event."""
 
         async def main(replay: Replay, start: Event) -> str:
+            for text in self._warnings:
+                warn(text)
             signature = self.legacy_signature if replay.legacy else self.signature
             values, defaults = signature.bind(input, start.form, start.defaults)
             replay.keep_defaults(replay.events - 1, start, defaults)

@@ -79,18 +79,13 @@ def causes(problem: BaseException) -> Iterator[BaseException]:
                 waiting.append(other)
 
 
-def failure(
-    problem: BaseException,
-    file: str,
-    rewind: tuple[int, int] | None = None,
-    cleanup: tuple[tuple[int, int], ...] | None = None,
-) -> Command:
-    """Return the end of a flow that has raised."""
+def failure(problem: BaseException, file: str, **retry: Any) -> Command:
+    """Return the end of a flow that has raised. `retry`: the members of the command that a retry needs."""
     frames = list(traceback.walk_tb(problem.__traceback__))
     if is_foreign(problem):
         return foreign(place(frames, file))
     if isinstance(problem, asyncio.CancelledError):
-        return Command("cancelled", rewind=rewind, cleanup=cleanup)
+        return Command("cancelled", **retry)
     described = raised(problem)
     reason, error, text = described.reason, (described.kind, described.text), described.text
     if isinstance(problem, StepFailed):
@@ -99,4 +94,4 @@ def failure(
     own = traceback.StackSummary.extract(each for each in frames if each[0].f_globals.get("__package__") not in _HIDDEN)
     trace = f"Traceback (most recent call last):\n{''.join(own.format()[-20:])}{type(problem).__name__}: {text}"
     call = next((each.run for each in causes(problem) if isinstance(each, StepFailed)), "")
-    return Command("raise", call, reason, error=error, trace=trace, rewind=rewind, cleanup=cleanup)
+    return Command("raise", call, reason, error=error, trace=trace, **retry)

@@ -12,6 +12,7 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cached_property, partial
 from itertools import takewhile
+from math import inf
 from random import Random
 from traceback import walk_stack
 from types import coroutine
@@ -22,7 +23,7 @@ from dida.flows.errors import Cancelled, Restart, awaiting, causes, failure, for
 from dida.flows.mistakes import Mistakes
 from dida.flows.no_loop import no_loop
 from dida.flows.signals import Mailbox
-from dida.flows.tasks import Setback, Task, lineage, ranges
+from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.definition import Stop
 from dida.functions.encoding import Codec
@@ -86,10 +87,12 @@ class Replay:
         self._outcomes: dict[int, tuple[int, Event]] = {}
         """By command: the event that ends it, and that event's number."""
         self._mailbox = Mailbox()
-        self._callers: list[tuple[int, Task, bool]] = []
-        """For each call: its number, its task, and whether that had been cancelled."""
-        self._unanswered: Setback | None = None
-        """The first failed call to which the code has not reacted with another call."""
+        self._callers: list[tuple[int, float, float]] = []
+        """For each call: its number, `Task.known` of its task, and the number of events when it was decided on."""
+        self._unanswered: tuple[int, int] | None = None
+        """The point before the first failed call, as long as a retry could go back there and repeat nothing else."""
+        self.varied = -1
+        """The number of events when the code last took a time or an id, which a retry may change."""
         self._defaults: list[tuple[int, str]] = []
         self._context = _new_context()
         self._context.run(self.mistakes.watch)
@@ -131,7 +134,7 @@ class Replay:
         self.history_bytes += ENTRY_BYTES + len(event.value)
         if event.kind == "start":
             self.seed, self.legacy = event.id, not event.semantics
-            self._root = self._spawn(self._main(self, event), deque(), self.events)
+            self._root = self._spawn(self._main(self, event), deque(), -1)
         elif event.kind == "signal":
             self._mailbox.add(number, event)
             if self.legacy and (wait := self._mailbox.listener(event.name)) is not None:
@@ -140,6 +143,7 @@ class Replay:
             self._step(self._root, self.caused(Cancelled(), self._root))
         elif event.target in self._open:
             self._outcomes[event.target] = number, event
+            self._unanswered = None if event.kind == "timeout" else self._unanswered
             self._step(self._open[event.target])
         self._settle()
         if self._root is not None and self._root.code is None:
@@ -162,23 +166,22 @@ class Replay:
             return Command("stop", value=root.error.output)
         if root.error is None:
             return Command("return", value=root.value)
-        found = (vars(each).get("_dida_setback") for each in causes(root.error))
-        setbacks = [each for each in (next(filter(None, found), None), self._unanswered) if each]
-        if not setbacks:
+        found = (vars(each).get("_dida_rewind") for each in causes(root.error))
+        if (rewind := next(filter(None, found), self._unanswered)) is None:
             return failure(root.error, self.file)
-        first = min(setbacks, key=lambda each: each.rewind)
-        later = (each for each in self._callers if each[0] >= first.rewind[1])
-        cleanup = ranges((number, first.is_known_to(task, cancelled)) for number, task, cancelled in later)
-        return failure(root.error, self.file, first.rewind, cleanup)
+        later = [each for each in self._callers if each[0] >= rewind[1]]
+        cleanup = ranges((number, known >= rewind[0]) for number, known, _ in later)
+        planned = ranges((number, since <= rewind[0]) for number, _, since in later)
+        return failure(root.error, self.file, rewind=rewind, cleanup=cleanup, planned=planned[: MAX_RANGES - 1])
 
     def _finish(self, end: Command) -> None:
         if not self.closed:
             self._unsent.append(end)
             self.closed = True
 
-    def _spawn(self, awaitable: Awaitable[Any], ended: deque[Task], since: int) -> Task:
+    def _spawn(self, awaitable: Awaitable[Any], ended: deque[Task], known: int) -> Task:
         code = awaitable if inspect.iscoroutine(awaitable) else _awaited(awaitable)
-        task = Task(code, self._current, ended, since, None if self.legacy else _new_context())
+        task = Task(code, self._current, ended, known, None if self.legacy else _new_context())
         self._tasks[task] = None
         self._step(task)
         return task
@@ -218,14 +221,15 @@ class Replay:
 
     def caused(self, error: E, task: Task | None = None) -> E:
         """Mark an exception as the result of the current event, in that task or the current one."""
-        vars(error)["_dida_setback"] = Setback(self._before, frozenset(lineage(task or self._current)))
+        vars(error)["_dida_rewind"] = self._before
+        for each in lineage(task or self._current):
+            each.known = self._before[0]
         return error
 
     def call_failed(self, error: E) -> E:
-        """Do the same for a failed call, to which a retry goes back even if the code catches the exception."""
-        setback = vars(self.caused(error))["_dida_setback"]
-        self._unanswered = self._unanswered or setback
-        return error
+        """Do the same for a failed call, to which a retry may go back even if the code catches the exception."""
+        self._unanswered = self._unanswered or self._before
+        return self.caused(error)
 
     def keep_defaults(self, number: int, event: Event, defaults: str) -> None:
         """Have the defaults recorded that were generated for the value of an event."""
@@ -262,11 +266,14 @@ class Replay:
         if self._outcomes.pop(number, None) is None and not settled:
             self.emit(Command("drop", target=number))
 
-    async def outcome(self, command: Command) -> tuple[int, Event]:
-        """Issue a call or a timer. Return the event that ends it, after that event's number."""
+    async def outcome(self, command: Command, since: float = inf) -> tuple[int, Event]:
+        """Issue a call or a timer. Return the event that ends it, after that event's number.
+
+        `since`: for an item of a `map`, the number of events when the map began.
+        """
         number = self._begin(command)
         if command.kind == "call":
-            self._note_call(number, self._open[number])
+            self._note_call(number, self._open[number], since)
         try:
             while number not in self._outcomes:
                 await _suspend()
@@ -274,14 +281,14 @@ class Replay:
         finally:
             self._leave(number)
 
-    def _note_call(self, number: int, caller: Task) -> None:
+    def _note_call(self, number: int, caller: Task, since: float) -> None:
         cancelled = False
         for task in lineage(caller):
             if cancelled := task.cancelled:
                 break
             task.calls.append(number)
-        self._callers.append((number, caller, cancelled))
-        if self._unanswered and self._unanswered.is_known_to(caller, cancelled):
+        self._callers.append((number, known := inf if cancelled else caller.known, since))
+        if self._unanswered and (max(known, self.varied - 1) >= self._unanswered[0] or "random" in vars(self)):
             self._unanswered = None
 
     async def signal(self, wait: Command, codec: Codec) -> Any:
@@ -311,7 +318,7 @@ class Replay:
         """Run at most `limit` at a time, until all have ended or one is `decisive`. Return the tasks and that one."""
         tasks: list[Task] = []
         ended: deque[Task] = deque()
-        rest, running, since = iter(awaitables), 0, self.events
+        rest, running, known = iter(awaitables), 0, self._current.known if self._current else -1
         try:
             while True:
                 if ended:
@@ -320,7 +327,7 @@ class Replay:
                         return tasks, task
                 elif running < limit and not self.closed and (following := next(rest, None)) is not None:
                     running += 1
-                    tasks.append(self._spawn(following, ended, since))
+                    tasks.append(self._spawn(following, ended, known))
                 elif running or self.closed:
                     await _suspend()
                 else:

@@ -90,8 +90,8 @@ class Families(Jobs):
         self.debts.setdefault(owner.id, {}).setdefault(origin, []).append(debt)
         self.table.put(debt)
 
-    def _pay(self, owner: Job, origin: str) -> None:
-        """Start the newest compensation of that origin."""
+    def _pay(self, owner: Job, origin: str, after: float = 0.0) -> float:
+        """Queue the newest compensation of that origin, later than the time `after`. Return when it is due, or 0."""
         debts = self.debts[owner.id]
         self.table.remove(debt := debts[origin].pop())
         if not debts[origin]:
@@ -103,15 +103,31 @@ class Families(Jobs):
         job = Job(debt.id, debt.input, (debt.operator,), queue=queue, call=debt.call, deadline=options.deadline)
         job.undoing, job.serial, job.owner, job.application = True, True, owner.id, options.application
         job.priority = owner.priority if options.priority is None else options.priority
-        job.not_before = self.around.wall() + options.delay if options.delay else 0.0
-        held = {each.queue_key for each in self.lineage(owner) if each in self.backlogs[queue].started}
-        job.queue_key = "" if options.queue_key in held else options.queue_key  # it would wait for its own flow
+        job.not_before = max(self.around.wall() + options.delay if options.delay else 0.0, after and after + 0.001)
+        job.queue_key = "" if self._would_deadlock(owner, queue, options.queue_key) else options.queue_key
         self._adopt(owner, job)
+        return job.not_before
+
+    def _pay_all(self, owner: Job, origin: str) -> None:
+        due = 0.0
+        while origin in self.debts.get(owner.id, ()):
+            due = self._pay(owner, origin, due)
+
+    def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:
+        """Return True if a key is held by the owner's own lineage, or by a run that waits for that."""
+        waiting, own, seen = list(self.backlogs[queue].holding(key)), set(self.lineage(owner)), set[Job]()
+        while waiting:
+            if (job := waiting.pop()) in own:
+                return True
+            if job not in seen:
+                seen.add(job)
+                backlog = self.backlogs[job.queue]
+                waiting += backlog.holding(job.queue_key) if job in backlog.queued else self.children.get(job.id, ())
+        return False
 
     def _disown(self, parent: Job, id: str) -> None:
         """Cancel a call whose result nobody wants, and undo it at once if it succeeds or has succeeded."""
-        while id in self.debts.get(parent.id, ()):
-            self._pay(parent, id)
+        self._pay_all(parent, id)
         if (child := self.all.get(id)) and child.phase not in ENDED and not child.undoing:
             child.unwanted = True
             self.table.put(child)
@@ -183,8 +199,8 @@ class Families(Jobs):
         heir = self.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
         for debt in debts:
             self._owe(heir, job.id, debt)
-        for _ in debts if job.unwanted else ():
-            self._pay(heir, job.id)
+        if job.unwanted:
+            self._pay_all(heir, job.id)
 
     def _compensate(self, job: Job) -> None:
         if job.phase != COMPENSATING or job.id in self.children:

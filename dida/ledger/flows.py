@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterable
 from functools import partial
 
 from msgspec import Struct
@@ -71,7 +72,10 @@ class Flows(Families):
         runs = (id[:-2] for id in self.table[Segment] if id.endswith("/0"))
         self.histories = {run: History(self.table, run) for run in runs}
         for row in sorted(self.table[HeldSignal].values(), key=number_of):
-            self.histories[row.id.rpartition("/")[0]].inbox.load(row)
+            if history := self.histories.get(row.id.rpartition("/")[0]):
+                history.inbox.load(row)
+            else:  # a leader of release 0.2, which knows no such rows, has dropped the run
+                self.table.remove(row)
         self._retries = RetryCheck(self.all, self.histories)
         self.runnable: OrderedDict[Job, None] = OrderedDict()
         self.sessions: dict[Job, Session] = {}
@@ -95,15 +99,21 @@ class Flows(Families):
         """Work out whether a flow needs a turn, and whether it is running or waiting. Neither is stored."""
         if job.flow and job.phase in ACTIVE:
             history = self.histories[job.id]
-            if history.inbox and history.seen == len(history.events):
-                awaited = (each.name for each in history.open.values() if each.kind == "wait")
-                if signal := history.inbox.take(awaited):
-                    history.append(signal)
+            if (history.inbox or history.overdue) and history.seen == len(history.events):
+                self._admit(job, history)
             if due := history.seen < len(history.events):
                 self.runnable[job] = None
             if history.seen:
                 self.backlogs[job.queue].running.discard(job)
             job.phase = RUNNING if due or job.id in self.children else WAITING
+
+    def _admit(self, job: Job, history: History) -> None:
+        """Give a flow the oldest held signal that it waits for. If there is none, its overdue waits may end."""
+        if signal := history.inbox.take(each.name for each in history.open.values() if each.kind == "wait"):
+            history.append(signal)
+            return
+        overdue, history.overdue = history.overdue, ()
+        self._timers.update((history.open[each].until, job.id, each) for each in overdue if each in history.open)
 
     def launch(self, job: Job, inherited: bool = False) -> None:
         if job.phase in (PARKED, COMPENSATING):
@@ -166,6 +176,9 @@ class Flows(Families):
             self.fail(job, TOO_LONG)
         elif number == _DEADLINE:
             self.fail(job, f"did not end within the run's deadline of {job.deadline:g} s")
+        elif (history := self.histories[id]).inbox.has(history.commands[number].name, before=time):
+            history.overdue += (number,)
+            self.review(job)
         else:
             self._record(job, Event("timeout", self._time(), number))
 
@@ -180,14 +193,15 @@ class Flows(Families):
             self.on_step(job, step, command.kind == "stop", journalled=False)
             self._disown_all(job)
         elif command.kind == "cancelled" or (command.kind == "restart" and job.cancelling):
-            job.rewind, job.cleanup = command.rewind, command.cleanup
+            job.rewind, job.cleanup, job.planned = command.rewind, command.cleanup, command.planned
             self._end(job, CANCELLED)
         elif command.kind == "restart":
             self.restart(job, Input(command.value, command.call.form if command.call else ""))
         elif command.kind == "raise" and job.idle_retry and job.fresh and not job.cancelling:
             self.restart(job)
         elif command.kind == "raise":
-            job.rewind, job.cleanup, job.failure = command.rewind, command.cleanup, self._failure(job, command, worker)
+            job.rewind, job.cleanup, job.planned = command.rewind, command.cleanup, command.planned
+            job.failure = self._failure(job, command, worker)
             self._end(job, FAILED)
         elif history.bytes > MAX_BYTES:
             self.fail(job, TOO_LONG)
@@ -206,7 +220,10 @@ class Flows(Families):
         """Record what a turn has found besides its commands."""
         for number, defaults in turned.defaults:
             self.histories[job.id].keep_defaults(number, defaults)
-        warnings = tuple(dict.fromkeys([*job.warnings, *turned.warnings]))[:MAX_WARNINGS]
+        self._warn(job, turned.warnings)
+
+    def _warn(self, job: Job, new: Iterable[str]) -> None:
+        warnings = tuple(dict.fromkeys([*job.warnings, *new]))[:MAX_WARNINGS]
         if warnings != job.warnings:
             job.warnings = warnings
             self.table.put(job)
@@ -291,6 +308,8 @@ class Flows(Families):
 
     def _on_child(self, parent: Job, child: Job) -> None:
         history, number = self._history(parent), child.command
+        if child.warnings:
+            self._warn(parent, child.warnings)
         if parent.phase not in ENDED and [call.run for call in history.commands[number : number + 1]] == [child.id]:
             if child.failure is None:
                 self._record(parent, Event("result", self._time(), number, child.steps[-1].output))
@@ -438,7 +457,7 @@ class Flows(Families):
             events, commands = job.rewind or (len(history.events), len(history.commands))
             history.replace(history.rewound(events, commands, self._time(), partial(is_cleanup, job)))
             job.generation, job.fresh, job.idle_retry = job.generation + 1, fresh, job.rewind is None
-        job.rewind, job.cleanup, job.unwanted = None, None, False
+        job.rewind, job.cleanup, job.planned, job.unwanted = None, None, (), False
         super()._requeue(job, fresh)
 
 

@@ -82,6 +82,7 @@ class History:
         "inbox",
         "names",
         "open",
+        "overdue",
         "seen",
         "signals",
         "spare",
@@ -110,6 +111,8 @@ class History:
         """The number of events whose commands are all recorded. The flow is runnable exactly if there are more."""
         self.open: dict[int, Issued] = {}
         """The calls and waits that have not ended."""
+        self.overdue: tuple[int, ...] = ()
+        """The waits whose time is over, but for which the inbox had a signal that came in time."""
         self.signals: dict[str, Event | str] = {}
         """By id: the event until it is read; then why it was rejected, if it was."""
         self.names: dict[str, str] = {}

@@ -49,6 +49,10 @@ class Inbox:
         self.load(row := HeldSignal(f"{self._run}/{self._number + 1}", signal))
         self._table.put(row)
 
+    def has(self, name: str, before: float) -> bool:
+        """Return True if a signal of that name had arrived by that time."""
+        return name in self._by_name and self._by_name[name][0].event.time <= before
+
     def take(self, names: Iterable[str]) -> Event | None:
         """Remove and return the oldest signal that has one of these names."""
         row = min((self._by_name[name][0] for name in names if name in self._by_name), key=number_of, default=None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
@@ -36,7 +35,7 @@ class Backlog:
         """Those that hold their key."""
         self.returning: dict[Job, None] = {}
         """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
-        self._keys: Counter[tuple[bool, str]] = Counter()
+        self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
         self._ready: list[_Entry] = []
         self._blocked: dict[tuple[bool, str], list[_Entry]] = {}
         self._cancelled = 0
@@ -60,7 +59,8 @@ class Backlog:
         """Count a run as started."""
         self.running.add(job)
         self.started.add(job)
-        self._keys.update(_keys(job))
+        for key in _keys(job):
+            self._holders.setdefault(key, {})[job] = None
 
     def regain(self, job: Job) -> bool:
         """Give a started run a slot, unless it has one. Return False if none is free."""
@@ -79,9 +79,9 @@ class Backlog:
         """Forget a run that has ended."""
         self.release(job)
         for key in _keys(job) if job in self.started else ():
-            self._keys[key] -= 1
-            if not self._keys[key]:
-                del self._keys[key]
+            del self._holders[key][job]
+            if not self._holders[key]:
+                del self._holders[key]
             self._unblock(key)
         self.started.discard(job)
         if self._cancelled > 100 + len(self.queued):
@@ -94,7 +94,7 @@ class Backlog:
                 del self._blocked[key]
 
     def _is_full(self, key: tuple[bool, str]) -> bool:
-        return self._keys[key] >= (1 if key[0] else self.settings.per_key or NEVER)
+        return len(self._holders.get(key, ())) >= (1 if key[0] else self.settings.per_key or NEVER)
 
     def _blocker(self, job: Job) -> tuple[bool, str] | None:
         return next(filter(self._is_full, _keys(job)), None)
@@ -103,6 +103,10 @@ class Backlog:
         """Return those of the runs that hold the key of a job, if that key is at its limit."""
         key = self._blocker(job)
         return [each for each in among if each in self.started and key in _keys(each)] if key else []
+
+    def holding(self, queue_key: str) -> Iterable[Job]:
+        """Return the runs that hold a queue key."""
+        return self._holders.get((False, queue_key), ())
 
     def wait(self, room: int, now: float) -> float:
         """Return the seconds until a run may start; NEVER if time alone will not do."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
 from dida.ledger.history import History
@@ -15,7 +15,11 @@ START_OVER = (0, 0)
 
 def is_cleanup(job: Job, number: int) -> bool:
     """Return True if the call of that number was a failed flow's reaction to its failure."""
-    return job.cleanup is None or any(first <= number < end for first, end in job.cleanup)
+    return _is_among(number, job.cleanup or ())
+
+
+def _is_among(number: int, ranges: Iterable[tuple[int, int]]) -> bool:
+    return any(first <= number < end for first, end in ranges)
 
 
 class RetryCheck:
@@ -47,11 +51,12 @@ class RetryCheck:
         return raced and any(isinstance(each, Memo) and each.kind == "compensation" for each in history)
 
     def cleanup(self, job: Job) -> list[str]:
-        """Return the operators of the calls with which a flow has reacted to its failure, and that had effects."""
+        """Return the operators of the calls with which a flow may have reacted to its failure, and that had effects."""
         if not (job.flow and job.rewind) or job.rewind == START_OVER:
             return []
         calls = self._histories[job.id].calls(job.rewind[1])
-        return list(dict.fromkeys(it.name for n, it in calls if is_cleanup(job, n) and self._had_effects(it)))
+        suspects = (it for n, it in calls if not _is_among(n, job.planned))
+        return list(dict.fromkeys(it.name for it in suspects if self._had_effects(it)))
 
     def _had_effects(self, call: Memo) -> bool:
         child, history = self._jobs.get(call.id), self._histories.get(call.id)

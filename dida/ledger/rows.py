@@ -104,7 +104,9 @@ class Job(Row, eq=False):
     attempts: tuple[int, int] = (0, 0)
     """The number of the current step's next attempt, and how many have failed; zeros before its first retry."""
     cleanup: tuple[tuple[int, int], ...] | None = None
-    """The ranges of the calls with which a failed flow has reacted to the event at `rewind`. None: all after it."""
+    """The ranges of the calls with which a failed flow has reacted to the event at `rewind`. None: unknown."""
+    planned: tuple[tuple[int, int], ...] = ()
+    """The ranges of the calls after that event which cannot have been reactions to it."""
     idle_retry: bool = False
     """True while a retry has only replayed the history."""
     warnings: tuple[str, ...] = ()

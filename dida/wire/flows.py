@@ -92,6 +92,8 @@ class Command(Struct, frozen=True, omit_defaults=True):
     """The numbers of events and commands before the event that made the flow fail: a retry goes back there."""
     cleanup: tuple[tuple[int, int], ...] | None = None
     """The ranges of the calls that the code made after it had seen that event; None if the worker does not say."""
+    planned: tuple[tuple[int, int], ...] = ()
+    """The ranges of the later calls that cannot be reactions to it: the items of a `map` that had begun before."""
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
 

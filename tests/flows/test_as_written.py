@@ -1,5 +1,6 @@
 """A flow does what its Python says, or a warning names the line."""
 
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -219,3 +220,85 @@ def test_a_history_from_before_these_rules_keeps_its_order_of_signals():
         return decide.__dida__.replay("r1", "").turn(events).commands[-1].value
 
     assert (output(0), output(1)) == ("a", "w")
+
+
+@pytest.mark.parametrize("backlog", [5, 30])
+def test_a_signal_from_before_a_restart_beats_a_timeout(d, backlog):
+    @dida.flow
+    async def drain(flow, first: bool = True) -> list[int]:
+        if first:
+            await flow.signal("go")
+            flow.restart(False)
+        read = await flow.gather(flow.signal("a", int, timeout=0), flow.signal("b", int, timeout=0))
+        with suppress(TimeoutError):
+            while True:
+                read.append(await flow.signal("a", int, timeout=0))
+        return read
+
+    run = d.submit(drain)
+    for number in range(backlog):
+        run.signal("a", "mistyped" if number == 2 else number)
+    run.signal("b", -1)
+    run.signal("go")
+    assert run.value() == [0, -1, 1, *range(3, backlog)]
+
+
+def test_compensations_that_need_each_others_keys_still_run(d):
+    @dida.flow
+    async def transfer(flow, to: str) -> None:
+        flow.options(queue="accounts", queue_key=to).on_failure(do, to)
+        await flow.signal("go")
+        raise RuntimeError
+
+    d.set_queue("accounts", per_key=1)
+    runs = [d.options(queue="accounts", queue_key=key).submit(transfer, to) for key, to in ("ab", "bc", "ca")]
+    for run in runs:
+        run.signal("go")
+    assert [run.status().phase for run in runs] == ["failed"] * 3
+    assert log(d) == list("acb")
+
+
+def test_a_delayed_compensation_of_a_loser_keeps_its_place(d):
+    @dida.flow
+    async def loser(flow) -> None:
+        flow.on_failure(do, "older")
+        flow.options(delay=60).on_failure(do, "newer")
+
+    @dida.flow
+    async def race(flow) -> None:
+        async def slow() -> None:
+            await flow.call(loser)
+            await flow.sleep(100)
+
+        await flow.first(slow(), flow.sleep(5))
+        await flow.sleep(500)
+
+    d.call(race)
+    assert log(d) == ["newer", "older"]
+
+
+def test_held_signals_of_a_run_that_an_older_leader_has_dropped_are_removed(d):
+    durable = d.system.durable
+    durable.ledger.table.put(HeldSignal("gone/1", Event("signal", 0.0, name="a", id="x")))
+    d.call(do, "first")
+    d.options(durable=True).call(do, "second")
+    durable.crash()
+    assert not durable.ledger.table[HeldSignal]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_a_forgotten_await_on_a_helper_of_a_child_flow_gets_a_warning(d):
+    async def notify(flow) -> None:
+        await flow.call(do, "a")
+
+    @dida.flow
+    async def child(flow) -> None:
+        notify(flow)
+
+    @dida.flow
+    async def parent(flow) -> None:
+        await flow.call(child)
+
+    with pytest.warns(DidaWarning):
+        run = d.submit(parent)
+    assert "never awaits notify(" in run.status().warnings[0]

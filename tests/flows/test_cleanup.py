@@ -136,3 +136,83 @@ def test_a_retry_that_only_replays_says_so_and_a_fresh_one_starts_over(d):
     assert "the retry only replayed its history" in reason(run.retry())
     run.retry(fresh=True).value()
     assert log(d) == ["report", "deliver", "report"]
+
+
+async def quietly(flow, name):
+    with suppress(dida.StepFailed):
+        await flow.call(do, name)
+
+
+@pytest.mark.parametrize("tolerant", [False, True])
+def test_cleanup_counts_although_another_branch_failed_first(d, tolerant):
+    @dida.flow
+    async def both(flow) -> None:
+        if any(await flow.gather(quietly(flow, "mail"), sale(flow), return_exceptions=tolerant)):
+            raise RuntimeError("some failed")
+
+    d.state.set("broken", ["mail", "deliver"])
+    reason(run := d.submit(both))
+    d.state.delete("broken")
+    with suppress(BadRequest):
+        reason(run.retry())
+    assert log(d) == ["bill", "-bill"]
+
+
+@pytest.mark.parametrize("last", ["deliver", "bug"])
+def test_a_retry_does_not_go_back_to_a_handled_failure_over_calls_that_it_would_repeat(d, last):
+    @dida.flow
+    async def stamped(flow) -> None:
+        async def bill() -> None:
+            await flow.call(do, "first")
+            await flow.call(do, "second")
+            await flow.call(do, f"bill {flow.uuid()} {flow.now()}")
+            await flow.call(do, "deliver")
+            if last in broken:
+                raise RuntimeError
+
+        await flow.gather(quietly(flow, "mail"), bill())
+
+    d.state.set("broken", broken := ["mail", last])
+    reason(run := d.submit(stamped))
+    d.state.set("broken", broken := [])
+    d.advance(100)
+    run.retry().value()
+    assert [each.split()[0] for each in log(d)] == ["first", "second", "bill", "deliver"]
+
+
+def test_a_retry_does_not_sleep_again(d):
+    @dida.flow
+    async def trial(flow) -> None:
+        await quietly(flow, "mail")
+        await flow.sleep("30d")
+        if broken:
+            raise RuntimeError
+
+    d.state.set("broken", broken := ["mail"])
+    reason(run := d.submit(trial))
+    broken = []
+    assert run.retry().status().phase == "done"
+
+
+def test_cleanup_by_another_branch_counts(d):
+    @dida.flow
+    async def watched(flow) -> None:
+        failures = []
+
+        async def deliver() -> None:
+            try:
+                await flow.call(do, "deliver")
+            except dida.StepFailed:
+                failures.append(1)
+                await flow.sleep(2)
+                raise
+
+        async def janitor() -> None:
+            await flow.sleep(1)
+            if failures:
+                await flow.call(undo, "bill")
+
+        await flow.gather(deliver(), janitor())
+
+    with pytest.raises(BadRequest, match="called undo after its failure"):
+        failed(d, watched).retry()
