@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from dida.functions.resources import resource
     from dida.functions.state import AsyncState, State
     from dida.functions.storage import AsyncStorage, Storage
+    from dida.functions.warnings import DidaWarning
     from dida.records import Change, Committed, Page, Record
     from dida.versions import Version
 
@@ -44,6 +45,7 @@ __all__ = [
     "Committed",
     "Context",
     "DidaError",
+    "DidaWarning",
     "Error",
     "Flow",
     "InvalidValue",
@@ -83,6 +85,7 @@ _EXPORTS = {
     "flows.definition": ("flow",),
     "flows.errors": ("Cancelled", "StepFailed"),
     "functions.resources": ("resource",),
+    "functions.warnings": ("DidaWarning",),
     "records": ("Change", "Committed", "Page", "Record"),
     "versions": ("Version",),
 }

@@ -101,10 +101,22 @@ def _fields_of(kind: Any) -> tuple[Field, ...] | None:
         found = [(each, _is_generated(getattr(each.default, "factory", None))) for each in kind.__attrs_attrs__]
     else:
         return None
-    return tuple(Field(it.name, ((it.name,),), generated, it.name[0] == "_" and not it.init) for it, generated in found)
+    return tuple(Field(it.name, ((it.name,),), generated, _is_local(it)) for it, generated in found)
 
 
 fields_of: Callable[[Any], tuple[Field, ...] | None] = lru_cache(maxsize=1024)(_fields_of)
+
+
+def _is_local(field: Any) -> bool:
+    compared = field.compare if hasattr(field, "compare") else field.eq
+    return not field.init and (field.name[0] == "_" or not compared)
+
+
+def annotation_of(kind: Any, name: str) -> Any:
+    """Return the annotation of a record class's field."""
+    if is_model(kind):
+        return kind.model_fields[name].annotation
+    return get_type_hints(kind).get(name, Any)
 
 
 def _is_generated(factory: object) -> bool:
@@ -115,7 +127,7 @@ def _model_field(name: str, info: Any) -> Field:
     alias = info.validation_alias or name
     choices = (getattr(each, "path", (each,)) for each in getattr(alias, "choices", (alias,)))
     paths = (*map(tuple, choices), (name,), (info.serialization_alias or name,))
-    return Field(name, paths, _is_generated(info.default_factory), bool(info.exclude or getattr(info, "exclude_if", 0)))
+    return Field(name, paths, _is_generated(info.default_factory), bool(info.exclude))
 
 
 def is_model(kind: Any) -> bool:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterator, Mapping
-from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from collections.abc import Collection, Container, Iterator, Mapping
+from datetime import UTC, datetime, time
+from functools import lru_cache
+from types import UnionType
+from typing import Any, NamedTuple, Union, get_args, get_origin
 
-from dida.functions.annotations import fields_of, is_model
+from dida.functions.annotations import annotation_of, fields_of, is_model, reachable, unwrap
 from dida.functions.json_text import SCALARS, builtin, dump
 
 _SEQUENCES = (list, tuple, deque)
 _BINARY = (bytes, bytearray, memoryview)
 _JSON_TYPES = (str, int, float, list, dict)
+_Place = tuple[Any, str]
+"""A record class and the name of a field, or the whole annotation and no name."""
 
 
 class Difference(NamedTuple):
@@ -30,18 +34,25 @@ class Difference(NamedTuple):
     @property
     def is_time_zone(self) -> bool:
         """True if only the name of a time zone would be lost."""
+        if isinstance(self.sent, time) and isinstance(self.received, time):
+            return self.sent == self.received
         return isinstance(self.sent, datetime) and isinstance(self.received, datetime) and _same_time(*self[1:])
 
 
-def differences(sent: Any, received: Any, classes: Container[type]) -> Iterator[Difference]:
+def differences(sent: Any, received: Any, annotation: Any, classes: Container[type]) -> Iterator[Difference]:
     """Yield the parts that differ. `classes` are those of the annotation: none may turn into an unrelated one."""
-    waiting: list[tuple[Any, Any, Any]] = [((), sent, received)]
+    waiting: list[tuple[Any, _Place, Any, Any]] = [((), (annotation, ""), sent, received)]
     while waiting:
-        path, sent, received = waiting.pop()
+        path, place, sent, received = waiting.pop()
         if type(sent) is type(received) and type(sent) in SCALARS:
             same = sent == received
-        elif (parts := _parts(sent, received, classes)) is not None:
-            waiting += reversed([((path, key), mine, theirs) for key, mine, theirs in parts])
+        elif type(sent) is not type(received) and _is_other_member(place, sent, received):
+            same = False
+        elif (parts := _parts(sent, received, place, classes)) is not None:
+            owner = type(received)
+            for key, mine, theirs in reversed(parts):
+                if type(mine) is not type(theirs) or type(mine) not in SCALARS or mine != theirs:
+                    waiting.append(((path, key), (owner, key) if isinstance(key, str) else place, mine, theirs))
             continue
         else:
             same = _same_leaf(builtin(sent), received)
@@ -49,28 +60,80 @@ def differences(sent: Any, received: Any, classes: Container[type]) -> Iterator[
             yield Difference(_path_text(path), sent, received)
 
 
-def _parts(sent: Any, received: Any, classes: Container[type]) -> list[tuple[str, Any, Any]] | None:
-    """Return the corresponding parts of two containers or records, or None if they are to be compared whole."""
+def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) -> list[tuple[Any, Any, Any]] | None:
+    """Return the corresponding parts of two containers or records, or None if they are to be compared whole.
+
+    Each comes after its field's name, or after its key or index in a list.
+    """
     if fields_of(type(sent)) is not None:
-        if (fields := fields_of(type(received))) is None:
+        if fields_of(type(received)) is None:
             return []  # an untyped receiver gets the record's JSON form
-        if type(sent) in classes and not _are_related(type(sent), type(received)):
-            return None
-        local = {each.name for each in (*fields, *(fields_of(type(sent)) or ())) if each.local}
-        names = [each.name for each in fields if each.name not in local and hasattr(sent, each.name)]
-        parts = [(f".{name}", getattr(sent, name), getattr(received, name, None)) for name in names]
-        if is_model(type(sent)) and is_model(type(received)) and received.__pydantic_extra__ is not None:
-            extra = received.__pydantic_extra__
-            parts += [(f".{key}", each, extra.get(key)) for key, each in (sent.__pydantic_extra__ or {}).items()]
+        compared = _compared(sent.__class__, received.__class__)
+        names = [name for name in compared if hasattr(sent, name)]
+        if type(sent) is not type(received) and not _are_related(type(sent), type(received)):
+            dropped = {each.name for each in fields_of(type(sent)) or () if not each.local} - set(names)
+            if any(each in classes for each in type(sent).__mro__) or (dropped and names != compared):
+                return None  # a class with the same fields may stand in, but not one whose values would be lost
+        parts = [(name, getattr(sent, name), getattr(received, name, None)) for name in names]
+        if (extra := getattr(received, "__pydantic_extra__", None)) is not None and is_model(type(sent)):
+            parts += [(key, each, extra.get(key)) for key, each in (sent.__pydantic_extra__ or {}).items()]
         return parts
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
-        if all(key in sent for key in received):  # a TypedDict drops the keys that it does not declare
-            return [(f"[{key!r}]", sent[key], each) for key, each in received.items()]
+        if all(key in sent for key in received) and (len(sent) == len(received) or _drops_keys(place)):
+            return [([key], sent[key], each) for key, each in received.items()]
         if len(sent) == len(received) and all(map(_same_key, sent, received)):
-            return [(f"[{key!r}]", sent[key], each) for key, each in zip(sent, received.values(), strict=True)]
+            return [([key], sent[key], each) for key, each in zip(sent, received.values(), strict=True)]
     if isinstance(sent, _SEQUENCES) and isinstance(received, _SEQUENCES) and len(sent) == len(received):
-        return [(f"[{index}]", *pair) for index, pair in enumerate(zip(sent, received, strict=True))]
+        return [([index], *pair) for index, pair in enumerate(zip(sent, received, strict=True))]
     return None
+
+
+@lru_cache(maxsize=1024)
+def _compared(sent: Any, received: Any) -> list[str]:
+    fields = fields_of(received) or ()
+    local = {each.name for each in (*fields, *(fields_of(sent) or ())) if each.local}
+    return [each.name for each in fields if each.name not in local]
+
+
+def _declared(place: _Place) -> list[Any]:
+    """Return the annotation at a place and those inside it; none if they cannot be found."""
+    try:
+        return _declared_at(*place)
+    except (NameError, KeyError, TypeError):  # a class in a function, an extra field, or unhashable metadata
+        return []
+
+
+@lru_cache(maxsize=1024)
+def _declared_at(owner: Any, name: str) -> list[Any]:
+    return [base for base, _ in reachable(annotation_of(owner, name) if name else owner)]
+
+
+def _is_other_member(place: _Place, sent: Any, received: Any) -> bool:
+    """Return True if a value would arrive as another member of its union, and so not be equal."""
+    for union in _declared(place):
+        if get_origin(union) in (Union, UnionType):
+            members = [get_origin(base) or base for base, _ in map(unwrap, get_args(union))]
+            if type(sent) in members and type(received) in members:
+                return bool(sent != received)
+    return False
+
+
+def _drops_keys(place: _Place) -> bool:
+    """Return True for a TypedDict, which drops the keys that it does not declare."""
+    return any(hasattr(get_origin(each) or each, "__required_keys__") for each in _declared(place))
+
+
+def identical(first: Any, second: Any) -> bool:
+    """Return True if two values are equal, and so are the types of all their parts."""
+    if type(first) is not type(second):
+        return False
+    if (fields := fields_of(type(first))) is not None:
+        return all(identical(getattr(first, it.name, None), getattr(second, it.name, None)) for it in fields)
+    if isinstance(first, Mapping):
+        return identical(list(first.items()), list(second.items()))
+    if isinstance(first, _SEQUENCES):
+        return len(first) == len(second) and all(map(identical, first, second))
+    return _same_leaf(first, second)
 
 
 def _are_related(sent: type, received: type) -> bool:
@@ -79,18 +142,21 @@ def _are_related(sent: type, received: type) -> bool:
 
 
 def _same_key(sent: Any, received: Any) -> bool:
-    return dump({sent: 0}) == dump({received: 0}) or (isinstance(sent, str) and not isinstance(received, str))
+    """A key may turn into its JSON form, or the reverse."""
+    return isinstance(sent, str) != isinstance(received, str) or bool(sent == received)
 
 
 def _same_leaf(sent: Any, received: Any) -> bool:
     if isinstance(sent, datetime) and isinstance(received, datetime):
         return _same_time(sent, received) and not _has_zone_rules(sent)
+    if isinstance(sent, time) and _has_zone_rules(sent):
+        return False
     if isinstance(sent, _BINARY) != isinstance(received, _BINARY):
         return False
     if fields_of(type(sent)) is not None:
         return False
     if isinstance(sent, set | frozenset) and isinstance(received, (*_SEQUENCES, set, frozenset)):
-        return sent == received or sorted(map(dump, sent)) == sorted(map(dump, received))
+        return sent == received or _same_members(sent, received)
     if type(sent) in (*_JSON_TYPES, tuple) and not isinstance(received, (*_JSON_TYPES, tuple, type(None))):
         return True  # the sender has given the JSON form, such as a dict for a model or a string for a UUID
     if isinstance(received, _JSON_TYPES) and not isinstance(sent, (*_JSON_TYPES, tuple, type(None))):
@@ -102,6 +168,13 @@ def _same_leaf(sent: Any, received: Any) -> bool:
         return True
 
 
+def _same_members(sent: Collection[Any], received: Collection[Any]) -> bool:
+    try:
+        return sorted(map(dump, sent)) == sorted(map(dump, received))
+    except TypeError:  # only pydantic can write them
+        return len(sent) == len(received)
+
+
 def _same_time(sent: datetime, received: datetime) -> bool:
     if sent.utcoffset() is None or received.utcoffset() is None:
         return sent == received
@@ -109,21 +182,21 @@ def _same_time(sent: datetime, received: datetime) -> bool:
     return sent - origin == received - origin
 
 
-def _has_zone_rules(time: datetime) -> bool:
+def _has_zone_rules(moment: datetime | time) -> bool:
     """Return True for a time in a zone whose offset changes."""
-    return time.tzinfo is not None and time.tzinfo.utcoffset(None) is None
+    return moment.tzinfo is not None and moment.tzinfo.utcoffset(None) is None
 
 
 def _path_text(path: Any) -> str:
     keys: list[str] = []
     while path:
         path, key = path
-        keys.append(key)
+        keys.append(f".{key}" if isinstance(key, str) else repr(key))
     return "".join(reversed(keys)).removeprefix(".")
 
 
 def records_in(value: Any) -> Iterator[Any]:
-    """Yield the outermost records in a value."""
+    """Yield the outermost records in a value, and the mappings whose keys are not all of one type."""
     waiting = [value]
     while waiting:
         if type(value := waiting.pop()) in SCALARS:
@@ -132,3 +205,5 @@ def records_in(value: Any) -> Iterator[Any]:
             yield value
         elif isinstance(value, (Mapping, *_SEQUENCES, set, frozenset)):
             waiting += value.values() if isinstance(value, Mapping) else value
+            if isinstance(value, Mapping) and len(set(map(type, value))) > 1:
+                yield value

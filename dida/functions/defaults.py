@@ -6,17 +6,22 @@ recorded, and every attempt or replay adds it to the text before it decodes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from dida.errors import InvalidValue
 from dida.functions.annotations import Path, fields_of, is_model
+from dida.functions.comparison import identical
 from dida.functions.json_text import SCALARS, dump, read_exactly, to_json
 from dida.functions.pydantic_types import at_path, has_path, put
+from dida.functions.warnings import warn
 from dida.wire.messages import Request
+
+MAX_BYTES = 256 * 1024
+"""The most that is recorded for one value. It must fit on a line."""
 
 
 class KeepDefaults(Request, frozen=True):
@@ -29,50 +34,101 @@ Generated = list[tuple[Path, Any]]
 """JSON data, each with the place where the text lacks it."""
 
 
-def generated_in(value: Any, text: str) -> Generated:
-    """Return the fields of a value that factories have filled because its JSON text lacks them."""
-    found: Generated = []
-    waiting: list[tuple[Path, Any, Any]] = [((), value, read_exactly(text))]
+class _Missing(NamedTuple):
+    """A field with a factory that a text lacks. `path` is where it would stand, and `key` its key in the record."""
+
+    path: Path
+    record: Any
+    name: str
+    key: str | int
+
+    @property
+    def value(self) -> Any:
+        return getattr(self.record, self.name, None)
+
+
+def stabilized(
+    value: Any, text: str, recorded: Generated | None, decode: Callable[[str], Any]
+) -> tuple[Any, Generated]:
+    """Return a decoded value with the defaults that were `recorded` for its text, or else with those to record.
+
+    Only defaults that JSON keeps exactly are recorded. The others, such as secrets, come from their factories.
+    """
+    data = read_exactly(text)
+    if recorded:
+        value = decode(_completed(text, recorded))
+        paths = {tuple(path) for path, _ in recorded}
+        for each in _missing_in(value, data):
+            if each.path in paths and is_model(type(each.record)):
+                each.record.model_fields_set.discard(each.name)
+        return value, recorded
+    fields: dict[tuple[type, str], list[_Missing]] = {}
+    for each in _missing_in(value, data):
+        if each.name not in getattr(each.record, "model_fields_set", ()):  # else a validator has filled it in
+            fields.setdefault((type(each.record), each.name), []).append(each)
+    generated = _kept([each for group in fields.values() for each in group], text, decode)
+    if generated is None:
+        generated = []
+        again = {each.path: _to_data(each) for each in _missing_in(decode(text), data)}
+        for (kind, name), group in fields.items():
+            generated += (kept := _kept(group, text, decode)) or ()
+            if kept is None and _to_data(first := group[0]) not in (None, again.get(first.path)):
+                warn(f"the default of {kind.__name__}.{name} differs in each attempt, because JSON would change it")
+    return value, generated
+
+
+def _kept(fields: list[_Missing], text: str, decode: Callable[[str], Any]) -> Generated | None:
+    """Return the JSON data of generated fields; None unless all of them decode to what they are."""
+    fields = [each for each in fields if each.value is not None and not _is_empty(each.value)]
+    generated = [(each.path, _to_data(each)) for each in fields]
+    with suppress(InvalidValue):  # a default need not be valid
+        value = decode(_completed(text, generated)) if fields else None
+        decoded = {each.path: each.value for each in _missing_in(value, read_exactly(text))}
+        if all(identical(each.value, decoded.get(each.path)) for each in fields):
+            return generated
+    return None
+
+
+def _is_empty(value: object) -> bool:
+    return isinstance(value, list | dict | set | tuple) and not value
+
+
+def _missing_in(value: Any, data: Any) -> Iterator[_Missing]:
+    waiting: list[tuple[Path, Any, Any]] = [((), value, data)]
     while waiting:
         path, value, data = waiting.pop()
-        for keys, part in _parts(value, data):
-            if has_path(data, keys):
-                waiting += [((*path, *keys), part, at_path(data, keys))] if type(part) not in SCALARS else []
-            else:
-                found.append(((*path, *keys), part))
-    return found
+        fields = fields_of(type(value))
+        parts: Iterable[tuple[Any, Any]] = ()
+        if getattr(value, "__pydantic_root_model__", False):
+            waiting.append((path, value.root, data))
+        elif fields is not None and isinstance(data, dict):
+            for field in fields:
+                if keys := next((keys for keys in field.paths if has_path(data, keys)), None):
+                    waiting.append(((*path, *keys), getattr(value, field.name, None), at_path(data, keys)))
+                elif field.generated and not field.local:
+                    yield _Missing((*path, *field.paths[-1]), value, field.name, field.paths[-1][0])
+        elif isinstance(value, dict) and isinstance(data, dict) and value.keys() <= data.keys():
+            parts = value.items()
+        elif isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
+            parts = zip(data, value.values(), strict=True)
+        elif isinstance(value, list | tuple) and isinstance(data, list):
+            parts = enumerate(value[: len(data)])
+        waiting += (((*path, key), part, data[key]) for key, part in parts if type(part) not in SCALARS)
 
 
-def _parts(value: Any, data: Any) -> Iterator[tuple[Path, Any]]:
-    """Yield the parts of a value that the data has, and the JSON data of those that were generated."""
-    fields = fields_of(type(value))
-    if getattr(value, "__pydantic_root_model__", False):
-        yield (), value.root
-    elif fields is not None and isinstance(data, dict):
-        for field in fields:
-            if keys := next((keys for keys in field.paths if has_path(data, keys)), None):
-                yield keys, getattr(value, field.name, None)
-            elif field.generated and not field.local and field.name not in getattr(value, "model_fields_set", ()):
-                with suppress(InvalidValue, ValueError, AttributeError):  # it has no JSON form, so it cannot be kept
-                    yield from _generated(value, field.name, field.paths[-1])
-    elif isinstance(value, dict) and isinstance(data, dict) and value.keys() <= data.keys():
-        yield from (((key,), each) for key, each in value.items())
-    elif isinstance(value, dict) and isinstance(data, dict) and len(value) == len(data):
-        yield from (((key,), each) for key, each in zip(data, value.values(), strict=True))
-    elif isinstance(value, list | tuple) and isinstance(data, list):
-        yield from (((index,), each) for index, each in enumerate(value[: len(data)]))
+def _to_data(field: _Missing) -> Any:
+    """Return the JSON data of a field; None if it has none."""
+    with suppress(InvalidValue, ValueError):
+        if is_model(type(field.record)):
+            data = field.record.model_dump(
+                mode="json", by_alias=True, round_trip=True, include={field.name}, warnings=False
+            )
+            return data.get(field.key)
+        return read_exactly(to_json(field.value, field.name))
+    return None
 
 
-def _generated(record: Any, name: str, keys: Path) -> Iterator[tuple[Path, Any]]:
-    if is_model(type(record)):
-        data = record.model_dump(mode="json", by_alias=True, round_trip=True, include={name}).get(keys[0])
-    else:
-        data = read_exactly(to_json(getattr(record, name), name))
-    if data not in (None, [], {}):
-        yield keys, data
-
-
-def completed(text: str, generated: Generated) -> str:
+def _completed(text: str, generated: Generated) -> str:
     """Return a JSON text with the generated fields that it lacks."""
     data = read_exactly(text)
     for path, value in generated:
@@ -82,8 +138,12 @@ def completed(text: str, generated: Generated) -> str:
 
 
 def defaults_text(generated: object) -> str:
-    """Return generated defaults as they are recorded; empty if there are none."""
-    return dump(generated).decode() if generated else ""
+    """Return generated defaults as they are recorded; empty if there are none, or too many."""
+    text = dump(generated) if generated else b""
+    if len(text) > MAX_BYTES:
+        warn(f"too many generated defaults to record (over {MAX_BYTES >> 10} KiB): they differ in each attempt")
+        return ""
+    return text.decode()
 
 
 def read_defaults(text: str) -> Any:

@@ -89,12 +89,16 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     return definition.watched
 
 
+def _note_direct_call(name: str) -> None:
+    if (notify := on_direct_call.get()) is not None:
+        notify(name)
+
+
 def _watched(function: Callable[..., Any], name: str) -> Callable[..., Any]:
     """Return a function that does the same, and tells a flow that calls it directly."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        if (notify := on_direct_call.get()) is not None:
-            notify(name)
+        _note_direct_call(name)  # cloudpickle copies this function, and cannot copy a ContextVar
         return function(*args, **kwargs)
 
     async def call_later(*args: Any, **kwargs: Any) -> Any:
@@ -160,9 +164,10 @@ class Definition:
 
         other = copy(self)
         other.function = awaited if inspect.iscoroutinefunction(self.function) else outer
-        for cached in ("signature", "legacy_signature", "kind"):
-            vars(other).pop(cached, None)
         return other
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {key: each for key, each in vars(self).items() if key not in ("signature", "legacy_signature", "kind")}
 
     def describe(self) -> dict[str, Any]:
         """Return the signature, the docstring's first line, and the JSON Schemas of input and output."""

@@ -6,9 +6,9 @@ The sender decodes what it has encoded, and refuses a value that would not arriv
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, time
 from functools import lru_cache
 from typing import Any, get_origin
 
@@ -17,7 +17,7 @@ import msgspec
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_pydantic_dataclass, reachable, type_name, unwrap
 from dida.functions.comparison import Difference, differences, records_in
-from dida.functions.defaults import Generated, completed, generated_in
+from dida.functions.defaults import Generated, stabilized
 from dida.functions.json_text import SCALARS, TOO_DEEP, dump, is_plain, is_too_deep, read_exactly, to_json, unsupported
 from dida.functions.pydantic_types import (
     Adapter,
@@ -25,6 +25,7 @@ from dida.functions.pydantic_types import (
     decode_custom,
     is_constrained,
     is_custom,
+    is_marker,
     preparer,
     validator,
 )
@@ -32,7 +33,8 @@ from dida.functions.warnings import warn
 
 _INVALID = (msgspec.ValidationError, ValueError)
 _UNTYPED = (Any, object, list, dict, tuple, set, frozenset)
-_CHANGES = "make sure that decoding leaves it as it is: a validator runs again at every hop"
+_TAKES_SELF = "an attrs default cannot use self: give the field a factory, or set it in __attrs_post_init__"
+_CHANGES = "use a type that JSON keeps, and no validator or serializer that converts it: those run at every hop"
 
 
 class Codec:
@@ -51,12 +53,15 @@ class Codec:
         except RecursionError:
             raise TypeError(f"{type_name(annotation)} contains itself: use a class with a field of that type") from None
         except Exception as problem:  # noqa: BLE001 - libraries refuse a type with exceptions of any class
-            raise TypeError(str(problem).partition("\n")[0] or type(problem).__name__) from None
+            text = str(problem).partition("\n")[0] or type(problem).__name__
+            raise TypeError(_TAKES_SELF if "takes_self" in text else text) from None
 
     def _inspect(self, parts: list[tuple[Any, tuple[Any, ...]]]) -> None:
         constrained = any(is_constrained(*each) for each in parts)
         custom = [base for base, _ in parts if is_custom(base) or is_pydantic_dataclass(base)]
         try:
+            if any(map(is_marker, custom)):
+                raise TypeError("only pydantic can read it")
             self._read = self._reader()
             self.schema = _schema(self._type)
         except TypeError:
@@ -67,12 +72,14 @@ class Codec:
             self.schema, self.by_pydantic = adapter.schema(), True
         if constrained and not self.by_pydantic:
             with suppress(Exception):  # it shows the constraints, but cannot describe every type
-                self.schema, self.by_pydantic = Adapter(self._type).schema(), True
+                adapter = Adapter(self._type)
+                self._to_data = None if self._legacy else adapter.to_data
+                self.schema, self.by_pydantic = adapter.schema(), True
         nodes = [node for kind in custom for node in adapter_of(kind).nodes]
         kinds = [get_origin(base) or base for base, _ in parts] + [node.get("cls") for node in nodes]
         self._classes = {kind for kind in kinds if isinstance(kind, type) and fields_of(kind) is not None}
         self._has_untyped = any(base in _UNTYPED for base, _ in parts) or any(it["type"] == "any" for it in nodes)
-        self._equality_suffices = not (self._classes or custom or constrained or datetime in kinds)
+        self._equality_suffices = not (self._classes or custom or constrained or datetime in kinds or time in kinds)
         self.has_factories = any(field.generated for kind in self._classes for field in fields_of(kind) or ())
 
     def _reader(self) -> Callable[[str], Any]:
@@ -140,11 +147,8 @@ class Codec:
     def stabilize(self, value: Any, text: str, recorded: Generated | None) -> tuple[Any, Generated]:
         """Return a decoded value with the defaults that were `recorded` for its text, or else with those to record."""
         if self.has_factories and not self._legacy:
-            with suppress(
-                InvalidValue, msgspec.DecodeError
-            ):  # a default need not be valid, and a text need not be JSON
-                if generated := recorded or generated_in(value, text):
-                    return self.decode_json(completed(text, generated), "default"), generated
+            with suppress(InvalidValue, msgspec.DecodeError):  # a text need not be JSON
+                return stabilized(value, text, recorded, lambda text: self.decode_json(text, "default"))
         return value, []
 
     def encode(self, value: Any, what: str) -> str:
@@ -152,8 +156,13 @@ class Codec:
         if self.is_text:
             if not isinstance(value, str):
                 raise InvalidValue(f"invalid {what}: expected str, got {type(value).__name__}")
-            if self._type is not str:
-                self._compare(value, self.decode(value, what), what)
+            if self._type is str:
+                return value
+            if self._to_data is not None:  # such as Base64Str
+                with suppress(InvalidValue, ValueError):
+                    if (text := self._to_data(value)) != value and self.decode(text, what) == value:
+                        return str(text)
+            self._compare(value, self.decode(value, what), what)
             return value
         if self._type is Any and type(value) is str:
             with suppress(InvalidValue):
@@ -175,28 +184,49 @@ class Codec:
 
     def _dump_with_pydantic(self, to_data: Callable[[Any], Any], value: Any, what: str) -> str:
         """Write a value as `to_json` does, which sorts sets, unless pydantic would not read that correctly."""
-        text = to_json(value, what)
+        try:
+            text = to_json(value, what)
+        except InvalidValue as problem:
+            if "has no JSON form: use a dataclass" not in str(problem):
+                raise
+            with suppress(InvalidValue, ValueError):  # a path or an address, for example
+                return to_json(to_data(value), what)
+            raise
         with suppress(InvalidValue):
-            if next(differences(value, self.decode_json(text, what), self._classes), None) is None:
+            if self._equal(value, self.decode_json(text, what)):
                 return text
-        with suppress(ValueError):
-            return to_json(to_data(value), what)
+        with suppress(InvalidValue, ValueError):
+            self.decode_json(own := to_json(to_data(value), what), what)
+            return own
         return text
 
+    def _equal(self, value: Any, received: Any) -> bool:
+        return next(differences(value, received, self._type, self._classes), None) is None
+
+    def _is_normal_form(self, found: Difference, received: Any) -> bool:
+        """Return True if the annotation's own rules, such as `to_lower`, have changed a value once and for all."""
+        if self._classes or not self.by_pydantic or type(found.sent) is not type(found.received):
+            return False
+        with suppress(InvalidValue):
+            return self._equal(received, self.decode_json(to_json(received, "it"), "it"))
+        return False
+
     def _compare(self, value: Any, received: Any, what: str) -> None:
-        for found in () if self._legacy else differences(value, received, self._classes):
+        for found in () if self._legacy else differences(value, received, self._type, self._classes):
             where = f"{found.path} of {what}" if found.path else what
             if found.is_time_zone:
                 _note_time_zone(where, str(found.sent.tzinfo))
             elif found.is_base64 and self._has_untyped:
                 warn(f"{where} is bytes, but arrives as base64 text: add the annotation bytes")
+            elif self._is_normal_form(found, received):
+                return
             else:
                 raise InvalidValue(f"invalid {what}: {_described(found)}")
 
     def change(self, value: Any) -> str:
         """Return how a value would be changed by decoding; empty if it would not. Raises InvalidValue."""
         received = self.decode_json(to_json(value, "the value"), "the value")
-        found = (each for each in differences(value, received, self._classes))
+        found = (each for each in differences(value, received, self._type, self._classes))
         return next((_described(each) for each in found if not (each.is_time_zone or each.is_base64)), "")
 
 
@@ -220,7 +250,10 @@ def _note_time_zone(where: str, zone: str) -> None:
 def _first_change(value: Any) -> str:
     """Return how a record in a value would change if it were decoded as its own class; empty if none would."""
     for record in records_in(value):
-        if (own := _own_codec(record.__class__)) is not None:
+        if isinstance(record, Mapping):
+            if len({dump({key: 0}) for key in record}) < len(record):
+                return f"two keys of {reprlib.repr(record)} would become the same string: use keys of one type"
+        elif (own := _own_codec(record.__class__)) is not None:
             with suppress(InvalidValue):  # then a typed receiver refuses it, and an untyped one is right
                 if change := own.change(record):
                     return f"{type(record).__name__}.{change}"

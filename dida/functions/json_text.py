@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -24,8 +23,8 @@ MASK = "**********"
 SCALARS = frozenset({str, int, bool, type(None)})
 """The types whose values JSON always keeps."""
 
-_NOT_A_BRACKET = re.compile(r'"(?:[^"\\]++|\\.)*+"|[^\[\]{}"]++', re.DOTALL)
-_LEVEL_CHANGE = {"[": 1, "{": 1, "]": -1, "}": -1, '"': 0}
+_SQUARE = bytes.maketrans(b"{}", b"[]")
+_OTHER_BYTES = bytes(set(range(256)) - set(b'[]{}"'))
 
 
 class Number(float):
@@ -56,7 +55,12 @@ def is_too_deep(text: str) -> bool:
     """Return True if a JSON text has more than MAX_DEPTH levels."""
     if len(text) <= MAX_DEPTH or text.count("[") + text.count("{") <= MAX_DEPTH:
         return False
-    return max(accumulate(map(_LEVEL_CHANGE.__getitem__, _NOT_A_BRACKET.sub("", text))), default=0) > MAX_DEPTH
+    unescaped = text.encode(errors="replace").replace(b"\\\\", b"").replace(b'\\"', b"")
+    brackets = b"".join(unescaped.translate(_SQUARE, _OTHER_BYTES).replace(b'""', b"").split(b'"')[::2])
+    for removed in range(1, 5):  # most long texts are shallow, and each pass removes one level
+        if len(brackets := brackets.replace(b"[]", b"")) // 2 + removed <= MAX_DEPTH:
+            return False
+    return max(accumulate(1 if each == ord("[") else -1 for each in brackets)) + removed > MAX_DEPTH
 
 
 def to_json(value: Any, what: str) -> str:

@@ -53,10 +53,18 @@ def is_constrained(base: Any, metadata: tuple[Any, ...]) -> bool:
     """Return True if msgspec would decode an annotation but ignore pydantic's rules for it."""
     if "pydantic" not in sys.modules:
         return False
-    return is_pydantic_dataclass(get_origin(base) or base) or any(
-        hasattr(each, "__get_pydantic_core_schema__") or type(each).__module__.partition(".")[0] in _PACKAGES
-        for each in metadata
-    )
+    return is_pydantic_dataclass(get_origin(base) or base) or is_marker(base) or any(map(_is_rule, metadata))
+
+
+def _is_rule(metadata: Any) -> bool:
+    if is_field_info(metadata):
+        return bool(metadata.metadata or metadata.discriminator)
+    return hasattr(metadata, "__get_pydantic_core_schema__") or type(metadata).__module__.partition(".")[0] in _PACKAGES
+
+
+def is_marker(kind: Any) -> bool:
+    """Return True for a class such as `AwareDatetime`, whose values are of another class. msgspec refuses those."""
+    return is_custom(kind) and kind.__bases__ == (object,) and "__init__" not in vars(kind)
 
 
 class Adapter:
@@ -111,6 +119,8 @@ class Adapter:
         if values := node.get("values_schema"):
             return {key: self._adapted(values, each) for key, each in data.items()}
         fields, result = _fields(node), dict(data)
+        if id(node) in self._by_name:
+            fields = [{**field, "validation_alias": None} for field in fields]
         claimed = {path[0] for field in fields for path in _paths(field)}
         for field in fields:
             name, schema, written = field["name"], field["schema"], _written(field)
@@ -119,6 +129,11 @@ class Adapter:
             elif written in data and (written not in claimed or written == name) and (path := _new_key(field)):
                 put(result, path, self._adapted(schema, data[written] if written in claimed else result.pop(written)))
         return result
+
+    @cached_property
+    def _by_name(self) -> set[int]:
+        """The ids of the nodes whose fields are read by name alone."""
+        return {id(self._inner(it)) for it in self.nodes if it.get("config", {}).get("validate_by_alias") is False}
 
     def _inner(self, node: Schema) -> Schema:
         """Skip the nodes that only wrap another one."""
@@ -239,19 +254,23 @@ def validator(annotation: Any) -> Callable[[Any], Any]:
     """Return the function from JSON data to the value of an annotation that `is_constrained`."""
     pydantic, (base, metadata) = sys.modules["pydantic"], unwrap(annotation)
     binary = any(each in (bytes, bytearray) for each, _ in reachable(base))
-    if not binary or any(type(each).__name__ == "EncodedBytes" for each in metadata):
+    limits = [each for each in metadata if isinstance(each, msgspec.Meta)]
+    if not (binary or limits) or any(type(each).__name__ == "EncodedBytes" for each in metadata):
         try:
             return Adapter(annotation).read
         except pydantic.PydanticUserError:  # it contains a class that only msgspec can read
             pass
-    # Bytes travel in base64, which pydantic would take for the bytes themselves. So msgspec goes first.
+    # Bytes travel in base64, which pydantic would take for the bytes themselves. So msgspec goes first, as
+    # it does for limits of its own.
     prepare = _compile_parts(base, {}) or (lambda data: data)
     outer = get_origin(base) or base
     shallow = outer if outer in (bytes, list, set, frozenset, tuple, dict) else Any
     rules = pydantic.TypeAdapter(Annotated[(shallow, *metadata)] if metadata else Any)
 
     def validate(data: Any) -> Any:
-        value = msgspec.json.decode(dump(prepare(data)), type=base, dec_hook=decode_custom)
+        value = msgspec.json.decode(
+            dump(prepare(data)), type=Annotated[(base, *limits)] if limits else base, dec_hook=decode_custom
+        )
         try:
             return rules.validate_python(type(value)(**_arguments(value)) if is_pydantic_dataclass(outer) else value)
         except pydantic.ValidationError as problem:

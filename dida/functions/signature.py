@@ -26,6 +26,7 @@ import msgspec
 
 from dida.errors import InvalidValue, UserError
 from dida.functions.annotations import type_name
+from dida.functions.comparison import identical
 from dida.functions.context import BaseContext
 from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.encoding import Codec, codec, encode
@@ -70,9 +71,13 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool = False) -> Input:
     """Return the input for a call by name, which has either positional or keyword arguments."""
     if len(args) == 1:
-        return Input(encode(args[0], "the argument", legacy), "text" if type(args[0]) is str else "json")
-    text = encode(args or kwargs, "the arguments", legacy) if args or kwargs else ""
-    return Input(text, "args" if args else "kwargs")
+        text, form = encode(args[0], "the argument", legacy), "text" if type(args[0]) is str else "json"
+    else:
+        text, form = (
+            encode(args or kwargs, "the arguments", legacy) if args or kwargs else "",
+            "args" if args else "kwargs",
+        )
+    return Input(text, "" if legacy else form)
 
 
 class Signature:
@@ -144,18 +149,29 @@ class Signature:
             return self._codecs[self._first].schema if self._codecs else {}
         definitions: dict[str, Any] = {}
 
+        hints = dict(self._hints)
+        for name, each in self._codecs.items():
+            if each.by_pydantic:
+                definitions.update((schema := dict(each.schema)).pop("$defs", {}))
+                hints[name] = Annotated[Any, msgspec.Meta(extra_json_schema=schema)]
+        schema = Codec(self._struct(hints)).schema
+        return schema | {"$defs": definitions | schema.get("$defs", {})} if definitions else schema
+
+    def _struct(self, hints: Mapping[str, Any]) -> type:
         def field(each: Parameter) -> tuple[str, Any, Any]:
-            hint, schema = self._hints[each.name], dict(self._codecs[each.name].schema)
-            if self._codecs[each.name].by_pydantic:
-                definitions.update(schema.pop("$defs", {}))
-                hint = Annotated[Any, msgspec.Meta(extra_json_schema=schema)]
             plain = isinstance(each.default, str | int | float | None)  # these show in the schema
             default = each.default if plain else msgspec.field(default_factory=lambda: each.default)
-            return each.name, hint, msgspec.NODEFAULT if each.default is each.empty else default
+            return each.name, hints[each.name], msgspec.NODEFAULT if each.default is each.empty else default
 
         fields = list(map(field, self._parameters.values()))
-        schema = Codec(msgspec.defstruct(self.name, fields, kw_only=True, forbid_unknown_fields=True)).schema
-        return schema | {"$defs": definitions | schema.get("$defs", {})} if definitions else schema
+        return msgspec.defstruct(self.name, fields, kw_only=True, forbid_unknown_fields=True)
+
+    @cached_property
+    def _legacy_input(self) -> Codec | None:
+        """Checks several arguments together, as release 0.2 did. A history may have the text of its errors."""
+        return (
+            None if any(each.by_pydantic for each in self._codecs.values()) else Codec(self._struct(self._hints), True)
+        )
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Input:
         """Return the input for a call. Raises InvalidValue if the arguments do not fit."""
@@ -165,6 +181,8 @@ class Signature:
             raise self._mismatch(str(problem)) from None
         self._require(given)
         if len(self._parameters) > 1:
+            if self._legacy and self._legacy_input is not None:
+                return Input(self._legacy_input.encode(given, f"arguments of {self.name}"), "named")
             texts = {name: self._codecs[name].encode_json(each, self._what(name)) for name, each in given.items()}
             return Input(dump({name: msgspec.Raw(text) for name, text in texts.items()}).decode(), "named")
         if not self._parameters or (not given and self._fields):
@@ -176,7 +194,7 @@ class Signature:
             if given:
                 raise
             return Input("", "named")  # a default need not fit its annotation
-        return Input(text, f"{'text' if text is value else 'json'}:{name}")
+        return Input(text, f"{'text' if text is value or self._codecs[name].is_text else 'json'}:{name}")
 
     def _what(self, name: str) -> str:
         return f"argument {name} of {self.name}"
@@ -215,8 +233,10 @@ class Signature:
         value = field.get_default(call_default_factory=True)
         if field.default_factory is not None and value not in ([], {}):
             with suppress(InvalidValue):  # it has no JSON form, so it cannot be kept
-                recorded = recorded or to_json(value, name)
-                return self._codecs[name].decode_json(recorded, name), recorded
+                text = recorded or to_json(value, name)
+                decoded = self._codecs[name].decode_json(text, name)
+                if recorded or identical(value, decoded):
+                    return decoded, text
         return value, None
 
     def _decode(self, text: str, form: str) -> tuple[dict[str, _Argument], dict[str, Any]]:

@@ -1,9 +1,14 @@
 """A function gets the arguments that its caller meant, even if it has changed since, and the same in every attempt."""
 
+import json
 import sys
+from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Annotated, Any
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import attrs
 import pydantic
@@ -249,3 +254,67 @@ def test_annotations_are_resolved_on_first_use(tmp_path, postponed):
 def test_an_alias_on_a_parameter_is_refused():
     with pytest.raises(UserError, match="has an alias"):
         signature("n: int = pydantic.Field(1, alias='N')")
+
+
+class Settings(pydantic.BaseModel):
+    key: pydantic.SecretStr = pydantic.Field(default_factory=lambda: pydantic.SecretStr("hunter2"))
+    cents: Annotated[int, pydantic.AfterValidator(lambda euros: 100 * euros)] = pydantic.Field(
+        default_factory=lambda: 5
+    )
+    rates: dict = pydantic.Field(default_factory=lambda: {1: Decimal("0.2")})
+    seen: dict[str, int] = pydantic.Field(default_factory=lambda: Counter(a=1))
+    since: datetime = pydantic.Field(default_factory=lambda: datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris")))
+    invalid: int = pydantic.Field(default_factory=lambda: "none")
+    id: UUID = pydantic.Field(default_factory=uuid4)
+    at: datetime = pydantic.Field(default_factory=lambda: datetime.fromtimestamp(uuid4().int % 10**9, UTC))
+
+
+def test_only_defaults_that_json_keeps_are_recorded():
+    f = signature("settings: Settings, tally: dict = pydantic.Field(default_factory=lambda: Counter(a=1))")
+    first = f.bind('{"settings": {}}')
+    for values in (first.values, f.bind('{"settings": {}}', "", first.defaults).values):
+        settings, made = values["settings"], first.values["settings"]
+        assert (settings.id, settings.at) == (made.id, made.at)
+        assert repr(settings) == repr(Settings().model_copy(update={"id": settings.id, "at": settings.at}))
+        assert (settings.key.get_secret_value(), settings.model_fields_set) == ("hunter2", set())
+        assert type(values["tally"]) is Counter
+
+
+@dataclass
+class Visit:
+    at: datetime = field(default_factory=lambda: datetime.fromtimestamp(uuid4().int % 10**9, ZoneInfo("Europe/Paris")))
+
+
+@pytest.mark.parametrize(
+    ("parameters", "text", "warning"),
+    [
+        ("visit: Visit", "{}", "Visit.at differs"),
+        ("payments: list[Payment]", json.dumps([{"what": ""}] * 20_000), "too many"),
+    ],
+)
+def test_a_default_that_cannot_be_recorded_gets_a_warning(parameters, text, warning):
+    with pytest.warns(DidaWarning, match=warning):
+        assert not signature(parameters).bind(text).defaults
+
+
+def test_a_flow_from_the_last_release_calls_by_name_as_it_did():
+    check("a, b=10", encode_untyped([[1, 2]], {}, legacy=True), {"a": 1, "b": 2})
+    check("text: str", encode_untyped([], {"a": 1}, legacy=True), {"text": '{"a":1}'})
+
+
+def test_an_operator_can_be_pickled_by_value():
+    cloudpickle = pytest.importorskip("cloudpickle")
+
+    @dida.operator
+    def square(n: int) -> int:
+        return n * n
+
+    assert square.__dida__.kind
+    assert cloudpickle.loads(cloudpickle.dumps(square))(3) == 9
+
+
+def test_a_flow_from_the_last_release_gets_the_error_text_that_its_history_may_have():
+    def twos(a: str, b: int = 2): ...
+
+    with pytest.raises(InvalidValue, match=r"invalid arguments of twos: Expected `int`, got `str` - at `\$.b`$"):
+        Signature(twos, "twos", legacy=True).encode(["a", "b"], {})

@@ -5,6 +5,8 @@ import logging
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from ipaddress import ip_address
+from pathlib import Path
 from random import Random
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 from uuid import UUID
@@ -15,6 +17,7 @@ import msgspec
 import numpy as np
 import pydantic
 import pytest
+import typing_extensions
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, PositiveInt
 
 import dida
@@ -380,3 +383,135 @@ def test_generated_types_round_trip_unless_a_validator_changes_them():
         else:
             assert trip(kind, value) == value, seed
     assert 10 < refused < 100
+
+
+class Tagged(typing_extensions.TypedDict):
+    count: int
+
+
+class Either(BaseModel):
+    amount: str | Decimal = ""
+    day: date | str = ""
+    order: dict | Order = {}
+    counts: dict[int | str, int] = {}
+    rest: Annotated[dict[str, int], pydantic.AfterValidator(lambda it: dict(list(it.items())[1:]))] = {}
+    row: Tagged | None = None
+    extra: Any = None
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"amount": Decimal("1.5")},
+        {"day": "2026-01-01"},
+        {"order": Order()},
+        {"counts": {1: 1, "1": 2}},
+        {"rest": {"a": 1, "b": 2, "c": 3}},
+        {"extra": {1: "a", "1": "b"}},
+    ],
+)
+def test_another_member_of_a_union_and_a_lost_key_are_refused(given):
+    with pytest.raises(InvalidValue, match=f"{min(given)} would arrive"):
+        trip(Either, Either(**given))
+
+
+def test_a_union_does_not_affect_the_fields_beside_it():
+    sent = Either(extra=Decimal("1.5")).model_copy(update={"row": {"count": 1, "more": 2}})
+    assert trip(Either, sent) == Either(extra="1.5", row={"count": 1})
+
+
+def test_untyped_keys_that_collide_are_refused(dida_client):
+    with pytest.raises(InvalidValue, match="key"):
+        dida_client.state.set("k", [{1: "a", "1": "b"}])
+
+
+def test_a_field_that_is_neither_given_nor_compared_may_differ():
+    @dataclass
+    class Timed:
+        n: int
+        made: float = field(init=False, compare=False)
+
+        def __post_init__(self):
+            self.made = Random().random()
+
+    assert trip(Timed, Timed(1)) == Timed(1)
+
+
+@dataclass
+class Charge:
+    amount: int = 0
+
+
+@dataclass
+class Refund:
+    cents: int = 0
+
+
+@dataclass
+class Receipt:
+    amount: int
+    note: str
+
+
+class Kitten(Other):
+    pass
+
+
+class Sparse(BaseModel):
+    count: int = Field(1, exclude_if=lambda count: count == 0)
+
+
+@pytest.mark.parametrize(("kind", "value"), [(Charge, Refund(7)), (Order | Other, Kitten()), (Sparse, Sparse(count=0))])
+def test_a_record_that_would_arrive_as_defaults_or_another_class_is_refused(kind, value):
+    with pytest.raises(InvalidValue, match="would arrive"):
+        trip(kind, value)
+
+
+class ByName(BaseModel, validate_by_alias=False, validate_by_name=True):
+    count: int = Field(0, validation_alias="Count")
+
+
+@dataclass
+class Login:
+    at: pydantic.AwareDatetime
+
+
+NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("kind", "sent", "received"),
+    [
+        (Charge, Receipt(7, "more"), Charge(7)),
+        (Either, Either(extra={True: 1, 1e-7: 2}), Either(extra={"true": 1, "1e-07": 2})),
+        (ByName, ByName(count=3), ByName(count=3)),
+        (Annotated[str, pydantic.StringConstraints(strip_whitespace=True, to_lower=True)], " Ada ", "ada"),
+        (pydantic.Base64Str, "hello", "hello"),
+        (pydantic.Json[list[int]], [1], [1]),
+        (pydantic.AwareDatetime, NOON, NOON),
+        (Login, Login(NOON), Login(NOON)),
+        (list[pydantic.IPvAnyAddress], [ip_address("::1")], [ip_address("::1")]),
+        (pydantic.DirectoryPath, Path("/"), Path("/")),
+    ],
+)
+def test_what_an_annotation_asks_for_is_not_refused(kind, sent, received):
+    assert trip(kind, sent) == received
+
+
+@pytest.mark.parametrize(
+    ("kind", "bad"),
+    [
+        (Annotated[int, Field(description="n")], "true"),
+        (Annotated[int, Field(description="n"), msgspec.Meta(ge=0)], "-1"),
+        (Annotated[int, Field(le=9), msgspec.Meta(ge=0)], "-1"),
+        (Annotated[int, Field(le=9), msgspec.Meta(ge=0)], "10"),
+    ],
+)
+def test_pydantic_metadata_leaves_the_other_checks_on(kind, bad):
+    with pytest.raises(InvalidValue):
+        Codec(kind).decode(bad, "it")
+
+
+def test_a_parameter_whose_validator_converts_twice_is_refused():
+    with pytest.raises(InvalidValue, match="would arrive as 500 instead of 5"):
+        trip(Annotated[int, pydantic.AfterValidator(lambda euros: 100 * euros)], 5)
