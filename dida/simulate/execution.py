@@ -222,7 +222,7 @@ class Execution:
         )
 
     def _executed(self, call: Call, version: Version | None, value: str | None) -> None:
-        key = (self.request.meta.run, call.number, f"{version} {value}")
+        key = (self.request.meta.run, call.number, f"{version} {call.value if value is None else value}")
         self.runs.executed.setdefault(key, []).append((self.asked, self.runs.cluster.now))
 
     def _has_read(self, call: Call, wanted: Version | None, reply: Reply) -> None:

@@ -52,7 +52,8 @@ AGAIN = 0.1
 
 
 def result_of(done: Done) -> str:
-    return f"{done.version} {done.value}"
+    """Name an update by its value too: another life of a replica may give the version of a lost one again."""
+    return f"{done.version} {done.asked if done.value is None else done.value}"
 
 
 @define(eq=False)
