@@ -99,6 +99,8 @@ class Clients:
         """The sessions, as in their update ids, and those of their changes that were acknowledged."""
         self._expected: dict[Any, tuple[int, int]] = {}
         """Requests that must be answered in time if their node stays alive: its epoch and pauses at their arrival."""
+        self._taken_in_view: set[Any] = set()
+        """Requests that arrived before their node had left its view."""
         mine = [i for i in range(100 * plan.keys) if all(cluster.holds(f"{kind}{i}") for kind in ("cas", "mix"))]
         self.keys = [f"{kind}{i}" for kind in ("cas", "mix") for i in mine[: plan.keys]]
         if plan.deletes:
@@ -258,6 +260,8 @@ class Clients:
             return
         if not node.paused:
             self._expected[token] = node.epoch, node.pauses
+            if node.replica is not None and not node.replica.ended:
+                self._taken_in_view.add(token)
         self.cluster.ask(url, request, token, plain)
         if token in self._expected:
             self.cluster.at(request.deadline + SLACK, lambda: self._due(node, token))
@@ -324,9 +328,11 @@ class Clients:
         if isinstance(reply, Ok | No) and node.replica is not None:
             came_before_pause = expected is not None and expected[1] != node.pauses
             passed_on = event.ordered or (event.changes and session.tries > 1)  # the home's reply stays true
-            passed_on = passed_on or (
-                event.changes and node.replica.ended
-            )  # what it did is part of the view without it
+            if node.replica.ended:  # the reply has waited for the disk; what it shows is part of the view without it
+                left = node.replica.membership.leaving.left
+                passed_on = (
+                    passed_on or event.changes or (left is not None and left.kept and token in self._taken_in_view)
+                )
             if not passed_on and not came_before_pause and not self.plan.forks:
                 self.witness.check_in_force(event, node)
             if event.ordered and len(reply.words) == 2 and not self.plan.forks:
