@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from dida.flows.errors import Cancelled, StepFailed
     from dida.functions.context import AsyncContext, Context
     from dida.functions.definition import Stop, operator
+    from dida.functions.middleware import middleware
     from dida.functions.needs import Needs
     from dida.functions.resources import resource
     from dida.functions.state import AsyncState, State
@@ -66,6 +67,7 @@ __all__ = [
     "connect",
     "errors",
     "flow",
+    "middleware",
     "operator",
     "resource",
 ]
@@ -80,6 +82,7 @@ _EXPORTS = {
     "errors": ("DidaError", "Error", "InvalidValue", "NonRetryable"),
     "functions.context": ("AsyncContext", "Context"),
     "functions.definition": ("Stop", "operator"),
+    "functions.middleware": ("middleware",),
     "functions.needs": ("Needs",),
     "flows.api": ("Flow",),
     "flows.definition": ("flow",),

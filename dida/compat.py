@@ -80,6 +80,7 @@ MOVED = {
     "runs": "chains.runs chains.catalog",
     "scheduling": "chains.scheduling",
     "script": "console.script console.commands console.fields",
+    "services.forks": "protocols.forks",
     "services.launch": "pcs.launch",
     "services.node_process": "pcs.node_process pcs.kept_table",
     "services.own_pcs": "puppetmaster.local_pcs OwnPcs=PcsProcess",
@@ -94,7 +95,7 @@ MOVED = {
     "worker.sources": "worker.code.sources",
     "worker.unpacked": "worker.code.unpacked",
     "worker.temporary": "worker.code.temporary",
-    "worker.execution": "worker.runtime.execution",
+    "worker.execution": "worker.runtime.execution worker.runtime.policy worker.runtime.in_process",
     "worker.threads": "worker.runtime.threads",
     "worker.loops": "worker.runtime.loops",
     "worker.interrupts": "worker.runtime.interrupts",
@@ -117,6 +118,7 @@ MOVED = {
     "worker.attempts": "chains.worker.attempts chains.worker.step",
     "worker.handover": "chains.worker.handoff",
     "worker.outcomes": "chains.worker.reports",
+    "worker.server.turns": "worker.runtime.turns",
     "worker.timing": "chains.worker.timing",
 }
 """Each former module of `dida`: the modules that hold its names now, in search order, then any `OldName=NewName`."""

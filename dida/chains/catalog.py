@@ -12,6 +12,7 @@ from types import MappingProxyType
 
 from attrs import define
 
+from dida.wire.app import APP
 from dida.wire.deployments import Manifest
 from dida.wire.flows import SEMANTICS
 
@@ -53,6 +54,10 @@ class Catalog:
         """Of the same workers, the newest rules for flows that each one knows."""
         self.engines: dict[str, Collection[str]] = {}
         """Of the workers that can execute deployed code."""
+        self.with_runners: set[str] = set()
+        """The workers that can execute a deployed application."""
+        self.loading: set[str] = set()
+        """The workers that are importing their own application, and so may have more operators than they list."""
         self.bundles: dict[str, BundleCatalog] = {}
         self.current = ""
         """The deployment for new plain runs; empty: the workers' own folders."""
@@ -61,14 +66,14 @@ class Catalog:
 
     def of(self, code: str) -> Catalog | BundleCatalog:
         """Return the catalog for runs that are pinned to that deployment."""
-        return (self.bundles.get(code) or BundleCatalog(code, None, self.engines)) if code else self
+        return (self.bundles.get(code) or BundleCatalog(code, None, self.engines, self.with_runners)) if code else self
 
     def on_bundle(self, code: str, manifest: Manifest | None) -> None:
         """Take note of what a deployment has, or that it was dropped."""
         if manifest is None:
             self.bundles.pop(code, None)
         else:
-            self.bundles[code] = BundleCatalog(code, manifest, self.engines)
+            self.bundles[code] = BundleCatalog(code, manifest, self.engines, self.with_runners)
 
     def on_deployed(self, code: str, time: float) -> None:
         """Take note of the current deployment."""
@@ -156,7 +161,7 @@ class Catalog:
     def hint(self, operator: str, workers: Places) -> str:
         """Return a hint what a client may have meant by an operator that all these workers lack."""
         for id in workers:
-            if (known := self._lists.get(id)) and (reason := known.unable.get(operator)):
+            if (known := self._lists.get(id)) and (reason := known.unable.get(operator) or known.unable.get(APP)):
                 return reason
         names = {name for id in workers if (known := self._lists.get(id)) for name in known.operators}
         return meant(operator, names)
@@ -170,10 +175,12 @@ class BundleCatalog:
     manifest: Manifest | None
     """None if this scheduler has not loaded it; then it may have any operator."""
     _engines: Mapping[str, Collection[str]]
+    _with_runners: Collection[str] = ()
 
     def modern(self, workers: Places) -> Places:
-        """Return the workers that can execute deployed code."""
-        return {id: place for id, place in workers.items() if id in self._engines}
+        """Return the workers that can execute this code."""
+        able = self._with_runners if self.manifest and self.manifest.app else self._engines
+        return {id: place for id, place in workers.items() if id in able}
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that can execute the operator."""

@@ -12,9 +12,10 @@ from dida.cli.config import node_options
 from dida.cli.inputs import read_input
 from dida.cli.local import check_script
 from dida.cli.output import say, warn
-from dida.client.project import Project, config_around, load
+from dida.client.project import Project, config_around, load, located, resolved
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import UserError
+from dida.wire.app import APP
 
 if TYPE_CHECKING:
     from dida.wire.deployments import Manifest
@@ -49,7 +50,7 @@ def _check_project(file: Path) -> None:
     declared = Declared(project)
     for warning in declared.warnings:
         warn(f"warning: {file}: {warning}")
-    folder = _operators_of(project, file)
+    folder = file.parent if project.app else _operators_of(project, file)
     if not (has_code := folder.is_dir()):
         if project.operators:
             raise UserError(f"{file}: invalid operators: {project.operators} is not a directory")
@@ -58,7 +59,7 @@ def _check_project(file: Path) -> None:
         (f"{file} [schedules.{name}]", settings["operators"][0], encode(settings["input"], "input"))
         for name, settings in declared.schedules.items()
     )
-    found = _imported(folder, file.parent, inputs=inputs)
+    found = _imported(folder, file.parent, inputs=inputs, config=file if project.app else None)
     for name, settings in declared.schedules.items():
         for operator in dict.fromkeys(settings["operators"]):
             if has_code and operator not in found.operators:
@@ -79,30 +80,50 @@ def _check_operators(file: Path) -> None:
     path = file.parent.resolve() / file.name
     config = config_around(path.parent)
     folder = next((each for each in path.parents if each.name == "operators"), path.parent)
-    if config:
-        own = _operators_of(load(config, Project), config).resolve()
+    project = load(config, Project) if config else None
+    if config and project and project.app and path.is_relative_to(config.parent):
+        _report(file, _imported(config.parent, config.parent, str(path.relative_to(config.parent)), config=config))
+        return
+    if config and project:
+        own = _operators_of(project, config).resolve()
         folder = own if path.is_relative_to(own) else folder
     if not path.resolve().is_relative_to(folder):  # a link
         path = path.resolve()
         folder = path.parent
     directory = config.parent if config else folder.parent if Path.cwd().is_relative_to(folder) else Path.cwd()
-    if operators := _imported(folder, directory, path.relative_to(folder).as_posix()).operators:
-        say(f"{file}: ok, {' '.join(operators)}")
+    _report(file, _imported(folder, directory, path.relative_to(folder).as_posix()))
+
+
+def _report(file: Path, found: Manifest) -> None:
+    if found.operators:
+        say(f"{file}: ok, {' '.join(found.operators)}")
     else:
-        say(f"no operators found in {file}: decorate a function with `@dida.operator`")
+        listed = f", and list its module in {APP} modules" * found.app
+        say(f"no operators found in {file}: decorate a function with `@dida.operator`{listed}")
 
 
 def _operators_of(project: Project, config: Path) -> Path:
     return config.parent / os.path.expanduser(project.operators or "operators")
 
 
-def _imported(folder: Path, directory: Path, file: str = "", inputs: tuple[tuple[str, str, str], ...] = ()) -> Manifest:
-    """Return what the folder or its file has, and print the warnings. Raises UserError."""
-    from dida.worker.runtime.inspection import Check, check_folder
+def _imported(
+    folder: Path,
+    directory: Path,
+    file: str = "",
+    inputs: tuple[tuple[str, str, str], ...] = (),
+    config: Path | None = None,
+) -> Manifest:
+    """Return what the folder or its file has, and print the warnings. `config` is its `[app]`. Raises UserError."""
+    from dida.worker.code.source import CodeSource, search_path
+    from dida.worker.runtime.inspection import Check, check_code
 
-    found = check_folder(str(folder.resolve()), Check(file, inputs), IMPORT_TIMEOUT, str(directory))
+    declared = load(config, Project).app if config else None
+    app = declared and resolved(declared, folder, str(config))
+    here = () if app else (str(directory.resolve()),)  # as twistd has it
+    source = CodeSource(str(folder.resolve()), app, search_path=(*here, *search_path(app)))
+    found = check_code(source, Check(file, inputs), IMPORT_TIMEOUT, str(directory))
     if isinstance(found, str):
-        raise UserError(found)
+        raise UserError(located(found, str(config)) if config else found)
     for text in found.warnings:
         warn(f"warning: {text}")
     return found

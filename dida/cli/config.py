@@ -14,7 +14,7 @@ from dida.errors import UserError
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}
 """The tables of node options, and the role each applies to."""
-MANAGED = {"id", "url", "replica", "storage", "worker", "pcs", "project", "wait", "data", "tls"}
+MANAGED = {"id", "url", "replica", "storage", "worker", "pcs", "project", "wait", "data", "tls", "app"}
 """Node options that `dida up` sets itself."""
 
 

@@ -59,7 +59,7 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
 def _code_in(folder: Path) -> Path:
     """Return a project's operators directory, so that its data and keys are not shipped; any other folder as it is."""
 
-    if not os.path.isfile(folder / CONFIG):
+    if not os.path.isfile(folder / CONFIG) or project_around(folder).app:
         return folder
     code = folder / (project_around(folder).operators or "operators")
     return code if code.is_dir() else folder

@@ -27,7 +27,7 @@ from dida.cli.inputs import read_input
 from dida.cli.output import warn
 from dida.cli.queues import warn_of_missing
 from dida.cli.state import FOLDER, LAST_DATA, STATE, STOP_ERRORS, SystemState, claim, read_state
-from dida.client.project import CONFIG, Project, load
+from dida.client.project import CONFIG, Project, load, resolved
 from dida.console.data_files import MAX_SIZE
 from dida.errors import DidaError, UserError
 from dida.security.files import write
@@ -100,6 +100,9 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
     options = node_options(project, CONFIG)
     folder = Path(FOLDER).absolute()
     options += [f"{role}.project={folder.parent}" for role in ("storage", "scheduler")]
+    if project.app is not None:
+        resolved(project.app, Path(), CONFIG)
+        options.append(f"worker.app={Path(CONFIG).absolute()}")
     lock = claim(folder)
     if script is not None and not script.is_file():  # a pipe can be read only once
         (folder / "script").write_bytes(read_input(str(script), MAX_SIZE))
@@ -161,7 +164,7 @@ def up(script: Path | None, memory: bool, browser: bool, detach: bool, **flags: 
         _report_data(project.data, folder)
         if script is not None and detach:
             click.echo(f"script   continues in the background; its results go to {FOLDER}/up.log")
-        _say_next(project.operators, gateway, certificate)
+        _say_next(project.operators or ("." if project.app else None), gateway, certificate)
         if script is None:
             click.echo(process.stdout.readline(), nl=False)  # the summary, before --detach returns
         write(folder / STATE, json.encode(state))
@@ -183,7 +186,9 @@ def _settings(flags: dict[str, Any], memory: bool) -> Project:
     data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
     if operators and not os.path.isdir(operators):
         raise UserError(f"{CONFIG}: invalid operators: {operators} is not a directory")
-    return structs.replace(project, data=None if memory else data, operators=operators)
+    return structs.replace(
+        project, data=None if memory else data, operators=operators, app=None if operators else project.app
+    )
 
 
 def _check_script(script: Path, nodes: list[str]) -> None:

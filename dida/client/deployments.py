@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import os
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from dida.client.conversation import Call, Conversation
 from dida.client.driver import driven
+from dida.client.project import CONFIG, Project, load, located, resolved
 from dida.client.results import DeploymentInfo
 from dida.errors import BadRequest
+from dida.wire.app import APP_FILE, App
 from dida.wire.deployments import DEPLOY_TIMEOUT, Deploy, ListDeployments, Upload
 
 
@@ -35,17 +38,30 @@ def _is_environment(folder: Path) -> bool:
     return (folder / "pyvenv.cfg").exists() or (folder / "conda-meta").exists()
 
 
-def bundle_of(root: Path) -> bytes:
-    """Return the bundle of a folder. Raises BadRequest."""
+def _read(root: Path, folders: Iterable[Path]) -> dict[str, bytes]:
+    """Return the files to ship from some folders, by their names within `root`. Raises BadRequest."""
     from dida.wire import bundles  # zipfile is slow to import
 
     try:
-        found = islice(_files(root, (root.resolve(),)), bundles.MAX_FILES + 1)
+        found = islice((path for each in folders for path in _files(each, (each.resolve(),))), bundles.MAX_FILES + 1)
         paths = {path.relative_to(root).as_posix(): path for path in found}
         bundles.check_sizes({name: path.stat().st_size for name, path in paths.items()})
-        return bundles.pack({name: path.read_bytes() for name, path in paths.items()})
+        return {name: path.read_bytes() for name, path in paths.items()}
     except OSError as problem:
         raise BadRequest(f"cannot read {problem.filename}: {(problem.strerror or '').lower()}") from None
+
+
+def app_files(directory: Path, app: App) -> dict[str, bytes]:
+    """Return the files of an application's bundle. Raises BadRequest."""
+    return _read(directory, (directory / root for root in app.path)) | {APP_FILE: msgspec.json.encode(app)}
+
+
+def bundle_of(root: Path) -> bytes:
+    """Return the bundle of a project with an `[app]`, or of any other folder. Raises BadRequest."""
+    from dida.wire import bundles
+
+    app = load(root / CONFIG, Project).app if os.path.isfile(root / CONFIG) else None
+    return bundles.pack(app_files(root, resolved(app, root, str(root / CONFIG))) if app else _read(root, [root]))
 
 
 def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
@@ -74,7 +90,10 @@ class CodeDeployment:
         version = bundles.version_of(bundle := bundle_of(Path(folder)))
         for index, part in enumerate(bundles.parts_of(bundle)):
             yield from self._talk.ask_leader(Upload(version, index, b64encode(part).decode()))
-        return (yield from change(self._talk, Deploy("set", version)))
+        try:
+            return (yield from change(self._talk, Deploy("set", version)))
+        except BadRequest as problem:
+            raise BadRequest(located(" ".join(problem.words), os.path.join(folder, CONFIG))) from None
 
     @driven
     def deployments(self) -> Call[list[DeploymentInfo]]:

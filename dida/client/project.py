@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -13,6 +15,7 @@ from msgspec import Meta, Struct
 from dida.errors import UserError, shown
 from dida.functions.json_text import read_float, with_floats
 from dida.text import decode_text
+from dida.wire.app import APP, App
 
 S = TypeVar("S", bound=Struct)
 Count = Annotated[int, Meta(ge=1, le=99)]
@@ -32,6 +35,7 @@ class Project(Struct, frozen=True, rename="kebab"):
     ports: Annotated[int, Meta(ge=1024, le=65_000)] | None = None
     http: Annotated[int, Meta(ge=1, le=65_535)] | None = None
     tls: bool = False
+    app: App | None = None
     storage: dict[str, Any] = {}
     worker: dict[str, Any] = {}
     scheduler: dict[str, Any] = {}
@@ -46,7 +50,14 @@ def load(path: Path, kind: type[S]) -> S:
 
     try:
         table = tomllib.loads(decode_text(path.read_bytes(), str(path)), parse_float=read_float)
-        return msgspec.convert(known_settings(table, kind.__struct_encode_fields__, str(path)), kind)
+        settings = known_settings(table, kind.__struct_encode_fields__, str(path))
+        if isinstance(app := settings.get("app"), dict):
+            app = known_settings(app, App.__struct_encode_fields__, f"{path} {APP}")
+            lists = {key: [each] for key, each in app.items() if key in ("modules", "path") and isinstance(each, str)}
+            settings["app"] = app | lists
+            if "operators" in settings:
+                raise UserError(f"{path}: both operators and {APP} name the code: remove operators")
+        return msgspec.convert(settings, kind)
     except FileNotFoundError:
         return kind()
     except tomllib.TOMLDecodeError as problem:
@@ -71,6 +82,39 @@ def known_settings(table: Mapping[str, Any], names: Collection[str], where: str)
             raise UserError(f"{where}: {name} is set twice: remove one")
         settings[name] = value
     return settings
+
+
+def resolved(app: App, directory: Path, config: str = "") -> App:
+    """Return an application's settings with its import roots spelt out. Raises UserError if they are invalid.
+
+    `config` is the file that they come from; without one they are the options of a worker.
+    """
+    roots = [os.path.normpath(os.path.expanduser(each)) for each in app.path]
+    wrong = app.problem() or next(
+        (("path", f"{each} is not a directory") for each in roots if not (directory / each).is_dir()), None
+    )
+    if wrong:
+        raise UserError(located(f"{APP} {wrong[0]}: {wrong[1]}", config))
+    return msgspec.structs.replace(app, path=tuple(roots) or ("src" if (directory / "src").is_dir() else ".",))
+
+
+def located(text: str, config: str) -> str:
+    """Put the file and line before each `[app] SETTING:` in an error. Without a file it names a worker's option."""
+
+    def place(setting: re.Match[str]) -> str:
+        if not config:
+            return f"--{setting[1]}:"
+        with suppress(OSError):
+            table = r"^\s*\[\s*app\s*\](?s:.*?)^[ \t]*[\"']?"
+            source = Path(config).read_text(errors="replace")
+            if found := re.search(
+                rf"(?:{table}|^[ \t]*app\.){setting[1].replace('-', '[-_]')}[\"']?\s*=", source, re.MULTILINE
+            ):
+                line = source.count("\n", 0, found.end()) + 1
+                return f"{os.path.basename(config)} line {line}: {setting[0]}"
+        return f"{os.path.basename(config)}: {setting[0]}"
+
+    return re.sub(r"\[app\] ([a-z-]+):", place, text)
 
 
 def config_around(folder: Path) -> Path | None:

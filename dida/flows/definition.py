@@ -12,7 +12,7 @@ from dida.errors import NonRetryable, UserError
 from dida.flows.api import Flow
 from dida.flows.awaits import discarded_helpers, forgotten_await
 from dida.flows.replay import Replay
-from dida.functions.definition import Definition, F, FunctionOperator, Stop
+from dida.functions.definition import Definition, F, FunctionOperator, Stop, register
 from dida.functions.signature import Signature, signature_of
 from dida.functions.warnings import warn
 from dida.wire.flows import Event
@@ -37,7 +37,8 @@ def _mark(function: Any, options: dict[str, str]) -> Any:
     if not (inspect.iscoroutinefunction(function) and signature_of(function).parameters):
         name = getattr(function, "__name__", "name")
         raise TypeError(f"dida.flow needs a coroutine function: write async def {name}(flow: dida.Flow, ...)")
-    vars(function)["__dida__"] = FlowDefinition(function, options)
+    vars(function)["__dida__"] = definition = FlowDefinition(function, options)
+    register(definition)
     return function
 
 

@@ -10,6 +10,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, TypeVar
 
+from dida.errors import InvalidValue
 from dida.functions.definition import on_direct_call
 from dida.functions.warnings import add_warning, collector
 
@@ -22,6 +23,8 @@ class Mistakes:
 
     def __init__(self) -> None:
         self._warnings: list[str] = []
+        self.strict = False
+        """True if a direct call of an operator is an error."""
         self._reported = 0
         self._unstarted: dict[weakref.ref[Any], tuple[str, str, int]] = {}
         """The method, file and line of each call that has not been awaited yet."""
@@ -33,6 +36,11 @@ class Mistakes:
         on_direct_call.set(self._on_direct_call)
 
     def _on_direct_call(self, operator: str) -> None:
+        if self.strict:
+            raise InvalidValue(
+                f"{_place(*_caller())} calls the operator {operator} directly, so every replay would run it again:"
+                f" use await flow.call({operator}, …)"
+            )
         text = (
             f"calls the operator {operator} directly, so every replay runs it again: use await flow.call({operator}, …)"
         )

@@ -134,6 +134,7 @@ class Replay:
         self.history_bytes += ENTRY_BYTES + len(event.value)
         if event.kind == "start":
             self.seed, self.legacy = event.id, not event.semantics
+            self.mistakes.strict &= not self.legacy  # its history was recorded without the error
             self._root = self._spawn(self._main(self, event), deque(), -1)
         elif event.kind == "signal":
             self._mailbox.add(number, event)

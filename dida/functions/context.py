@@ -25,6 +25,8 @@ class BaseContext:
         self._state = state
         self.run = run
         """The run's id."""
+        self.operator = link.operator
+        """The name of the step's operator."""
         self.position = position
         """The step's place in its chain, from 0."""
         self.attempt = link.attempt

@@ -39,6 +39,14 @@ PATH_PARTS = 4
 
 on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
+registered: ContextVar[list[object] | None] = ContextVar("registered", default=None)
+"""Set while an application is imported. It collects what the decorators declare."""
+
+
+def register(declared: object) -> None:
+    """Add an operator, a flow or a middleware to the application that is being imported, if there is one."""
+    if (found := registered.get()) is not None:
+        found.append(declared)
 
 
 class Options(TypedDict, total=False):
@@ -86,6 +94,7 @@ def operator(function: Any = None, /, **options: Any) -> Any:
         return lambda function: operator(function, **options)
     definition = function.__dida__ = Definition(function, options)
     definition.watched = _watched(function, definition.name)
+    register(definition)
     return definition.watched
 
 
@@ -277,6 +286,8 @@ def instantiate(kind: type[Any], storage: object, link: StepLink) -> Any:
     made = kind()
     if isinstance(made, FunctionOperator):
         made.link = link
+    if hasattr(kind, "_dida_link"):  # it has middleware
+        made._dida_link = link
     made.configure_storage(storage)
     return made
 

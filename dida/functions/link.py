@@ -23,12 +23,14 @@ class StepLink:
         """The time of a schedule that the run stands for; 0 if it has none."""
         self.form = form
         """How the step's input was encoded (`dida.functions.signature`)."""
+        self.operator = ""
         self.warnings: list[str] = []
         self.ended = False
         self.progress: tuple[float, float | None] | None = None
 
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""
+        self.operator = operator
         collector.set(lambda text: add_warning(self.warnings, f"{operator}: {text}"))
         separate_decimal_context()
 

@@ -79,6 +79,8 @@ class Flows(Families):
         self._retries = RetryCheck(self.all, self.histories)
         self.runnable: OrderedDict[Job, None] = OrderedDict()
         self.sessions: dict[Job, Session] = {}
+        self.refusals: dict[Job, str] = {}
+        """Why a worker has refused the last turn of a flow."""
         super()._load()
         for parent in filter(None, map(self.all.get, self.children)):
             self.review(parent)
@@ -165,6 +167,7 @@ class Flows(Families):
     def _suspend(self, job: Job) -> None:
         for timer in (*self._timers_of(job), (0.0, job.id, _OVERFLOW)):
             self._timers.discard(timer)
+        self.refusals.pop(job, None)
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
 

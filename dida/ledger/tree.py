@@ -28,6 +28,8 @@ def waiting_for(flows: Flows, job: Job) -> str:
     if job.phase == COMPENSATING:
         child = next(iter(flows.children[job.id]))
         return f"the compensation {child.operator}" if child.undoing else f"{child.operator} to end"
+    if why := flows.refusals.get(job):
+        return f"a worker to run {job.operator}: {why}"
     history = flows.histories[job.id]
     named = list(dict.fromkeys(_awaited(flows, job, each) for each in islice(history.open.values(), MAX_NAMED)))
     text = ", ".join(named) + (f" and {len(history.open) - len(named)} more" if len(history.open) > len(named) else "")

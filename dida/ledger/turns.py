@@ -94,10 +94,11 @@ class Turns:
             return None
         return job, session
 
-    def on_lost(self, turn: Turn, died: bool = False) -> None:
-        """Note that a turn was refused or got no reply. `died`: the worker's connection broke."""
+    def on_lost(self, turn: Turn, died: bool = False, why: str = "") -> None:
+        """Note that a turn was refused, for the reason `why`, or got no reply. `died`: the connection broke."""
         if found := self._answered(turn):
-            del self._flows.sessions[job := found[0]]
+            worker = self._flows.sessions.pop(job := found[0]).worker
+            self._flows.refusals[job] = why and f"on {worker} {why}"
             self.stalled[job] = None
             if died:
                 self._losses[job.id] = self._losses.get(job.id, 0) + 1
@@ -111,6 +112,7 @@ class Turns:
             return
         (job, session), flows = found, self._flows
         self._losses.pop(job.id, None)
+        flows.refusals.pop(job, None)
         if reply is None:
             del flows.sessions[job]
         elif reply.problem and flows.histories[job.id].commands:

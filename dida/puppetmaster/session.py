@@ -52,7 +52,7 @@ class Session(ConsoleListener):
     """The console and the system that it controls.
 
     `options` are those of the command line; `folders` hold the files that commands name; `operators` returns the class
-    names in the operators folder, or raises DidaError.
+    names in the operators folder, or None if only the workers know them, or raises DidaError.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Session(ConsoleListener):
         reactor: Any,
         options: Mapping[str, Any],
         folders: Sequence[str],
-        operators: Callable[[], Collection[str]] = tuple,
+        operators: Callable[[], Collection[str] | None] = tuple,
     ) -> None:
         self.reactor = reactor
         self.options = options

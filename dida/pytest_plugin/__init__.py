@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
@@ -13,6 +16,21 @@ if TYPE_CHECKING:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("dida_operators", "directory in which dida_client looks up operators by name", default="operators")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Put the import roots of the project's `[app]` on `sys.path`, so that tests import its modules as workers do."""
+    start = config.invocation_params.dir
+    files = (each / "dida.toml" for each in (config.rootpath, start, *start.parents))
+    if (file := next(filter(os.path.isfile, files), None)) is None:
+        return
+    from dida.client.project import Project, load, resolved
+    from dida.errors import UserError
+
+    with suppress(UserError, OSError):  # the fixture reports it, and other tests need not care
+        if app := load(file, Project).app:
+            roots = (os.path.normpath(file.parent / root) for root in resolved(app, file.parent).path)
+            sys.path += [root for root in roots if root not in sys.path]
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 
 from dida import errors
 from dida.chains.catalog import BundleCatalog, Catalog
@@ -30,6 +31,8 @@ from dida.wire.runs import Run
 
 PART = 0.9
 """The part of a request's deadline in which it may wait; the rest is for its reply."""
+IMPORT_POLL = 0.03
+"""Seconds between two questions to workers that are importing their application."""
 MAX_QUESTIONS = 10_000
 """The most requests about runs that wait for the workers' reports."""
 LEAST_PATIENCE = 0.8
@@ -147,10 +150,17 @@ class Admission:
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
         """Ask all workers for their operators; no-such-operator when all of them lack one."""
-        patience = min(self._workers.timing.ask_timeout, max(0.0, ends - self._now()))
-        replied = self._workers.ask_for_operators().addTimeout(patience, self._reactor, lambda late, seconds: False)
-        if not await replied:
-            return  # not all have replied since this request came
+        while True:
+            patience = min(self._workers.timing.ask_timeout, max(0.0, ends - self._now()))
+            replied = self._workers.ask_for_operators().addTimeout(patience, self._reactor, lambda late, seconds: False)
+            if not await replied:
+                return  # not all have replied since this request came
+            catalog = self._runs.catalog
+            if catalog.current or catalog.loading.isdisjoint(self._workers.reachable) or self._has_operators(request):
+                break
+            if self._now() + IMPORT_POLL + self._workers.timing.ask_timeout >= ends:
+                raise Unavailable("the workers are still importing the application: try again")
+            await deferLater(self._reactor, IMPORT_POLL)
         name = self._catalog.missing(request.operator, self._workers.reachable)
         if name is not None:
             hint = self._catalog.hint(name, self._workers.reachable)

@@ -24,7 +24,8 @@ from dida.scheduler.durable import Durable
 from dida.scheduler.election import Election
 from dida.scheduler.presence import ANNOUNCE_EVERY
 from dida.scheduler.workers import Workers
-from dida.wire.bundles import pack, parts_of, version_of
+from dida.wire.app import APP, APP_FILE
+from dida.wire.bundles import names_in, pack, parts_of, version_of
 from dida.wire.deployments import DEPLOY_TIMEOUT, PART, Deploy, Download, Inspect, ListDeployments, Manifest, Upload
 from dida.wire.grammar import structure
 from dida.wire.messages import Error, Ok, Reply, Request, System
@@ -114,8 +115,12 @@ class Deploying:
         """Have every worker import the bundle. Return what it has, and warnings."""
         await self._workers.ask_for_operators()
         ids, request = list(self._workers.reachable), Inspect(version, self._election.url, deadline=seconds)
-        asked = [self._workers[id].link.ask(request, seconds) for id in ids]
         manifests, warnings = [], []
+        if APP_FILE in names_in(b"".join(self._election.ledger().deployments.parts(version))):
+            old = [id for id in ids if id not in self._runs.catalog.with_runners]
+            warnings = [f"{id} is too old for {APP} and gets no runs: upgrade it" for id in old]
+            ids = [id for id in ids if id not in old]
+        asked = [self._workers[id].link.ask(request, seconds) for id in ids]
         refusals: dict[str, list[str]] = {}
         for id, (_, reply) in zip(ids, await DeferredList(asked, consumeErrors=True), strict=True):
             if isinstance(reply, Ok):

@@ -13,7 +13,7 @@ from dida.scheduler.waiting import WaitingRoom
 from dida.scheduler.workers import Workers
 from dida.wire.flows import Turn, Turned
 from dida.wire.grammar import structure
-from dida.wire.messages import No, Ok, Reply
+from dida.wire.messages import Error, No, Ok, Reply
 
 MAX_WAITING = 10_000
 
@@ -45,7 +45,8 @@ class TurnSender:
         if isinstance(reply, Ok | No):
             self._election.guarded(ledger.turns.on_reply, turn, turned)
         elif reply.code in (errors.UNAVAILABLE, errors.TIMED_OUT):
-            ledger.turns.on_lost(turn, died=isinstance(reply, Unavailable) and not isinstance(reply, Unreachable))
+            died = isinstance(reply, Unavailable) and not isinstance(reply, Unreachable)
+            ledger.turns.on_lost(turn, died, " ".join(reply.words) if isinstance(reply, Error) else "")
         else:
             ledger.turns.on_reply(turn, Turned(problem=f"could not be run ({reply.code}: {' '.join(reply.words)})"))
         self.waiting.call(turn.run)

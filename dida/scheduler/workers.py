@@ -353,6 +353,11 @@ class Workers:
             operators = result.object.get("operators") if isinstance(result, Ok) else None
             if self._all.get(worker.id) is not worker:
                 return
+            for flag, those in (("apps", self._catalog.with_runners), ("loading", self._catalog.loading)):
+                if isinstance(result, Ok):
+                    (those.add if result.object.get(flag) else those.discard)(worker.id)
+            if worker.id in self._catalog.loading:
+                worker.operators_at = self._now()
             if isinstance(operators, dict):
                 found = cast(Ok, result).object
                 others, unable = found.get("classes"), found.get("unable")
@@ -405,6 +410,8 @@ class Workers:
         self._catalog.semantics.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
+        self._catalog.with_runners.discard(worker.id)
+        self._catalog.loading.discard(worker.id)
         self._catalog.on_unknown(worker.id)
         _log.info("{id} is forgotten", id=worker.id)
 
@@ -420,6 +427,7 @@ class Workers:
         self._catalog.on_unknown(worker.id)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
+        self._catalog.with_runners.discard(worker.id)
         self._ask_for_operators(worker)
         asked = worker.link.ask(self._report, self.timing.report_timeout)
         asked.addCallbacks(self._known, self._not_known, callbackArgs=(worker,), errbackArgs=(worker,))

@@ -17,8 +17,8 @@ from twisted.logger import ILogObserver
 
 from dida.errors import UserError
 from dida.protocols.clock import steady
+from dida.protocols.forks import leave_nothing_to_children
 from dida.protocols.shortage import raise_descriptor_limit
-from dida.services.forks import leave_nothing_to_children
 from dida.services.logs import NodeLog, observer
 from dida.services.pid_file import PidFile
 from dida.services.signals import Signals, outlive_signals

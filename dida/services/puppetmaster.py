@@ -137,7 +137,10 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         fail(options.command, f"--operators {operators}: no such folder")
     folder = OperatorFolder(operators or stock_folder("operators"))
     folders = options["files"] or [stock_folder("pmscripts")]
-    session = Session(reactor or shared_reactor(), options, folders, folder.candidates)
+    has_app = any(
+        each.startswith(("worker.app=", "worker.modules=", "worker.django=")) for each in options["node-option"]
+    )
+    session = Session(reactor or shared_reactor(), options, folders, (lambda: None) if has_app else folder.candidates)
     if options["step"] and not os.isatty(0):
         try:
             session.read_keys(os.open("/dev/tty", os.O_RDONLY))

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Any
 
 from twisted.python import usage
 
 from dida.addresses import Address, NodeAddress
+from dida.client.project import Project, load, resolved
 from dida.client.sessions import KNOWN_VALUES, KnownValues
+from dida.errors import UserError
 from dida.services import engines
 from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import (
@@ -23,12 +26,15 @@ from dida.services.node import (
 from dida.services.ports import fail
 from dida.services.stock import stock_folder
 from dida.services.traces import node_provider
+from dida.wire.app import APP, App
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.runtime.confined import check
-from dida.worker.runtime.execution import DEFAULT_TIMEOUT, Operators
+from dida.worker.runtime.execution import Operators
 from dida.worker.runtime.isolation import Bounds
+from dida.worker.runtime.policy import DEFAULT_TIMEOUT
 from dida.worker.runtime.printing import Streams
 from dida.worker.server.node import WorkerNode
+from dida.worker.server.own_app import AppOrigin
 
 SANDBOXES = ("none", "landlock", "bwrap")
 
@@ -41,6 +47,10 @@ class Options(NodeOptions):
     optParameters = [
         ["gossip-delay", None, 0, "delay before a request is forwarded, in ms", milliseconds],
         ["operators", None, None, "directory of operator files (default: ./operators, or the bundled ones)"],
+        ["app", None, None, "run the [app] of this dida.toml instead of an operators folder"],
+        ["setup", None, None, "with --modules: MODULE:FUNCTION to call before the imports"],
+        ["django", None, None, "settings module of a Django project, whose tasks become operators"],
+        ["env-file", None, None, "with --modules: file of environment variables for the application"],
         [
             "operator-timeout",
             None,
@@ -91,6 +101,17 @@ class Options(NodeOptions):
         super().__init__()
         self.schedulers: list[Address] = []
         self.engines: dict[str, str] = {}
+        self.modules: list[str] = []
+        self.roots: list[str] = []
+        self.app: AppOrigin | None = None
+
+    def opt_modules(self, text: str) -> None:
+        """modules or packages to import instead of an operators folder; repeatable, or with commas"""
+        self.modules += (each.strip() for each in text.split(","))
+
+    def opt_path(self, text: str) -> None:
+        """with --modules: an import root; repeatable (default: src if it exists, or else .)"""
+        self.roots.append(text)
 
     def opt_scheduler(self, text: str) -> None:
         """URL of a scheduler to register at; repeatable"""
@@ -108,14 +129,29 @@ class Options(NodeOptions):
         engines.check(self.engines, bool(secrets))
         if self["operator-sandbox"] not in SANDBOXES:  # from the environment
             raise usage.UsageError(f"--operator-sandbox {self['operator-sandbox']}: expected none, landlock or bwrap")
+        self.app = self._app()
         if self["operators"] is None:
             self["operators"] = stock_folder("operators")
         self["operators"] = os.path.abspath(self["operators"])
         check(self["operator-sandbox"], self["operators"], secrets)
-        if not os.path.isdir(self["operators"]):
+        if self.app is None and not os.path.isdir(self["operators"]):
             fail(
                 self.command, f"--operators {self['operators']}: no such folder: name the one with the operators' files"
             )
+
+    def _app(self) -> AppOrigin | None:
+        """Return the application that the options name, if they do. Raises UserError."""
+        app = App(
+            tuple(self.modules), tuple(self.roots), *(self[name] or "" for name in ("setup", "django", "env-file"))
+        )
+        if (self["operators"] is not None) + (self["app"] is not None) + (app != App()) > 1:
+            raise UserError("give only one of --operators, --app and --modules")
+        if self["app"] is None:
+            return None if app == App() else AppOrigin(os.getcwd(), resolved(app, Path.cwd()))
+        config = Path(self["app"]).absolute()
+        if (declared := load(config, Project).app) is None:
+            raise UserError(f"--app {config}: {f'it has no {APP}' if config.exists() else 'no such file'}")
+        return AppOrigin(str(config.parent), resolved(declared, config.parent, str(config)), str(config))
 
 
 def makeService(options: Options, reactor: Any = None) -> NodeService:
@@ -145,5 +181,6 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         drain=float(options["drain"]),
         streams=Streams(),
         on_end=reactor.stop,
+        app=options.app,
     )
     return NodeService(node, options, reactor)

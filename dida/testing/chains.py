@@ -40,9 +40,11 @@ from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.functions.definition import Stop, definition_in, definition_of, instantiate, is_final
 from dida.functions.encoding import encode
 from dida.functions.link import StepLink
+from dida.functions.middleware import with_middleware
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
+from dida.testing.app import app_for
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.wire.messages import Epoch, Read, Request, Update
 from dida.worker.code.loading import OperatorFolder
@@ -382,8 +384,12 @@ async def _closing_resources(step: Coroutine[Any, Any, _T]) -> _T:
 
 def kind_of(operator: Operator, folder: str) -> type[Any]:
     """Return an operator's class. For a name, a function that the test has imported comes first, so patches apply."""
+    app = app_for(folder)
     if not isinstance(operator, str):
-        return operator if isinstance(operator, type) else definition_of(operator).kind
+        kind = operator if isinstance(operator, type) else definition_of(operator).kind
+        return with_middleware(kind, app.middleware) if app else kind
+    if app is not None:
+        return app.find(operator)
     within = os.path.join(os.path.abspath(folder), "")
     for name, module in sys.modules.copy().items():
         imported = str(getattr(module, "__dict__", {}).get("__file__")).startswith(within) and not name.startswith(

@@ -24,6 +24,7 @@ from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning
 from dida.ledger.ledger import check_plain_retry
 from dida.security.client import Access
+from dida.testing.app import app_for
 from dida.testing.chains import START, LocalRun, Operator, driven
 from dida.testing.ledger import WORKERS, LocalCatalog, LocalLedger
 from dida.testing.memory import ADDRESS, MemoryStorage
@@ -33,11 +34,12 @@ from dida.wire.messages import Error, Ok, Reply, Request, Status, System
 from dida.wire.runs import DONE, GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
 from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.execution import DEFAULT_TIMEOUT, policy_of
+from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
 
 
 def local_client(folder: str = "operators") -> LocalClient:
-    """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`.
+    """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`,
+    or by default in the project's `[app]`, whose middleware then applies too.
 
     It has the queues of the nearest `dida.toml`, but not its schedules, which would fire whenever a test skips time.
     """
@@ -143,6 +145,8 @@ class LocalSystem(Driver):
                 request = request.at(START + self.durable.now())
                 return Ok((), runs.listing(request, self._find(request.from_) if request.from_ else None))
             case ListOperators():
+                if app := app_for(self._folder):
+                    return Ok((), {"operators": app.files, "details": app.details(app.files)})
                 folder = OperatorFolder(self._folder)
                 return Ok((), {"operators": (found := folder.operators()), "details": folder.details(found)})
             case ListWorkers():

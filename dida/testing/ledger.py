@@ -20,6 +20,7 @@ from dida.ledger.queues import NEVER
 from dida.ledger.rows import DONE, ENDED, PARKED, Schedule
 from dida.ledger.table import Table
 from dida.ledger.views import Views
+from dida.testing.app import app_for
 from dida.testing.chains import START, Operator, driven, kind_of
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
 from dida.wire.flows import Turn
@@ -39,6 +40,7 @@ class LocalCatalog(Catalog):
         self.given: dict[str, Operator] = {}
         self._by_file: dict[str, dict[str, Operator]] = {}
         self.threads["w1"] = THREADS
+        self.is_app = app_for(folder) is not None
         self._folder = folder
 
     def add(self, operators: Iterable[Operator]) -> None:
@@ -164,6 +166,7 @@ class LocalLedger:
             replay = replay or self._catalog.kind(turn.flow, turn.file).definition.replay(
                 turn.run, turn.input, turn.scheduled
             )
+            replay.mistakes.strict = self._catalog.is_app
             self._sessions.keep(turn, replay, reply := replay.turn(turn.events))
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)

@@ -9,7 +9,10 @@ from io import BytesIO
 from pathlib import PurePosixPath
 from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
 
+import msgspec
+
 from dida.errors import BadRequest
+from dida.wire.app import APP, APP_FILE, App
 from dida.wire.deployments import MAX_BUNDLE, PART
 
 MAX_UNPACKED = 50 * 2**20
@@ -67,3 +70,27 @@ def unpack(bundle: bytes) -> dict[str, bytes]:
             return {name: archive.open(each).read(each.file_size) for name, each in entries.items()}
     except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as problem:
         raise BadRequest(f"the bundle is not a valid ZIP archive ({problem}): make it with dida deploy") from None
+
+
+def names_in(bundle: bytes) -> list[str]:
+    """Return the names of a bundle's files without unpacking them; none if it is invalid."""
+    try:
+        return ZipFile(BytesIO(bundle)).namelist()
+    except (BadZipFile, EOFError, RuntimeError, ValueError):
+        return []
+
+
+def app_in(files: Mapping[str, bytes]) -> App | None:
+    """Return the `[app]` of a bundle's files; None for a plain operators folder. Raises BadRequest."""
+    if APP_FILE not in files:
+        return None
+    try:
+        app = msgspec.json.decode(files[APP_FILE], type=App)
+    except msgspec.DecodeError as problem:
+        raise BadRequest(f"{APP_FILE} is invalid ({problem}): make the bundle with dida deploy") from None
+    if wrong := app.problem():
+        raise BadRequest(f"{APP} {wrong[0]}: {wrong[1]}")
+    for name in (*app.path, app.requirements):
+        if name not in ("", "."):
+            _check_name(name)
+    return msgspec.structs.replace(app, path=app.path or (".",))

@@ -34,6 +34,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     hints: dict[str, str] = {}
     details: dict[str, dict[str, Any]] = {}
     files: int = 0
+    app: bool = False
+    """True for an application, which workers of release 0.2 cannot run."""
     warnings: tuple[str, ...] = ()
     """For whoever deploys it; they are not stored."""
 

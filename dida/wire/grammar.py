@@ -422,6 +422,16 @@ def encode_lines(objects: Iterable[msgspec.Struct | Mapping[str, Any]]) -> bytes
     return _json_lines(objects)
 
 
+def to_json(value: Any) -> bytes:
+    """Return a value as JSON, with versions as text."""
+    return _json(value)
+
+
+def decoder_of(shape: Any) -> msgspec.json.Decoder[Any]:
+    """Return a decoder that reverses `to_json` for that type."""
+    return _shape_decoder(shape)
+
+
 def _decoder_of_shape(shape: Any) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(shape, dec_hook=_read)
 

@@ -4,7 +4,8 @@ import sys
 
 import pytest
 
-from dida.worker.runtime.inspection import inspect_folder
+from dida.worker.code.source import CodeSource
+from dida.worker.runtime.inspection import inspect_code
 from tests.worker.test_loading import operator, output_of
 from tests.worker.test_operators_package import write
 
@@ -64,5 +65,5 @@ def test_a_deployment_lists_what_is_an_operator_once_imported(tmp_path):
         "ops.py": "import shelf\nclass A(shelf.step_base()): ...\nclass B(shelf.declarative_base()): ...",
         "models.py": "import pydantic\nclass C(pydantic.BaseModel): ...\nraise RuntimeError('not configured')",
     }
-    found = inspect_folder(write(tmp_path / "ops", files).path, [], 60)
+    found = inspect_code(CodeSource(write(tmp_path / "ops", files).path), [], 60)
     assert (found.operators, found.classes, found.warnings) == ({"A": "ops.py"}, ("B", "C"), ())

@@ -19,6 +19,7 @@ from dida.chains.worker.effects import (
     NotDeterministic,
     Outcome,
     Pause,
+    RunnerLost,
     StepFailed,
     StepLost,
     StepSuperseded,
@@ -31,6 +32,8 @@ from dida.wire.messages import Ok
 
 SETTLE_SECONDS = 15.0
 """The least time for finding out whether an atomic step has committed."""
+FREE_LOSSES = 2
+"""How often a step that loses its runner runs again without using its retries: once shared, and once alone."""
 MAX_ERROR = 200
 """The most characters of an error that the scheduler shows during a retry."""
 PERMIT_TRIES = 600
@@ -93,12 +96,14 @@ class Attempts:
                 history, failed.unsure = (yield from self._fence(SETTLE_SECONDS)), False
                 if outcome := committed(history, self.request):
                     return outcome, history
-            pause = min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
+            self._budget.runners_lost += isinstance(failed, RunnerLost)
+            free = isinstance(failed, RunnerLost) and self._budget.runners_lost <= FREE_LOSSES
+            pause = 0.0 if free else min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
             in_time = self._budget.exempt or pause < self._budget.left(self._worker.now())
-            if tries >= failed.retries or failed.final or not in_time or self._budget.stopping:
+            if (not free and (tries >= failed.retries or failed.final)) or not in_time or self._budget.stopping:
                 failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
                 raise failed
-            tries = self._budget.failures = tries + 1
+            tries = self._budget.failures = tries + (not free)
             self._worker.counts["retried"] += 1
             self._budget.retry = self.request.assignment.attempt + 1, bounded(str(failed), MAX_ERROR)
             yield Pause(pause)

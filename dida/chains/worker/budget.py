@@ -34,6 +34,8 @@ class Budget:
         self.retry: tuple[int, str] | None = None
         """After a failed attempt: the number of the next one, and the error."""
         self.failures = request.failures
+        self.runners_lost = 0
+        """How often the step has lost its runner. From the first time on it gets a runner to itself."""
         self.defaults = ""
         """Those that were generated for the step's input, once they are recorded."""
         self._left = request.left

@@ -116,6 +116,10 @@ class NotDeterministic(StepFailed):
     """The operator, executed again, makes other calls when it sees the same: no further try can succeed."""
 
 
+class RunnerLost(StepFailed):
+    """The process that ran the step has ended or hangs. Another step in it may be to blame."""
+
+
 class StepSuperseded(Exception):
     """Another execution of the run goes on, in the epoch `by`: this one has stopped."""
 

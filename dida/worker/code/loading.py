@@ -14,11 +14,13 @@ from __future__ import annotations
 import errno
 import inspect
 import os
+import re
 import traceback
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 
 from attrs import define, field
@@ -27,6 +29,7 @@ from dida.chains.texts import raised
 from dida.errors import DidaError, UserError
 from dida.functions.definition import definition_in
 from dida.records import is_class_name
+from dida.wire.app import APP
 from dida.worker import loaded
 from dida.worker.code.names import Names
 from dida.worker.code.sources import Outline, Parts, Stamp, Text, stamp_of
@@ -37,6 +40,12 @@ MAX_FILES = 5000
 MAX_HINTS = 500
 OF_THE_PROCESS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors of the process or the machine (too much is open), not of the folder."""
+USE_APP = 'name your modules there, as in modules = ["operators"], or start the worker with --modules'
+LOADED_TWICE = re.compile(
+    r"already (been )?(defined|registered|exists|loaded|set|imported)|duplicate|more than once|app_label|conflicting",
+    re.IGNORECASE,
+)
+"""How libraries say that code was executed twice in one process, or under another name than its own."""
 METHODS = {"configure_storage": (None,), "process_record": (None, "", "")}
 """The methods of an operator, with their arguments."""
 
@@ -131,10 +140,10 @@ class OperatorFolder:
         if not is_class_name(name):
             raise NoSuchOperator(f"{name!r} is not a class name")
         if rescan and not (self.shipped and self._files):  # a deployment does not change
-            self._scan()
+            self.scan()
         kind, loader = self._load(name)
         if not loader.is_fresh():  # it has changed since its import began, maybe in another thread
-            self._scan()
+            self.scan()
             kind, loader = self._load(name)
         self._found[name] = kind, loader
         return kind
@@ -199,7 +208,7 @@ class OperatorFolder:
         return found
 
     def _verdicts(self, only: str) -> Iterator[tuple[str, Outline, bool | None]]:
-        self._scan()
+        self.scan()
         names = Names(self._files.values(), self._libraries)
         for file in self._files.values():
             for name in file.classes if only in ("", file.name) else ():
@@ -261,7 +270,7 @@ class OperatorFolder:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""
         if self.shipped:  # with its data files
             return {each: Path(self._root, each).read_bytes() for each in self.shipped}
-        self._scan()
+        self.scan()
         modules = {file.text.module: file for file in self._files.values()}
         found: dict[str, bytes] = {}
         waiting = [self.module_of(name)]
@@ -291,7 +300,7 @@ class OperatorFolder:
         found = self._found.get(name)
         return found[1].module if found is not None else ()
 
-    def _scan(self) -> None:
+    def scan(self) -> None:
         """Take note of what has changed in the folder."""
         folders: dict[str, Stamp] = {}
         files: dict[str, Outline] = {}
@@ -358,13 +367,15 @@ def load(folder: str, module: Parts, name: str) -> tuple[type[Any], Loader]:
         raise BrokenFile(_where(problem, folder, path)) from None
     loader = loaded.loader_of(found)
     assert loader is not None
+    if any(type(each) is FunctionType and "__dida_middleware__" in vars(each) for each in list(vars(found).values())):
+        raise BrokenFile(f"{loader.path} has a @dida.middleware, which needs {APP} in dida.toml: {USE_APP}")
     definition = definition_in(found, name)
     if definition is not None:
         try:
             return definition.kind, loader
         except UserError as problem:
             raise NoOperator(f"{loader.path}: {problem}") from None
-    return _checked(getattr(found, name, None), name, loader.path), loader
+    return checked(getattr(found, name, None), name, loader.path), loader
 
 
 def _where(problem: BaseException, folder: str, path: str) -> str:
@@ -376,6 +387,8 @@ def _where(problem: BaseException, folder: str, path: str) -> str:
     ]
     described = raised(problem)
     text = f"{type(problem).__name__}: {described.text}".replace(loaded.name_of(folder) + ".", "")
+    if LOADED_TWICE.search(text) and not isinstance(problem, SyntaxError):
+        text += f" (a folder's files may be loaded twice in one process, which {APP} in dida.toml avoids: {USE_APP})"
     by = f" (imported by {lines[0][0]} line {lines[0][1]})" if lines else ""
     if isinstance(problem, SyntaxError) and (problem.filename or "").startswith(os.path.join(folder, "")):
         at = f"line {problem.lineno}: " if problem.lineno else ""
@@ -386,7 +399,7 @@ def _where(problem: BaseException, folder: str, path: str) -> str:
     return f"{file} line {line}: {text}{by if file != lines[0][0] else ''}"
 
 
-def _checked(kind: object, name: str, path: str) -> type[Any]:
+def checked(kind: object, name: str, path: str) -> type[Any]:
     """Return the class; NoOperator if it can't be used as an operator."""
     if not isinstance(kind, type):
         hint = ": give dida.operator its name= as a string literal" if hasattr(kind, "__dida__") else ""

@@ -13,20 +13,28 @@ from dida.worker.code.sources import Outline
 
 def mistakes_in(file: Outline, names: Names) -> Iterator[str]:
     """Yield a warning, with file and line, for each mistake in the file's flows."""
-    for node, options in file.decorated.items():
-        if options["@"] == "dida.flow":
-            flow = options.get("name", node.name)
-            for where, call in _direct_calls(node, file, names, {node}):
-                operator = ast.unparse(call.func)
-                yield (
-                    f"{where.name} line {call.lineno}: the flow {flow} calls the operator {operator} directly, so it"
-                    f" runs again at every replay: write await flow.call({operator}, ...)"
-                )
-            for line in discarded_calls(node):
-                yield (
-                    f"{file.name} line {line}: the flow {flow} discards calls, which never start:"
-                    " await each one, or await flow.gather(...)"
-                )
+    yield from direct_calls_in(file, names)
+    for flow, node in _flows_in(file):
+        for line in discarded_calls(node):
+            yield (
+                f"{file.name} line {line}: the flow {flow} discards calls, which never start:"
+                " await each one, or await flow.gather(...)"
+            )
+
+
+def direct_calls_in(file: Outline, names: Names) -> Iterator[str]:
+    """Yield a message, with file and line, for each operator that one of the file's flows calls directly."""
+    for flow, node in _flows_in(file):
+        for where, call in _direct_calls(node, file, names, {node}):
+            operator = ast.unparse(call.func)
+            yield (
+                f"{where.name} line {call.lineno}: the flow {flow} calls the operator {operator} directly, so it"
+                f" runs again at every replay: write await flow.call({operator}, ...)"
+            )
+
+
+def _flows_in(file: Outline) -> Iterator[tuple[str, Function]]:
+    return ((it.get("name", node.name), node) for node, it in file.decorated.items() if it["@"] == "dida.flow")
 
 
 def _direct_calls(

@@ -13,11 +13,14 @@ from __future__ import annotations
 import ctypes
 import os
 import resource
+import signal
 import subprocess
 import sys
 from contextlib import suppress
+from threading import Thread
 
 from dida.errors import UserError
+from dida.protocols.clock import sleep
 from dida.worker.runtime.calls import LINUX, can_forbid, forbid
 
 OPEN_FILES = 1024
@@ -30,6 +33,7 @@ _CREATE, _ADD_RULE, _RESTRICT = 444, 445, 446
 _VERSION = 1
 _PATH_BENEATH = 1
 _NO_NEW_PRIVILEGES = 38
+_PARENT_DEATH_SIGNAL = 1
 _SIGNALS, _ABSTRACT_SOCKETS = 2, 1
 _SCOPED = 6
 """The first version of Landlock that keeps signals in."""
@@ -97,11 +101,15 @@ def _try(command: list[str]) -> None:
         raise UserError(f"--operator-sandbox bwrap: not supported here (install bubblewrap): {problem}")
 
 
-def entrance(sandbox: str, operators: str, write: str) -> list[str]:
-    """Return the words before the command of a process that starts within the sandbox; none if it enters on its own."""
+def entrance(sandbox: str, operators: str, write: str, python: str = "") -> list[str]:
+    """Return the words before the command of a process that starts within the sandbox; none if it enters on its own.
+
+    `python` is the interpreter of a virtual environment, if the process uses another one than the worker.
+    """
     if sandbox != "bwrap":
         return []
     seen = [path for path in (*READABLE, *readable(operators)) if not path.startswith(("/dev", "/proc"))]
+    seen += [os.path.dirname(os.path.dirname(python))] if python else []
     files = [word for path in seen for word in ("--ro-bind-try", path, path)]
     alone = ["--unshare-all", "--die-with-parent", "--proc", "/proc", "--dev", "/dev"]
     kept = ["--remount-ro", "/", "--remount-ro", "/dev"]  # what is written there would be memory that no limit counts
@@ -167,3 +175,16 @@ def _call(number: int, *arguments: object) -> int:
     if result < 0:
         raise OSError(ctypes.get_errno(), f"Landlock: {os.strerror(ctypes.get_errno())}")
     return result
+
+
+def end_with_parent(parent: int) -> None:
+    """End this process when its parent does, even if that is killed and a thread here holds the GIL."""
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            sleep(0.5)
+        os._exit(1)
+
+    if LINUX and not _libc.prctl(_PARENT_DEATH_SIGNAL, signal.SIGKILL, 0, 0, 0) and os.getppid() == parent:
+        return
+    Thread(target=watch, daemon=True).start()

@@ -1,17 +1,11 @@
-"""The execution of one operator: finding its class, calling it in a thread or on a loop, and limiting all of it.
+"""One attempt at a step, as its worker sees it: the limits, the journal, and the place where the operator runs.
 
-Whatever an operator does ends in its output or in a `StepFailed`. The text of that is the reason, to be read after the
-words "AddOperator at position 0 on w1".
-
-The module is a little long because the ways to execute an operator, which end alike, stand side by side.
+That place is this process for the worker's own folder, and a runner for deployments and applications. An operator may
+also ask for a process of its own, or for an engine.
 """
 
 from __future__ import annotations
 
-import asyncio
-import inspect
-import os
-import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from functools import partial
@@ -21,60 +15,48 @@ from typing import TYPE_CHECKING, Any
 from attrs import evolve, frozen
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredSemaphore
-from twisted.python.failure import Failure
 
 from dida.chains.journal import History
 from dida.chains.messages import Execute
 from dida.chains.records import Mark
-from dida.chains.texts import NotAnOutput, Raised, output_of, raised, shown
+from dida.chains.texts import Raised
 from dida.chains.worker.budget import Budget, link_of
-from dida.chains.worker.effects import MAX_PAUSE, NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
+from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.client.blocking import BlockingStorage
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
-from dida.functions.definition import FunctionOperator, Stop, instantiate, is_final
-from dida.functions.needs import Needs
+from dida.functions.definition import Stop, instantiate
 from dida.functions.warnings import add_warning
-from dida.interfaces import ENGINES
-from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
+from dida.protocols.shortage import lack_of, lack_of_descriptors
 from dida.protocols.tracing import activate, step_traceparent
 from dida.wire import grammar
-from dida.worker.code.loading import BrokenFile, FolderMissing, OperatorFolder
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.code.source import CodeSource
+from dida.worker.runtime.attempt import StepAttempt
 from dida.worker.runtime.forks import Forks
+from dida.worker.runtime.in_process import (
+    InProcess,
+    check_origin,
+    has_raised,
+    lacking,
+    outcome_of,
+    output_from,
+    split_result,
+)
 from dida.worker.runtime.interrupts import interrupts
 from dida.worker.runtime.isolation import Bounds, OperatorProcess, environment, task_of
 from dida.worker.runtime.lifetimes import ResourceLifetimes
-from dida.worker.runtime.loops import AsyncioStorage, Loop, Loops
+from dida.worker.runtime.listing import OperatorNames, names_in_folder
+from dida.worker.runtime.loops import AsyncioStorage
+from dida.worker.runtime.policy import ExecutionPolicy, engine_option, policy_of
 from dida.worker.runtime.printing import LogOfSteps, Printed
 from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.runtime.runners import Runners, RunnerSettings
 from dida.worker.runtime.threads import Threads, TimedOut
 
 if TYPE_CHECKING:
     from dida.worker.runtime.engines import EngineSteps
-
-MAX_RETRIES = 1000
-DEFAULT_TIMEOUT = 30.0
-"""The default of --operator-timeout, in seconds."""
-RESULTS = ("Deferred", "coroutine", "Future")
-"""What calls return whose results come later."""
-STUCK_IMPORTS = 50
-"""Files of operators whose import may never end, before no other one is loaded."""
-ASYNCIO_TEXTS = ("no running event loop", "no current event loop", "await wasn't used with future")
-"""Texts of asyncio's errors where no loop runs."""
-
-
-def engine_option(engine: str) -> str:
-    """Return what a worker lacks that has no such engine, and how it gets it."""
-    return f"the engine {engine}: start a worker with --engine {engine}=ADDRESS"
-
-
-class CodeLacking(StepFailed):
-    """This worker cannot download or import deployed code. Others have imported it, so the step is passed on."""
-
-    def __init__(self, code: str, problem: DidaError) -> None:
-        self.lack = f"deployment {code}"
-        super().__init__(f"could not be loaded from deployment {code}: {' '.join(problem.words)}")
 
 
 class EngineLacking(StepFailed):
@@ -86,62 +68,11 @@ class EngineLacking(StepFailed):
 
 
 @frozen
-class ExecutionPolicy:
-    """What a class defines about its execution."""
-
-    timeout: float
-    """Time-out for one execution, in seconds."""
-    own: bool = False
-    """True if the class defines the time-out."""
-    retries: int = 0
-    """The most retries after failures."""
-    backoff: float = 0.0
-    """Pause before the first retry, in seconds; it doubles with each retry."""
-    loop: str = ""
-    """`asyncio`: it is executed on an asyncio loop."""
-    isolation: str = "thread"
-    """`process`: it is executed in a separate process."""
-    engine: str = ""
-    """The engine that executes it, in place of the worker."""
-    pass_env: tuple[str, ...] = ()
-    """The secret environment variables that its separate process gets."""
-    needs: Needs | None = None
-
-    @property
-    def declared(self) -> bool:
-        """True if the class, or a raised --operator-timeout, sets limits that a default deadline must allow for."""
-        return self.own or self.retries > 0 or self.timeout > DEFAULT_TIMEOUT
-
-    def own_thread(self, asynchronous: bool) -> bool:
-        """Return True if it is executed in a thread of the worker."""
-        return not (asynchronous or self.engine) and self.isolation == "thread"
-
-
-@frozen
 class KnownOperator:
-    """A class that was found, and what it defines."""
+    """A class that was found in this process, and what it defines."""
 
     kind: type[Any]
     policy: ExecutionPolicy
-    asynchronous: bool
-    """True if `process_record` is a coroutine function."""
-
-
-@frozen
-class OperatorNames:
-    """The names of the operators of a folder."""
-
-    operators: dict[str, str]
-    """Those that this worker can execute, with their files."""
-    classes: list[str]
-    """Other classes, which may inherit from an operator elsewhere."""
-    unable: dict[str, str]
-    """Operators that this worker can't execute as they are, with the reason."""
-    hints: dict[str, str]
-    """Functions that lack the decorator, with what to do."""
-    details: dict[str, dict[str, Any]]
-    """The descriptions of functions, if they were asked for."""
-    flows: list[str]
 
 
 class Operators:
@@ -172,8 +103,8 @@ class Operators:
         self._reactor = reactor
         self._processes = DeferredSemaphore(threads)
         self._forks = Forks(reactor, environment)
-        self.loops = Loops(reactor)
-        self.loading = Threads(reactor, 1, spare=STUCK_IMPORTS)  # reading and executing files may take a while
+        self.here = InProcess(reactor, timeout)
+        self.loops, self.loading = self.here.loops, self.here.loading
         self._resources = ResourceLifetimes()
         self._random = Random()
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
@@ -182,7 +113,7 @@ class Operators:
         """Records the defaults that were generated for a step's input, and returns the first that were."""
         self.moment: Callable[[], object] = object
         """Returns the same as before as long as no change of a file can matter to the steps that begin."""
-        self._checked: dict[tuple[str, str], KnownOperator] = {}
+        self._checked: dict[str, KnownOperator] = {}
         """The operators whose files were looked at in this moment."""
         self._checked_in: object = None
 
@@ -190,6 +121,13 @@ class Operators:
     def engine_names(self) -> list[str]:
         """The engines that this worker has."""
         return list(self.engines.names) if self.engines is not None else []
+
+    @property
+    def runner_settings(self) -> RunnerSettings:
+        """What runners share with this process."""
+        return RunnerSettings(
+            self._reactor, self.threads, self.loading, self.log, self.timeout, tuple(self.engine_names)
+        )
 
     def start(self) -> None:
         """Connect to the engines."""
@@ -203,28 +141,14 @@ class Operators:
         self._resources.stop()
         self._forks.stop()
         self.threads.stop()
-        self.loading.stop()
-        self.loops.stop()
+        self.here.stop()
 
     async def names(self, detail: bool = False) -> OperatorNames:
-        """Return the names of the operators."""
-
-        def look() -> OperatorNames:
-            operators = self.folder.operators()
-            others = sorted(set(self.folder.defined()) - set(operators))
-            mine = self.engine_names
-            lacking = {name: engine for name, engine in self.folder.engines(operators).items() if engine not in mine}
-            unable = {
-                name: f"it needs {engine_option(engine)}" if engine in ENGINES else f"it {_no_engine(engine)}"
-                for name, engine in lacking.items()
-            }
-            able = {name: file for name, file in operators.items() if name not in lacking}
-            details = self.folder.details(able) if detail else {}
-            return OperatorNames(
-                able, others, self.folder.broken() | unable, self.folder.hints(), details, self.folder.flows(able)
-            )
-
-        found: OperatorNames | TimedOut = await self.loading.run(look, self.timeout, self.timeout)
+        """Return the names of the operators in the worker's own folder."""
+        engines = self.engine_names
+        found: OperatorNames | TimedOut = await self.loading.run(
+            lambda: names_in_folder(self.folder, engines, detail), self.timeout, self.timeout
+        )
         if isinstance(found, TimedOut):
             raise DidaError("timed-out", "reading the operators folder takes too long")
         self._resources.look()
@@ -237,21 +161,22 @@ class Operators:
         budget: Budget,
         history: History,
         printed: Printed,
-        folder: OperatorFolder,
+        runners: Runners | None = None,
     ) -> Outcome:
-        """Execute the request's next operator, within its run's budget.
+        """Execute the request's next operator, within its run's budget. Without `runners` it is in the own folder.
 
         Raises StepFailed, StepLost and StepSuperseded.
         """
         name = request.assignment.operator
-        known = self._known(name, folder)
-        if known is None:
-            known = self._described(await self.find(name, budget.left(self._reactor.seconds()), folder, request.code))
-            self._resources.look()
-        check_origin(folder, name, request.call.files.get(name, "") if request.call else "")
-        kind, policy, asynchronous = known.kind, known.policy, known.asynchronous
-        if request.apart and not asynchronous and policy.isolation != "process":
-            policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
+        file = request.call.files.get(name, "") if request.call else ""
+        if runners is not None:
+            kind, policy = None, runners.known(name, file) or await runners.find(name, file, budget)
+        else:
+            known = self._known(name) or await self._find(name, budget)
+            check_origin(self.folder, name, file)
+            kind, policy = known.kind, known.policy
+            if request.apart and not policy.asynchronous and policy.isolation != "process":
+                policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
         budget.set_exempt(policy.declared, self._reactor.seconds())
         limit = policy.timeout if budget.exempt else min(policy.timeout, budget.granted)
         if budget.granted <= 0:
@@ -260,24 +185,18 @@ class Operators:
             budget.allowance = limit
             await self.announce(request, limit)
         deadline = min(storage_client.deadline, limit)
-        try:
-            loop = self._loop(policy, asynchronous) if policy.loop else None
-        except StepFailed as problem:
-            self._allow_retries(problem, kind, policy, history)
-            raise
-        apart = loop.after_effects if loop is not None else None
         keep = partial(self.keep_defaults, request, budget)
         storage = RunStorage(
-            storage_client, request.meta, deadline, history, apart, request.known, self.known_values, keep
+            storage_client, request.meta, deadline, history, None, request.known, self.known_values, keep
         )
         link = budget.link = link_of(request)
-        stop = False
+        if self._tracer_provider is not None:
+            request = _in_own_span(request, self._tracer_provider)
+        attempt, stop = StepAttempt(request, policy, storage, limit, budget, link, printed), False
         self._resources.enter(link)
         try:
             try:
-                output = await self._output(
-                    kind, policy, request, storage, loop, limit, budget, printed, asynchronous, folder
-                )
+                output = await self._output(attempt, kind, runners)
                 if isinstance(output, Stop):
                     output, stop = output.output, True
                 mark = await _ended(storage, history, output)
@@ -287,138 +206,80 @@ class Operators:
         except StepFailed as problem:
             problem.lack = problem.lack or self.lack()
             problem.unsure = bool(storage.unanswered)
-            self._allow_retries(problem, kind, policy, history)
+            self._allow_retries(problem, policy, history)
             raise
         finally:
             link.ended = True
             self._resources.leave(link)
         return Outcome(output, storage.records, mark, storage.known, stop, tuple(link.warnings))
 
-    def _allow_retries(self, problem: StepFailed, kind: type[Any], policy: ExecutionPolicy, history: History) -> None:
+    def _allow_retries(self, problem: StepFailed, policy: ExecutionPolicy, history: History) -> None:
         problem.unsure = problem.unsure or history.unsure
         problem.mark, problem.retries, problem.backoff = history.mark, policy.retries, policy.backoff
-        if issubclass(kind, FunctionOperator):
+        if policy.max_backoff is not None:
             jitter = self._random.uniform(0.75, 1.0)
-            problem.backoff, problem.max_backoff = jitter * policy.backoff, jitter * max(0.0, kind.max_backoff)
+            problem.backoff, problem.max_backoff = jitter * policy.backoff, jitter * policy.max_backoff
 
-    async def _output(
-        self,
-        kind: type[Any],
-        policy: ExecutionPolicy,
-        request: Execute,
-        storage: RunStorage,
-        loop: Loop | None,
-        limit: float,
-        budget: Budget,
-        printed: Printed,
-        asynchronous: bool,
-        folder: OperatorFolder,
-    ) -> str | Stop:
-        left, link = budget.granted, budget.link
-        assert link is not None
-        shown: Any = storage if asynchronous else BlockingStorage(self._reactor, storage)
+    async def _output(self, it: StepAttempt, kind: type[Any] | None, runners: Runners | None) -> str | Stop:
+        """Run the attempt in its place. `kind` is the operator's class, unless the `runners` have it."""
+        policy, left = it.policy, it.budget.granted
+        try:
+            if policy.engine:
+                outcome = await self._on_engine(it, runners)
+            elif policy.isolation == "process":
+                outcome = await self._in_process(it, runners)
+            elif runners is not None:
+                outcome = await runners.execute(it)
+            else:
+                assert kind is not None
+                outcome = outcome_of(kind, policy, *await self._call(it, kind).addBoth(split_result))
+        finally:
+            it.budget.queued = False
+            it.storage.close("the step has ended: its storage is closed", silent=policy.asynchronous)
+        if isinstance(outcome, TimedOut):
+            late = StepFailed(self._lateness(outcome, policy, it.seconds, left, runners is not None))
+            late.final, late.error = policy.final_timeout, ("TimeoutError", str(late))
+            raise late
+        return output_from(outcome, it.storage.unanswered)
+
+    def _call(self, it: StepAttempt, kind: type[Any]) -> Deferred[Any]:
+        """Call the operator in this process: in a thread, on the asyncio loop or on the reactor."""
+        request, loop = it.request, self.here.loop_for(it.policy)
+        shown: Any = it.storage if it.policy.asynchronous else BlockingStorage(self._reactor, it.storage)
         if loop is not None:
-            shown = AsyncioStorage(self._reactor, storage, loop)
-
-        if self._tracer_provider is not None:
-            request = _in_own_span(request, self._tracer_provider)
+            shown, it.storage.after_effects = AsyncioStorage(self._reactor, it.storage, loop), loop.after_effects
 
         def call() -> Any:
             if request.meta.traceparent:
                 activate(request.meta.traceparent, lambda: self._tracer_provider)
-            operator = instantiate(kind, shown, link)
+            operator = instantiate(kind, shown, it.link)
             return operator.process_record(request.step_meta(), request.input, request.previous_output)
 
         def call_in_thread() -> Any:
-            printed.enter()
+            it.printed.enter()
             return call()
 
-        if policy.engine:
-            work = Deferred.fromCoroutine(self._on_engine(policy, request, storage, limit, budget, printed, folder))
-        elif policy.isolation == "process":
-            bounds = evolve(self._bounds, pass_env=policy.pass_env)
-            work = Deferred.fromCoroutine(self._in_process(request, storage, limit, budget, printed, bounds, folder))
-        elif loop is not None:
-            work = self.loops.run(loop, call, limit, printed)
-        elif asynchronous:
-            work = self._on_reactor(call, storage, limit, printed)
-        else:
-            work = self.threads.run(partial(Context().run, call_in_thread), limit, left, budget)
-        try:
-            output, problem = await work.addBoth(_end)
-        finally:
-            budget.queued = False
-            storage.close("the step has ended: its storage is closed", silent=asynchronous)
-        if isinstance(problem, StepFailed):
-            raise problem
-        if isinstance(problem, Lacking):
-            raise _lacking(problem.what)
-        if isinstance(problem, Stop):
-            output = problem.output
-        elif problem is not None:
-            described = raised(problem)
-            hint = about_await(problem, described.text)
-            if loop is None and policy.isolation != "process":
-                hint = hint or about_asyncio(problem, described.text)
-            raise _has_raised(described, is_final(kind, problem), hint)
-        if isinstance(output, TimedOut):
-            limit = limit if budget.exempt else min(limit, budget.granted)
-            late = StepFailed(self._lateness(kind, output, policy.own_thread(asynchronous), policy, limit, left))
-            late.final, late.error = is_final(kind, TimeoutError()), ("TimeoutError", str(late))
-            raise late
-        if storage.unanswered:
-            raise StepFailed(f"returned before {storage.unanswered} of its storage calls were answered: await them")
-        try:
-            return output_of(output) if problem is None else Stop(output_of(output))
-        except NotAnOutput as wrong:
-            raise StepFailed(str(wrong)) from None
+        if loop is not None:
+            return self.loops.run(loop, call, it.limit, it.printed)
+        if it.policy.asynchronous:
+            return self._on_reactor(call, it.storage, it.limit, it.printed)
+        return self.threads.run(partial(Context().run, call_in_thread), it.limit, it.budget.granted, it.budget)
 
-    def _loop(self, policy: ExecutionPolicy, asynchronous: bool) -> Loop | None:
-        """Return the loop on which an operator is executed, if its class wants one. Raises StepFailed."""
-        if not policy.loop or policy.isolation == "process":
-            return None
-        if not asynchronous:
-            raise StepFailed('has loop = "asyncio", which is for async def process_record')
-        try:
-            loop = self.loops.current()
-        except (OSError, MemoryError, RuntimeError) as problem:
-            raise _lacking(lack_of(problem) or "the resources to start an asyncio loop") from None
-        if loop is None:
-            raise StepFailed(f"found {self.loops.blocked} asyncio loops blocked: operators must not block their loop")
-        return loop
-
-    def _known(self, name: str, folder: OperatorFolder) -> KnownOperator | None:
+    def _known(self, name: str) -> KnownOperator | None:
         """Return the operator if it was found before and its files have not changed since. Raises StepFailed."""
         moment = self.moment()
         if moment != self._checked_in:
             self._checked_in = moment
             self._checked.clear()
-        known = self._checked.get((folder.path, name))
-        if known is None and (kind := folder.known(name)) is not None:
-            known = self._checked[folder.path, name] = self._described(kind)
+        known = self._checked.get(name)
+        if known is None and (kind := self.folder.known(name)) is not None:
+            known = self._checked[name] = KnownOperator(kind, policy_of(kind, self.timeout))
         return known
 
-    def _described(self, kind: type[Any]) -> KnownOperator:
-        return KnownOperator(kind, policy_of(kind, self.timeout), inspect.iscoroutinefunction(kind.process_record))
-
-    async def find(self, name: str, left: float, folder: OperatorFolder, code: str = "") -> type[Any]:
-        """Return the class of that name. Raises StepFailed."""
-        try:
-            limit = min(left, self.timeout)
-            kind = await self.loading.run(lambda: folder.find(name), limit, limit)
-        except Lacking as problem:
-            raise _lacking(problem.what) from None
-        except DidaError as problem:
-            if code and isinstance(problem, BrokenFile | FolderMissing):
-                raise CodeLacking(code, problem) from None
-            raise StepFailed(f"could not be loaded: {problem}") from None
-        except (OSError, MemoryError) as problem:
-            raise _lacking(lack_of(problem) or "the resources to read a file") from None
-        if isinstance(kind, TimedOut):
-            text = "its file, or another one, takes too long to import; fix it and restart this worker"
-            raise StepFailed(f"could not be loaded in time: {text}")
-        found: type[Any] = kind
-        return found
+    async def _find(self, name: str, budget: Budget) -> KnownOperator:
+        kind = await self.here.find(name, budget.left(self._reactor.seconds()), self.folder)
+        self._resources.look()
+        return KnownOperator(kind, policy_of(kind, self.timeout))
 
     def _on_reactor(
         self, call: Callable[[], Any], storage: RunStorage, limit: float, printed: Printed
@@ -445,17 +306,15 @@ class Operators:
         work.addBoth(done)
         return outcome
 
-    async def _in_process(
-        self,
-        request: Execute,
-        storage: RunStorage,
-        limit: float,
-        budget: Budget,
-        printed: Printed,
-        bounds: Bounds,
-        folder: OperatorFolder,
-    ) -> Any:
+    async def _in_process(self, it: StepAttempt, runners: Runners | None) -> Any:
         """Execute the operator in a separate process, which ends with it."""
+        budget, bounds = it.budget, evolve(self._bounds, pass_env=it.policy.pass_env)
+        if runners is None:
+            module, source = self.folder.module_of(it.request.assignment.operator), CodeSource(self.folder.path)
+            forks, variables = self._forks, {}
+        else:
+            module, source = it.policy.module, await runners.source_for(sandboxed=bool(bounds.sandbox))
+            forks, variables = runners.forks or self._forks, runners.variables
         slot: Deferred[Any] = self._processes.acquire()
         budget.set_queued(not slot.called, self._reactor.seconds())
         if not budget.flexible:  # else the wait is bounded by the timeouts of the processes ahead
@@ -463,16 +322,16 @@ class Operators:
         if await slot is None:
             return TimedOut(False)
         budget.set_queued(False, self._reactor.seconds())
-        module = folder.module_of(request.assignment.operator)
-        process = OperatorProcess(request, storage, module, printed, bounds, limit, budget.link)
+        process = OperatorProcess(
+            it.request, it.storage, module, it.printed, bounds, it.limit, it.link, source, variables
+        )
         try:
-            limit = limit if budget.exempt else min(limit, budget.granted)
-            if limit <= 0:
+            if (limit := it.seconds) <= 0:
                 return TimedOut(False)
             try:
-                process.start(self._reactor, folder.path, self._forks)
+                process.start(self._reactor, source.directory, forks)
             except (OSError, MemoryError, RuntimeError) as problem:
-                raise _lacking(lack_of(problem) or "the resources to start a process") from None
+                raise lacking(lack_of(problem) or "the resources to start a process") from None
             late = self._reactor.callLater(limit, process.give_up)
             try:
                 outcome = await process.outcome
@@ -483,51 +342,39 @@ class Operators:
         finally:
             self._processes.release()
         if "lacking" in outcome:
-            raise _lacking(lack_of(OSError(outcome["lacking"], "")) or "the resources to start a process")
+            raise lacking(lack_of(OSError(outcome["lacking"], "")) or "the resources to start a process")
         return _output_in(outcome, budget) if outcome else TimedOut(True)
 
-    async def _on_engine(
-        self,
-        policy: ExecutionPolicy,
-        request: Execute,
-        storage: RunStorage,
-        limit: float,
-        budget: Budget,
-        printed: Printed,
-        folder: OperatorFolder,
-    ) -> Any:
+    async def _on_engine(self, it: StepAttempt, runners: Runners | None) -> Any:
         """Let an engine execute the operator."""
+        policy, name = it.policy, it.request.assignment.operator
         if self.engines is None or policy.engine not in self.engines.names:
             raise EngineLacking(policy.engine)
-        name = request.assignment.operator
-        task = task_of(request, folder.module_of(name), storage.deadline)
-        files = await self.loading.run(lambda: folder.sources(name), self.timeout, budget.granted)
+        task = task_of(it.request, policy.module if runners else self.folder.module_of(name), it.storage.deadline)
+        read = runners.files if runners else partial(self.folder.sources, name)
+        try:
+            files = await self.loading.run(read, self.timeout, it.budget.granted)
+        except (OSError, DidaError) as problem:
+            raise StepFailed(f"was not executed: its files cannot be sent to {policy.engine}: {problem}") from None
         if isinstance(files, TimedOut):
             raise StepFailed("was not executed: reading its files takes too long")
-        needs = policy.needs.amounts if policy.needs else {}
         outcome = await self.engines.execute(
-            policy.engine, needs, request, task, files, storage, printed, limit, budget
+            policy.engine, policy.needs or {}, it.request, task, files, it.storage, it.printed, it.limit, it.budget
         )
-        return outcome if isinstance(outcome, TimedOut) else _output_in(outcome, budget)
+        return outcome if isinstance(outcome, TimedOut) else _output_in(outcome, it.budget)
 
-    def _lateness(
-        self, kind: type[Any], late: TimedOut, thread: bool, policy: ExecutionPolicy, limit: float, left: float
-    ) -> str:
+    def _lateness(self, late: TimedOut, policy: ExecutionPolicy, limit: float, left: float, in_runner: bool) -> str:
         if not late.begun:
             return f"found no free thread within {left:.1f} s ({self.threads.size} threads; raise --threads)"
-        whose = "its own" if issubclass(kind, FunctionOperator) else "its class's"
+        whose = "its class's" if policy.max_backoff is None else "its own"
         own = f"the limit is {whose} timeout" if policy.own else "the limit is --operator-timeout"
         why = own if limit == policy.timeout else "the run's deadline"
-        rest = "" if not thread else "; its thread can't be stopped and keeps running"
-        return f"did not return within {limit:.1f} s, {why}{rest}"
-
-
-def check_origin(folder: OperatorFolder, name: str, path: str) -> None:
-    """Raise StepFailed if the caller means another operator of that name than the one that was found."""
-    try:
-        folder.check_origin(name, path)
-    except DidaError as problem:
-        raise StepFailed(f"was not executed: {problem}") from None
+        rest = (
+            "; its thread runs on until its runner is replaced"
+            if in_runner
+            else "; its thread can't be stopped and keeps running"
+        )
+        return f"did not return within {limit:.1f} s, {why}{rest * policy.in_thread}"
 
 
 def _in_own_span(request: Execute, provider: Any) -> Execute:
@@ -538,7 +385,7 @@ def _in_own_span(request: Execute, provider: Any) -> Execute:
     return replace(request, meta=replace(request.meta, traceparent=traceparent))
 
 
-def _output_in(outcome: Mapping[str, Any], budget: Budget) -> str:
+def _output_in(outcome: Mapping[str, Any], budget: Budget) -> str | Stop:
     """Return the output in the message of a process that has executed an operator. Raises StepFailed."""
     assert budget.link is not None
     for text in outcome.get("warnings", ()):
@@ -546,9 +393,9 @@ def _output_in(outcome: Mapping[str, Any], budget: Budget) -> str:
     if "failed" in outcome:
         raise StepFailed(outcome["failed"])
     if "raised" in outcome:
-        raise _has_raised(grammar.structure(outcome["raised"], Raised), bool(outcome.get("final")))
+        raise has_raised(grammar.structure(outcome["raised"], Raised), bool(outcome.get("final")))
     if outcome.get("stop"):
-        raise Stop(outcome["output"])
+        return Stop(outcome["output"])
     output: str = outcome["output"]
     return output
 
@@ -576,84 +423,3 @@ async def _ended(storage: RunStorage, history: History, output: str) -> Mark:
     except DidaError as problem:
         raise StepFailed(f"was executed, but its journal can't be kept: {problem}") from None
     return mark
-
-
-def _lacking(what: str) -> StepFailed:
-    failed = StepFailed(f"was not executed: the worker lacks {what}")
-    failed.lack = what
-    return failed
-
-
-def policy_of(kind: type[Any], timeout: float) -> ExecutionPolicy:
-    """Return what a class defines about its execution: timeout, retries, backoff, isolation, loop, engine."""
-    own = getattr(kind, "timeout", None)
-    retries = getattr(kind, "retries", 0)
-    backoff = getattr(kind, "backoff", 0.0)
-    isolation = getattr(kind, "isolation", "thread")
-    loop = getattr(kind, "loop", "")
-    engine = getattr(kind, "engine", "")
-    if own is not None and not (_is_number(own) and 0 < own <= 86_400):
-        raise StepFailed(f"has timeout = {shown(own)}: give it a number of seconds, more than 0")
-    if not (isinstance(retries, int) and not isinstance(retries, bool) and 0 <= retries <= MAX_RETRIES):
-        raise StepFailed(f"has retries = {shown(retries)}: give it a whole number from 0 to {MAX_RETRIES}")
-    if not (_is_number(backoff) and 0 <= backoff <= MAX_PAUSE):
-        raise StepFailed(f"has backoff = {shown(backoff)}: give it a number of seconds from 0 to {MAX_PAUSE:g}")
-    if isolation not in ("thread", "process"):
-        raise StepFailed(f'has isolation = {shown(isolation)}: give it "process", or leave it out')
-    if isinstance(loop, str) and loop not in ("", "asyncio"):
-        raise StepFailed(f'has loop = {shown(loop)}: give it "asyncio", or leave it out')
-    if isinstance(engine, str) and engine not in ("", *ENGINES):
-        raise StepFailed(_no_engine(engine))
-    pass_env = getattr(kind, "pass_env", ())
-    if not (isinstance(pass_env, list | tuple | set | frozenset) and all(isinstance(name, str) for name in pass_env)):
-        raise StepFailed(f'has pass_env = {shown(pass_env)}: give it a list of variable names, such as ["API_KEY"]')
-    loop = loop if isinstance(loop, str) else ""
-    engine = engine if isinstance(engine, str) else ""
-    limit = float(own) if own is not None else timeout
-    needs = getattr(kind, "needs", None)
-    needs = needs if isinstance(needs, Needs) else None  # anything else is the class's own business
-    if needs and not engine:
-        raise StepFailed('has needs but no engine: give it engine = "dask" or "ray"')
-    return ExecutionPolicy(
-        limit, own is not None, retries, float(backoff), loop, isolation, engine, tuple(pass_env), needs
-    )
-
-
-def _no_engine(engine: object) -> str:
-    return f"has engine = {shown(engine)}: give it {' or '.join(map(repr, ENGINES))}, or leave it out"
-
-
-def about_await(problem: BaseException, text: str) -> str:
-    """Return a hint for an operator that has used what a call returns before its result is there."""
-    early = isinstance(problem, AttributeError | TypeError) and any(f"'{kind}' object" in text for kind in RESULTS)
-    return ": await the call, its result comes later" if early else ""
-
-
-def about_asyncio(problem: BaseException, text: str) -> str:
-    """Return a hint for an operator off the asyncio loop that failed because it uses asyncio, or a library on it."""
-    frames = traceback.extract_tb(problem.__traceback__)
-    last = frames[-1].filename if frames else ""
-    if (
-        os.path.dirname(last) == os.path.dirname(asyncio.__file__)
-        or any(known in text for known in ASYNCIO_TEXTS)
-        or type(problem).__module__.partition(".")[0] in ("sniffio", "anyio")
-    ):
-        return ': give the class loop = "asyncio", and write async def process_record'
-    return ""
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)
-
-
-def _end(result: Any) -> tuple[Any, BaseException | None]:
-    """Return the result of an operator and its exception. Does not raise: GeneratorExit would end a coroutine here."""
-    return (None, result.value) if isinstance(result, Failure) else (result, None)
-
-
-def _has_raised(problem: Raised, final: bool, hint: str = "") -> StepFailed:
-    failed = StepFailed(problem.reason + hint)
-    failed.final = final
-    failed.error = problem.kind, problem.text
-    failed.trace = "" if problem.coded else problem.trace
-    return failed

@@ -80,8 +80,11 @@ class Forked:
 class Forks(Protocol):
     """The worker's end of the connection to its fork server, which is started when it is needed."""
 
-    def __init__(self, reactor: Any, environment: Callable[[], Mapping[str, str]]) -> None:
+    def __init__(
+        self, reactor: Any, environment: Callable[[], Mapping[str, str]], python: str = sys.executable
+    ) -> None:
         self._reactor = reactor
+        self._python = python
         self._environment = environment
         self._control: socket.socket | None = None
         self._processes: dict[int, Forked] = {}
@@ -113,7 +116,7 @@ class Forks(Protocol):
     def _start_server(self) -> socket.socket:
         control, theirs = socket.socketpair()
         with theirs:
-            command = [sys.executable, "-m", "dida.worker.runtime.fork_server"]
+            command = [self._python, "-m", "dida.worker.runtime.fork_server"]
             ends = {0: theirs.fileno(), 1: 1, 2: 2}
             self._reactor.spawnProcess(ProcessProtocol(), command[0], command, env=self._environment(), childFDs=ends)
         with control:

@@ -16,13 +16,18 @@ from typing import Any
 import msgspec
 
 from dida.chains.worker.effects import StepFailed
-from dida.errors import BadRequest, InvalidValue
+from dida.errors import BadRequest, InvalidValue, UserError
 from dida.functions.definition import Definition
+from dida.wire.app import APP
 from dida.wire.deployments import Manifest
+from dida.worker.code.app import AppCode
 from dida.worker.code.loading import BrokenFile, LoadingError, NoOperator, OperatorFolder, load
-from dida.worker.code.mistakes import mistakes_in
+from dida.worker.code.mistakes import direct_calls_in, mistakes_in
 from dida.worker.code.names import Names, dotted
-from dida.worker.runtime.execution import DEFAULT_TIMEOUT, policy_of
+from dida.worker.code.source import Code, CodeSource, file_variables
+from dida.worker.runtime.crashes import MAX_DUMP, failed_import, watched_import
+from dida.worker.runtime.interpreter import python_command
+from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
 
 MAX_DETAILS = 4 * 2**20
 """The most bytes of signatures and schemas in a manifest, which the ledger keeps for each version."""
@@ -40,7 +45,9 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class _Question(msgspec.Struct, frozen=True):
-    path: str
+    source: CodeSource
+    dump: int
+    """The descriptor for `dida.worker.runtime.crashes`."""
     seconds: float
     engines: list[str] | None = None
     """Operators that need another engine are not imported; None: all are."""
@@ -51,38 +58,46 @@ class _Refused(Exception):
     """The text says what is wrong with the code."""
 
 
-def inspect_folder(path: str, engines: list[str], seconds: float) -> Manifest:
-    """Return what a bundle's folder has, for a worker with these engines. Blocks; raises BadRequest and OSError."""
-    found = _ask(_Question(path, seconds, engines), None)
+def inspect_code(source: CodeSource, engines: list[str], seconds: float) -> Manifest:
+    """Return what a deployment has, for a worker with these engines. Blocks; raises BadRequest and OSError."""
+    found = _ask(_Question(source, 0, seconds, engines), os.curdir)
     if isinstance(found, str):
-        raise BadRequest(found.replace(path + os.sep, "").replace(path, "the bundle")[:1000])
+        raise BadRequest(found.replace(source.directory + os.sep, "").replace(source.directory, "the bundle")[:1000])
     return found
 
 
-def check_folder(path: str, check: Check, seconds: float, directory: str) -> Manifest | str:
-    """Return what a folder or one of its files has, or what is wrong. The imports run in that working `directory`."""
-    found = _ask(_Question(path, seconds, check=check), directory)
-    return found.replace(path + os.sep, "") if isinstance(found, str) else found
+def check_code(source: CodeSource, check: Check, seconds: float, directory: str) -> Manifest | str:
+    """Return what some code or one of its files has, or what is wrong. The imports run in that working `directory`."""
+    found = _ask(_Question(source, 0, seconds, check=check), directory)
+    return found.replace(source.directory + os.sep, "") if isinstance(found, str) else found
 
 
-def _ask(question: _Question, directory: str | None) -> Manifest | str:
-    with TemporaryFile() as result:
+def _ask(question: _Question, directory: str) -> Manifest | str:
+    source = question.source
+    try:
+        variables = file_variables(source.app, directory)
+    except UserError as problem:
+        return str(problem)
+    with TemporaryFile() as result, TemporaryFile() as dump:
         try:
             status = subprocess.run(  # noqa: S603
-                [sys.executable, "-m", __name__],
-                input=_encode(question),
+                python_command(source.python, __name__),
+                input=_encode(msgspec.structs.replace(question, dump=dump.fileno())),
                 stdout=result,
                 cwd=directory,
-                timeout=question.seconds,
+                env={**variables, **os.environ},
+                pass_fds=[dump.fileno()],
+                timeout=question.seconds + 5,
                 check=False,
             ).returncode
         except subprocess.TimeoutExpired:
-            return f"importing takes over {question.seconds:.0f} s: move slow work into a @dida.resource"
+            status = -signal.SIGALRM
         result.seek(0)
-        found: Manifest | str = f"importing the code ended its process (exit status {status})"
         with suppress(ValueError):
-            found = msgspec.convert(json.load(result), Manifest | str)
-    return found
+            found: Manifest | str = msgspec.convert(json.load(result), Manifest | str)
+            return found
+        dump.seek(0)
+        return failed_import(dump.read(MAX_DUMP), source.directory, status, question.seconds)
 
 
 def _encode(message: object) -> bytes:
@@ -115,12 +130,6 @@ def _inspect(folder: OperatorFolder, engines: list[str] | None, check: Check | N
         _check_inputs(folder, check, operators)
         names = Names(folder.files.values())
         warnings += (text for file in files for text in mistakes_in(file, names))
-    warnings = list(dict.fromkeys(text.replace(folder.path + os.sep, "") for text in warnings))
-    if not check and len(warnings) > MAX_WARNINGS:
-        warnings[MAX_WARNINGS:] = [f"dida check lists {len(warnings) - MAX_WARNINGS} more warnings"]
-    if len(msgspec.json.encode(details)) > MAX_DETAILS:
-        details = _without_schemas(details)
-        warnings.append(f"the operators' schemas exceed {MAX_DETAILS >> 20} MiB, so they are not listed")
     return Manifest(
         operators=operators,
         classes=tuple(sorted(set(folder.defined()) - set(operators))),
@@ -130,6 +139,46 @@ def _inspect(folder: OperatorFolder, engines: list[str] | None, check: Check | N
         details=details,
         warnings=tuple(warnings),
     )
+
+
+def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
+    """Raises _Refused and LoadingError."""
+    only = check.file if check else ""
+    for name, file in code.files.items():
+        try:
+            policy_of(code.find(name), DEFAULT_TIMEOUT)
+        except StepFailed as problem:
+            raise _Refused(f"{name} in {file} {problem}") from None
+    if not (code.files or check):
+        raise _Refused(f"{APP} modules: they have no operators: mark a function with @dida.operator")
+    if check:
+        _check_inputs(code, check, code.files)
+    warnings: list[str] = []
+    with_flows = {code.files[name] for name in code.files if code.is_flow(name)}
+    for root in code.app.path if with_flows else ():
+        (folder := OperatorFolder(os.path.join(code.path, root))).scan()
+        names = Names(folder.files.values())
+        for each in folder.files.values():
+            if os.path.normpath(os.path.join(root, each.name)) in with_flows:
+                for text in direct_calls_in(each, names):
+                    raise _Refused(os.path.normpath(os.path.join(root, "x"))[:-1] + text)
+                warnings += mistakes_in(each, names)
+    operators = {name: file for name, file in code.files.items() if only in ("", file)}
+    details = {} if check else code.details(code.files)
+    return msgspec.structs.replace(code.manifest(), operators=operators, details=details, warnings=tuple(warnings))
+
+
+def _bounded(found: Manifest, directory: str, for_check: bool) -> Manifest:
+    warnings, details = (
+        list(dict.fromkeys(text.replace(directory + os.sep, "") for text in found.warnings)),
+        found.details,
+    )
+    if not for_check and len(warnings) > MAX_WARNINGS:
+        warnings[MAX_WARNINGS:] = [f"dida check lists {len(warnings) - MAX_WARNINGS} more warnings"]
+    if len(msgspec.json.encode(details)) > MAX_DETAILS:
+        details = _without_schemas(details)
+        warnings.append(f"the operators' schemas exceed {MAX_DETAILS >> 20} MiB, so they are not listed")
+    return msgspec.structs.replace(found, details=details, warnings=tuple(warnings))
 
 
 def _load(folder: OperatorFolder, name: str, path: str, listed: bool, check: Check | None) -> Iterator[str]:
@@ -159,7 +208,7 @@ def _is_base(name: str, folder: OperatorFolder) -> bool:
     return any(dotted(base)[-1:] == (name,) for each in classes for base in each.bases)
 
 
-def _check_inputs(folder: OperatorFolder, check: Check, operators: Mapping[str, str]) -> None:
+def _check_inputs(folder: Code, check: Check, operators: Mapping[str, str]) -> None:
     for where, name, text in check.inputs:
         definition = getattr(folder.known(name), "definition", None) if name in operators else None
         if isinstance(definition, Definition):  # a class takes any text
@@ -175,19 +224,21 @@ def _without_schemas(details: dict[str, dict[str, Any]]) -> dict[str, dict[str, 
     return brief if len(msgspec.json.encode(brief)) <= MAX_DETAILS else {}
 
 
-def _main() -> None:
+def main() -> None:
+    """Answer the question on standard input."""
     question = msgspec.convert(json.load(sys.stdin), _Question)
-    signal.alarm(int(question.seconds) + 2)  # in case the caller dies first
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         found: Manifest | str
         try:
-            found = _inspect(OperatorFolder(question.path), question.engines, question.check)
+            with watched_import(question.dump, question.seconds):
+                code = question.source.open()
+                if isinstance(code, AppCode):
+                    found = _inspect_app(code, question.check)
+                else:
+                    found = _inspect(code, question.engines, question.check)
+            found = _bounded(found, code.path, question.check is not None)
         except (_Refused, LoadingError) as problem:
             found = str(problem)
         result.write(_encode(found))
     os._exit(0)  # the code may have started threads
-
-
-if __name__ == "__main__":
-    _main()

@@ -34,6 +34,7 @@ from dida.protocols.clock import sleep
 from dida.wire import grammar
 from dida.wire.messages import Request
 from dida.worker.code.loading import OperatorFolder, load
+from dida.worker.code.source import CodeSource
 from dida.worker.runtime.confined import enclose, limit
 
 SYNC_INTERVAL = 0.25
@@ -81,7 +82,7 @@ class _Piped:
 
     def end(self, **members: Any) -> None:
         close_resources()  # the worker kills this process as soon as it has the outcome
-        _flush()
+        flush_streams()
         with self._asking:
             self._send(members)
 
@@ -166,10 +167,10 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
     except Stop as end:
         output, stop = end.output, True
     except BaseException as problem:  # noqa: BLE001 - SystemExit, too, is an outcome
-        _flush()
+        flush_streams()
         worker.end(raised=grammar.unstructure(raised(problem)), final=is_final(kind, problem))
         return
-    _flush()
+    flush_streams()
     try:
         worker.end(output=output_of(output), stop=stop, warnings=link.warnings)
     except NotAnOutput as problem:
@@ -178,7 +179,8 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
 
 def _find(folder: str, task: Mapping[str, Any]) -> type[Any]:
     name, module = task["operator"], tuple(task.get("module", ()))
-    return load(os.path.abspath(folder), module, name)[0] if module else OperatorFolder(folder).find(name)
+    code = msgspec.convert(task["source"], CodeSource).open() if "source" in task else OperatorFolder(folder)
+    return load(os.path.abspath(folder), module, name)[0] if module else code.find(name)
 
 
 def log_all() -> None:
@@ -189,7 +191,7 @@ def log_all() -> None:
         logging.lastResort.setLevel(logging.INFO)
 
 
-def _print_in_order() -> None:
+def print_in_order() -> None:
     """Flush both streams line by line, so that their order is kept."""
     os.dup2(1, 2)
     for number, name in ((1, "stdout"), (2, "stderr")):
@@ -199,7 +201,8 @@ def _print_in_order() -> None:
         setattr(sys, f"__{name}__", stream)
 
 
-def _flush() -> None:
+def flush_streams() -> None:
+    """Flush standard output and standard error."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):  # the operator has replaced it
             stream.flush()
@@ -208,7 +211,7 @@ def _flush() -> None:
 def main(words: Sequence[str]) -> None:
     """Execute the operator for which the worker has started this process."""
     os.setpgid(0, 0)  # killed with all that it has started
-    _print_in_order()
+    print_in_order()
     log_all()
     operators, temporary, memory, seconds, sandbox = words
     os.environ["TMPDIR"] = temporary

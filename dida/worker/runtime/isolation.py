@@ -6,10 +6,12 @@ import os
 import re
 import signal
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from tempfile import mkdtemp
 from threading import Thread
+from types import MappingProxyType
 from typing import Any
 
 import msgspec
@@ -25,6 +27,7 @@ from dida.client.verbs import CALLS, decode_call, encode_result
 from dida.errors import DidaError
 from dida.functions.link import StepLink
 from dida.wire import grammar
+from dida.worker.code.source import CodeSource
 from dida.worker.code.sources import Parts
 from dida.worker.code.temporary import own_folder, remove
 from dida.worker.runtime.confined import entrance
@@ -59,20 +62,23 @@ async def answered(storage: RunStorage, call: str, arguments: list[Any]) -> dict
         return {"error": problem.code, "words": problem.words}
 
 
-def _variables(secret: bool) -> dict[str, str]:
-    """Return those of this process that look like secrets, or the others; none of DIDA."""
-    names = (name for name in os.environ if not name.startswith("DIDA_"))
+def _is_secret(name: str, value: str) -> bool:
+    return bool(SECRET.search(ORDINARY_WORD.sub("x", name)) or URL_WITH_PASSWORD.search(value))
+
+
+def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return those that look like secrets, or the others; none of DIDA."""
     return {
-        name: os.environ[name]
-        for name in names
-        if bool(SECRET.search(ORDINARY_WORD.sub("x", name)) or URL_WITH_PASSWORD.search(os.environ[name])) == secret
+        name: value
+        for name, value in among.items()
+        if not name.startswith("DIDA_") and _is_secret(name, value) == secret
     }
 
 
-def environment() -> dict[str, str]:
-    """Return the environment of operators: this process's, without secrets."""
+def environment(python: str = "") -> dict[str, str]:
+    """Return the environment of operators: this process's, without secrets. Another `python` has its own packages."""
     inherited = _variables(secret=False)
-    return {**inherited, "PYTHONPATH": os.pathsep.join(each for each in sys.path if each)}
+    return inherited if python else {**inherited, "PYTHONPATH": os.pathsep.join(each for each in sys.path if each)}
 
 
 def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
@@ -116,9 +122,11 @@ class OperatorProcess(ProcessProtocol):
         bounds: Bounds,
         seconds: float,
         link: StepLink | None = None,
+        source: CodeSource | None = None,
+        variables: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         """`module` is the module of the operator's class; if it is empty the process looks for it. `seconds`: the
-        operator's time-out."""
+        operator's time-out. `variables` are those of an application's `env-file`."""
         self.outcome: Deferred[dict[str, Any]] = Deferred(lambda outcome: self.kill())
         self._request = request
         self._storage = storage
@@ -127,6 +135,8 @@ class OperatorProcess(ProcessProtocol):
         self._bounds = bounds
         self._seconds = seconds
         self._link = link or StepLink()
+        self._source = source or CodeSource("")
+        self._variables = variables
         self._temporary = ""
         self._pid: int | None = None
         self._late = False
@@ -138,13 +148,13 @@ class OperatorProcess(ProcessProtocol):
         """Start the process. Raises OSError."""
         self._temporary = mkdtemp(dir=own_folder())
         words = [folder, self._temporary, str(self._bounds.memory), str(self._seconds), self._bounds.sandbox]
-        before = entrance(self._bounds.sandbox, folder, self._temporary)
+        before = entrance(self._bounds.sandbox, folder, self._temporary, self._source.python)
         if not before:
             forks.start(self, words, self._lost)
             return
-        command = [*before, sys.executable, "-m", "dida.worker.runtime.isolated", *words]
+        command = [*before, self._source.python or sys.executable, "-m", "dida.worker.runtime.isolated", *words]
         ends = {0: "w", **dict.fromkeys(OUTPUT, "r"), TO_WORKER: "r"}
-        reactor.spawnProcess(self, command[0], command, env=environment(), childFDs=ends)
+        reactor.spawnProcess(self, command[0], command, env=environment(self._source.python), childFDs=ends)
 
     def kill(self) -> None:
         """Kill the process. In the sandbox, and after its time-out, all that it has started ends with it."""
@@ -170,10 +180,13 @@ class OperatorProcess(ProcessProtocol):
         secrets = {
             name: value
             for pattern in self._bounds.pass_env
-            for name, value in _variables(secret=True).items()
+            for name, value in _variables(True, {**self._variables, **os.environ}).items()
             if fnmatchcase(name, pattern)
         }
-        self._send(**task_of(self._request, self._module, self._storage.deadline), secrets=secrets)
+        task = task_of(self._request, self._module, self._storage.deadline)
+        if self._source.app or self._source.deployment:
+            task["source"] = msgspec.structs.replace(self._source, shipped=())
+        self._send(**task, secrets=_variables(False, self._variables) | secrets)
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         if childFD != TO_WORKER:

@@ -24,7 +24,6 @@ from dida.functions.storage import AsyncStorage
 from dida.interfaces import IStorage
 from dida.wire.messages import Request
 from dida.worker.runtime.printing import Printed
-from dida.worker.runtime.run_storage import RunStorage
 from dida.worker.runtime.threads import TimedOut
 
 BLOCKED_AFTER = 1.0
@@ -186,7 +185,7 @@ class Loops:
 class AsyncioStorage(AsyncStorage):
     """The storage of a step for an operator on a loop: each call returns a future of the loop."""
 
-    def __init__(self, reactor: Any, storage: RunStorage, loop: Loop) -> None:
+    def __init__(self, reactor: Any, storage: AsyncStorage, loop: Loop) -> None:
         self.deadline = storage.deadline
         self._reactor = reactor
         self._storage = storage

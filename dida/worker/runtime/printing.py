@@ -49,6 +49,10 @@ class Printed:
         if end:
             self._log_until(end)
 
+    def skip(self, count: int) -> None:
+        """Note that so many bytes were left out elsewhere."""
+        self._more += count
+
     def end(self) -> str:
         """Return all of it when the step has ended; log the last line, too."""
         if not self._kept:
@@ -104,6 +108,11 @@ class LogOfSteps:
                 _log.info(text, run=run, operator=operator, position=position, line=line)
 
         return Printed(log)
+
+    def of_runner(self, name: str, line: str) -> None:
+        """Log a line that a runner has printed outside of any step."""
+        if self._has_room():
+            _log.info("{name}: {line}", name=name, line=line[:MAX_LOGGED])
 
     def _has_room(self) -> bool:
         second = int(self._seconds())

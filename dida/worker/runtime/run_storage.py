@@ -109,7 +109,7 @@ class RunStorage(AsyncStorage):
         self._closed = ""
         self._silent = False
         self._slots: deque[_Slot] = deque()
-        self._apart = apart
+        self.after_effects = apart
         self._calling = False
         """True within a call."""
         self._begins = False
@@ -380,7 +380,7 @@ class RunStorage(AsyncStorage):
 
     def _really(self, call: Call, asked: Deferred[_T], note: Callable[[Call, Any], None]) -> Deferred[_T]:
         """Return the result of a call that is not in the journal; `note` notes it there, when it is delivered."""
-        if self._slots or self._apart is not None or asked.called:
+        if self._slots or self.after_effects is not None or asked.called:
             return self._in_order(asked, lambda result: self._note(call, note, result))
         # The only call in flight: its result is the next one to be delivered, whenever it comes.
         slot = _Slot(asked)
@@ -492,9 +492,9 @@ class RunStorage(AsyncStorage):
             slot = self._slots.popleft()
             assert slot.note is not None
             slot.note(slot.result)
-            if self._apart is not None:
+            if self.after_effects is not None:
                 self._busy = True
-                self._apart(self._go_on)
+                self.after_effects(self._go_on)
             if not slot.answer.called:
                 slot.answer.callback(slot.result)
         self._deliver_soon()

@@ -43,6 +43,8 @@ class Task:
     """The time at which it must have ended, however long it has waited."""
     budget: Budget | None = None
     """Of the step's run. If it is flexible, waiting does not count as long as some thread can become free."""
+    remote: bool = False
+    """True if the call returns a Deferred for work in a thread of another process."""
     deadline: Deadline | None = None
     result: Deferred[Any] = field(factory=Deferred)
     started: bool = False
@@ -78,6 +80,9 @@ class Threads:
         """True if the reactor is about to collect the results."""
         self._threads = 0
         self._busy = 0
+        self._remote = 0
+        """How many of the busy threads are in other processes."""
+        self._dispatching = False
         self._stopped = False
 
     @property
@@ -85,10 +90,12 @@ class Threads:
         """The number of calls that have no thread yet."""
         return len(self._waiting)
 
-    def run(self, call: Callable[[], Any], limit: float, left: float, budget: Budget | None = None) -> Deferred[Any]:
+    def run(
+        self, call: Callable[[], Any], limit: float, left: float, budget: Budget | None = None, remote: bool = False
+    ) -> Deferred[Any]:
         """Return the result of `call` from a thread, or TimedOut if it takes more than `limit` seconds, or does not
-        end within `left` seconds. To cancel the Deferred gives the call up."""
-        task = Task(call, limit, self._reactor.seconds() + left, budget)
+        end within `left` seconds. To cancel the Deferred gives the call up. `remote`: as in `Task`."""
+        task = Task(call, limit, self._reactor.seconds() + left, budget, remote)
         task.result = Deferred(lambda cancelled: self._give_up(task))
         self._waiting.append(task)
         self._dispatch()
@@ -129,6 +136,13 @@ class Threads:
             task.deadline = None
 
     def _dispatch(self) -> None:
+        before, self._dispatching = self._dispatching, True
+        try:
+            self._start_waiting()
+        finally:
+            self._dispatching = before
+
+    def _start_waiting(self) -> None:
         room = self.size + min(self.stuck, self.spare)
         while self._waiting and self._busy < room and not self._stopped:
             task = self._waiting.popleft()
@@ -136,7 +150,7 @@ class Threads:
             limit = task.limit if task.budget is not None and task.budget.flexible else min(task.limit, task.ends - now)
             if limit <= 0 and task.deadline is not None:
                 continue  # its timer is about to fire
-            if self._busy == self._threads and not self._one_more():
+            if not task.remote and self._busy - self._remote == self._threads and not self._one_more():
                 if self._busy:
                     self._waiting.appendleft(task)  # for the next thread that is free
                     return
@@ -150,9 +164,22 @@ class Threads:
                 task.budget.set_queued(False, now)
             self._met(task)
             task.deadline = self._deadlines.add(limit, partial(self._too_late, task))
+            if task.remote:
+                self._remote += 1
+                task.call().addBoth(self._returned, task)
+                continue
             self._ready.append(task)
             if len(self._ready) == 1:
                 self._wake.put(True)
+
+    def _returned(self, result: Any, task: Task) -> None:
+        self._remote -= 1
+        self._done.append((task, result))
+        if not self._dispatching:
+            self._collect()
+        elif not self._told:  # a long line of calls that fail at once would recurse
+            self._told = True
+            self._reactor.callLater(0, self._collect)
 
     def _one_more(self) -> bool:
         """Start a thread; return False if the machine refuses."""

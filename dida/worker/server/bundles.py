@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 from base64 import b64decode
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Iterable
 from tempfile import mkdtemp
 from typing import Any, TypeVar
 
@@ -18,26 +17,30 @@ from twisted.logger import Logger
 
 from dida.addresses import Address
 from dida.chains.messages import HOP_TIMEOUT
+from dida.chains.worker.budget import Budget
 from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
 from dida.protocols import tls
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.shortage import Lacking
-from dida.wire.bundles import unpack, version_of
+from dida.wire.app import APP_FILE
+from dida.wire.bundles import app_in, unpack, version_of
 from dida.wire.deployments import MAX_PARTS, Download, Inspect
 from dida.wire.messages import Ok, expect_ok
-from dida.worker import loaded
-from dida.worker.code.loading import OperatorFolder
+from dida.worker.code.source import CodeSource, search_path
 from dida.worker.code.temporary import own_folder, remove
 from dida.worker.code.unpacked import write_files
-from dida.worker.runtime.execution import CodeLacking, Operators
-from dida.worker.runtime.inspection import inspect_folder
+from dida.worker.runtime.in_process import CodeLacking
+from dida.worker.runtime.inspection import inspect_code
+from dida.worker.runtime.runners import IDLE_TIMEOUT, Runners, RunnerSettings
 from dida.worker.runtime.threads import Threads, TimedOut
 
 MAX_IDLE = 5
 """The most versions that are kept beside the current one while no step uses them."""
-IDLE_TIMEOUT = 30.0
-"""Seconds after which such a version is removed and its resources are closed."""
+MAX_LIVE = 8
+"""The most versions beside the current one that have runners. Steps of another one wait for room."""
+ROOM_TIMEOUT = 60.0
+"""Seconds after which such a step is passed on to another worker."""
 DOWNLOAD_TIMEOUT = 20.0
 """Seconds for which a download is retried, which covers a failover."""
 AGAIN = 0.25
@@ -47,8 +50,13 @@ T = TypeVar("T")
 
 
 @define
-class _Version:
-    folder: OperatorFolder | None = None
+class Version:
+    """One deployment on this worker."""
+
+    runners: Runners | None = None
+    """None until it is unpacked."""
+    admitted: bool = False
+    """True once it counts as one of the live versions."""
     lock: DeferredLock = Factory(DeferredLock)
     users: int = 0
     used: float = 0.0
@@ -61,17 +69,21 @@ class Bundles:
         self,
         reactor: Any,
         pool: ConnectionPool,
-        operators: Operators,
+        settings: RunnerSettings,
+        own_folder: str,
         schedulers: Iterable[Address],
         leader: Callable[[], str],
     ) -> None:
         self._reactor = reactor
         self._pool = pool
-        self._operators = operators
+        self._settings = settings
+        self._own_folder = own_folder
         self._hosts = {"localhost", *(each.host for each in schedulers)}
         self._leader = leader
         self._threads = Threads(reactor, 4)
-        self._versions: dict[str, _Version] = {}
+        self._versions: dict[str, Version] = {}
+        self._closing: list[Runners] = []
+        """Those of removed versions, until their processes have ended."""
         self._current = ""
         self._edit = (time_of_day(), "")
         """The time of the last shadowed edit, and its warning."""
@@ -80,30 +92,62 @@ class Bundles:
         """Let idle threads end."""
         self._threads.stop()
 
-    @asynccontextmanager
-    async def folder(self, code: str, url: str = "") -> AsyncIterator[OperatorFolder]:
-        """Yield the folder of a version, from the leader or the scheduler at `url` if need be. Raises CodeLacking."""
-        version = self._versions.get(code) or self._versions.setdefault(code, _Version())
-        version.users += 1
-        try:
-            yield version.folder or await self._install(code, version, url)
-        finally:
-            version.users -= 1
-            version.used = self._reactor.seconds()
+    @property
+    def all_runners(self) -> list[Runners]:
+        """Those of every version that may have processes."""
+        return [*self._closing, *(each.runners for each in self._versions.values() if each.runners)]
 
-    async def _install(self, code: str, version: _Version, url: str) -> OperatorFolder:
+    def enter(self, code: str) -> Version:
+        """Return a version, which may need `install`. It stays until it is passed to `leave`."""
+        version = self._versions.get(code) or self._versions.setdefault(code, Version())
+        version.users += 1
+        return version
+
+    def leave(self, version: Version) -> None:
+        """Note that a step, a turn or a check has ended."""
+        version.users -= 1
+        version.used = self._reactor.seconds()
+
+    async def install(self, code: str, version: Version, url: str, budget: Budget | None = None) -> Runners:
+        """Get a version from the leader or the scheduler at `url`. Raises CodeLacking.
+
+        The wait counts as that for a thread in the `budget` of a step.
+        """
+        if budget is not None:
+            budget.set_queued(True, self._reactor.seconds())
+            await self._await_room(code, version)
+        elif not url:  # a turn, which the scheduler sends again
+            await self._await_room(code, version, 1.0)
         ends = self._reactor.seconds() + DOWNLOAD_TIMEOUT
         await version.lock.acquire()
         try:
-            if version.folder is None:
+            if version.runners is None:
                 bundle = await self._fetch(code, url, ends)
-                version.folder = await self._in_thread(lambda: _written(code, bundle), DOWNLOAD_TIMEOUT)
+                source = await self._in_thread(lambda: _written(code, bundle, self._own_folder), DOWNLOAD_TIMEOUT)
+                version.runners, version.admitted = Runners(self._settings, source), True
                 self.tidy()
-            return version.folder
+            return version.runners
         except DidaError as problem:
-            raise CodeLacking(code, problem) from None
+            raise CodeLacking(code, " ".join(problem.words)) from None
         finally:
             self._reactor.callLater(0, version.lock.release)  # or a long line of waiting steps would recurse
+            if budget is not None:
+                budget.set_queued(False, self._reactor.seconds())
+
+    async def _await_room(self, code: str, version: Version, seconds: float = ROOM_TIMEOUT) -> None:
+        ends = self._reactor.seconds() + seconds
+        while not (version.admitted or code == self._current):
+            if len(others := self._live()) < MAX_LIVE:
+                version.admitted = True
+            elif idle := [(each.used, code) for code, each in others.items() if not each.users]:
+                self._remove(min(idle)[1])
+            elif self._reactor.seconds() >= ends:
+                raise CodeLacking(code, f"this worker is already running {MAX_LIVE} other old versions")
+            else:
+                await deferLater(self._reactor, AGAIN)
+
+    def _live(self) -> dict[str, Version]:
+        return {code: each for code, each in self._versions.items() if each.admitted and code != self._current}
 
     async def _fetch(self, code: str, url: str, ends: float) -> bytes:
         why = "it takes too long"
@@ -145,20 +189,26 @@ class Bundles:
 
     async def inspect(self, request: Inspect) -> Ok:
         """Check a bundle, and reply with its manifest. Raises DidaError."""
-        engines, seconds = self._operators.engine_names, min(self._operators.timeout + 5, 0.8 * request.deadline)
+        engines, seconds = list(self._settings.engines), min(self._settings.timeout + 5, 0.8 * request.deadline)
+        version = self.enter(request.version)
         try:
-            async with self.folder(request.version, request.url) as folder:
-                found = await self._in_thread(lambda: inspect_folder(folder.path, engines, seconds), request.deadline)
+            runners = version.runners or await self.install(request.version, version, request.url)
+            found = await self._in_thread(lambda: inspect_code(runners.source, engines, seconds), request.deadline)
+            runners.warm_up()  # so that the first runs need not wait for the import
         except CodeLacking as problem:
             raise BadRequest(f"the code {problem}") from None
-        return Ok((), to_builtins(replace(found, files=len(folder.shipped))))
+        finally:
+            self.leave(version)
+        return Ok((), to_builtins(replace(found, files=len(set(runners.source.shipped) - {APP_FILE}))))
 
-    def on_deployed(self, code: str, since: float) -> tuple[float, str] | None:
-        """Note which version is current, and since when. Return the time and the warning of a later edit."""
+    def on_deployed(self, code: str, since: float, edit: tuple[float, str]) -> tuple[float, str] | None:
+        """Note which version is current, and since when. Return the time and the warning of a later edit.
+
+        `edit` is the time and the path of the worker's own file that was saved last.
+        """
         if since:  # a standby does not know
             self._current = code
-        files = self._operators.folder.files.values()
-        time, path = max(((file.text.stamp[0] / 1e9, file.text.path) for file in files), default=(0.0, ""))
+        time, path = edit
         if code and max(since, self._edit[0]) < time <= time_of_day():
             text = f"{path} was edited, but deployment {code} shadows it: run dida deploy again, or dida deploy --clear"
             self._edit = time, text
@@ -169,21 +219,27 @@ class Bundles:
         """Remove versions that are idle, and forget those that a cleaner of temporary files has taken."""
         idle = sorted(((each.used, code) for code, each in self._versions.items() if not each.users), reverse=True)
         for rank, (used, code) in enumerate(idle):
-            folder = self._versions[code].folder
+            runners = self._versions[code].runners
             old = rank >= MAX_IDLE or self._reactor.seconds() > used + IDLE_TIMEOUT
-            if (old and code != self._current) or folder is None or not os.path.isdir(folder.path):
-                del self._versions[code]
-                if folder is not None:
-                    remove(folder.path)
-                    loaded.forget(folder.path)
+            if (old and code != self._current) or runners is None or not os.path.isdir(runners.source.directory):
+                self._remove(code)
+        for runners in [each for each in self._closing if not each.pids]:
+            self._closing.remove(runners)
+            remove(runners.source.directory)
+
+    def _remove(self, code: str) -> None:
+        if (runners := self._versions.pop(code).runners) is not None:
+            runners.close()
+            self._closing.append(runners)
 
 
-def _written(code: str, bundle: bytes) -> OperatorFolder:
+def _written(code: str, bundle: bytes, own: str) -> CodeSource:
     files = unpack(bundle)
-    path = mkdtemp(prefix=f"{code}-", dir=own_folder())
+    app = app_in(files)
+    path = os.path.realpath(mkdtemp(prefix=f"{code}-", dir=own_folder()))
     try:
         write_files(path, files)
     except OSError:
         remove(path)
         raise
-    return OperatorFolder(path, tuple(files))
+    return CodeSource(path, app, code, tuple(files), own, search_path=search_path(app))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from attrs import Factory, define
@@ -33,11 +34,12 @@ from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire.messages import Error, Reply
-from dida.worker.runtime.execution import CodeLacking, EngineLacking, Operators
-from dida.worker.server.bundles import Bundles
+from dida.worker.runtime.execution import EngineLacking, Operators
+from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.versions import Versions
 
 _log = Logger()
 
@@ -49,7 +51,7 @@ class StepDriver:
     reactor: Any
     state: WorkerState
     operators: Operators
-    bundles: Bundles
+    versions: Versions
     storage: StorageClient
     pool: ConnectionPool
     reports: ReportQueue
@@ -173,11 +175,11 @@ class StepTask:
         driver, request = self._driver, effect.request
         try:
             step = request, driver.storage, effect.budget, effect.history, self._printed
-            if request.code:
-                async with driver.bundles.folder(request.code, driver.state.leader.scheduler_of(request)) as folder:
-                    outcome = await driver.operators.execute(*step, folder)
+            if request.code or driver.versions.app is not None:
+                url, execute = driver.state.leader.scheduler_of(request), partial(driver.operators.execute, *step)
+                outcome = await driver.versions.run(request.code, url, effect.budget, execute)
             else:
-                outcome = await driver.operators.execute(*step, driver.operators.folder)
+                outcome = await driver.operators.execute(*step)
         except StepFailed as problem:
             if problem.lack and not isinstance(problem, EngineLacking | CodeLacking):
                 driver.shortage.note(problem.lack)

@@ -39,17 +39,19 @@ from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slo
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
 from dida.worker.code.loading import FolderMissing
-from dida.worker.runtime.execution import OperatorNames, Operators
+from dida.worker.runtime.execution import Operators
+from dida.worker.runtime.listing import OperatorNames
 from dida.worker.runtime.printing import Streams
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.departure import Draining
 from dida.worker.server.driver import StepDriver
 from dida.worker.server.holding import HeldSteps
+from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
-from dida.worker.server.turns import Turns
+from dida.worker.server.versions import Versions
 
 MAX_STEPS = 10_000
 """Default for the most unfinished steps of a worker, those that wait for a thread included."""
@@ -77,9 +79,11 @@ class WorkerNode(NodeCommands):
         streams: Streams | None = None,
         on_end: Callable[[], None] = lambda: None,
         timing: Timing = Timing(),
+        app: AppOrigin | None = None,
     ) -> None:
         """`drain`: time for finishing the steps at the end, in seconds; `streams`: the standard streams, if the
-        process is the worker's own; `on_end` is called when the worker has been drained."""
+        process is the worker's own; `on_end` is called when the worker has been drained. An `app`
+        takes the place of the folder of `operators`."""
         self.me = me
         self.operators = operators
         self.max_line = max_line
@@ -105,8 +109,11 @@ class WorkerNode(NodeCommands):
         schedulers = list(schedulers)
         self.registration = Registration(reactor, me, schedulers, timing.register_every)
         self._pool = ConnectionPool(reactor, max_line)
-        self.bundles = Bundles(reactor, self._pool, operators, schedulers, lambda: self.state.leader.url)
-        self._turns = Turns(reactor, operators, self.bundles)
+        settings = operators.runner_settings
+        self.bundles = Bundles(
+            reactor, self._pool, settings, operators.folder.path, schedulers, lambda: self.state.leader.url
+        )
+        self.versions = Versions(reactor, operators, self.bundles, OwnApp(settings, app, self._moment) if app else None)
         self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
@@ -117,7 +124,7 @@ class WorkerNode(NodeCommands):
             reactor,
             self.state,
             operators,
-            self.bundles,
+            self.versions,
             self.storage_client,
             self._pool,
             self.reports,
@@ -147,6 +154,7 @@ class WorkerNode(NodeCommands):
             self._streams.start()
         self.storage_client.start()
         self.operators.start()
+        self.versions.start()
         self.registration.start()
 
     def stop(self) -> None:
@@ -159,10 +167,9 @@ class WorkerNode(NodeCommands):
         self.reports.stop()
         self._driver.cancel()
         self._held.stop()
-        self._turns.stop()
+        self.versions.stop()
         self.storage_client.stop()
         self.operators.stop()
-        self.bundles.stop()
         self._pool.stop()
         if self._streams is not None:
             self._streams.stop()
@@ -239,7 +246,7 @@ class WorkerNode(NodeCommands):
         return Ok()
 
     def cmd_turn(self, request: Turn) -> Answer:
-        return Deferred.fromCoroutine(self._turns.answer(request))
+        return Deferred.fromCoroutine(self.versions.answer(request))
 
     def cmd_report(self, request: ReportTo) -> Answer:
         try:
@@ -279,7 +286,7 @@ class WorkerNode(NodeCommands):
     async def _list(self, request: ListOperators) -> Ok:
         self.bundles.tidy()
         try:
-            names = await self.operators.names(request.detail)
+            names = await self.versions.names(request.detail, bool(request.code))
         except FolderMissing:
             if not request.code:
                 raise
@@ -290,8 +297,10 @@ class WorkerNode(NodeCommands):
             "hints": names.hints,
             "details": names.details,
             "flows": names.flows,
+            "loading": names.loading,
         }
-        more |= {"engines": self.operators.engine_names, "edit": self.bundles.on_deployed(request.code, request.since)}
+        edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
+        more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
         more["semantics"] = min(request.semantics, SEMANTICS)
         return ok(
             operators=names.operators,
@@ -324,12 +333,15 @@ class WorkerNode(NodeCommands):
 
     def cmd_status(self, request: Status) -> Answer:
         replicas = self.storage_client.replicas
+        runners = [
+            {"pid": pid, "code": each.source.deployment} for each in self.versions.all_runners for pid in each.pids
+        ]
         return ok(
             id=self.me.id,
             role="worker",
             url=str(self.me.address),
             pid=os.getpid(),
-            ready=True,
+            ready=self.versions.app is None or self.versions.app.ready,
             alive=[each.id for each in replicas.living],
             dead=list(replicas.dead),
             draining=self.departure.begun,
@@ -337,6 +349,7 @@ class WorkerNode(NodeCommands):
             active=self.steps.in_hand,
             waiting=self.operators.threads.waiting,
             stuck_threads=self.operators.threads.stuck,
+            **({"runners": runners} if runners else {}),
             reports=self.reports.waiting,
             gossip_delay=round(self.gossip_delay * 1000),
             debug=self.debug,
@@ -355,4 +368,6 @@ class WorkerNode(NodeCommands):
         yield gauge("steps_active", "Running and queued steps.", self.steps.in_hand)
         again = [({"why": "raised"}, self.counts["retried"]), ({"why": "lost-update"}, self.counts["went_back"])]
         yield Metric("step_retries_total", "Executions beyond the first one.", again, counter=True)
+        runners = sum(len(each.pids) for each in self.versions.all_runners)
+        yield gauge("runners", "Processes that run an application or deployed code.", runners)
         yield gauge("stuck_threads", "Threads whose operators timed out.", self.operators.threads.stuck)

@@ -21,12 +21,11 @@ from dida.flows.replay import Replay
 from dida.flows.sessions import Sessions
 from dida.protocols.links import ignored
 from dida.wire.flows import TURN_SECONDS, Turn, Turned
-from dida.wire.messages import No, Ok, Reply
-from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.execution import CodeLacking, Operators, check_origin
+from dida.worker.code.app import AppCode
+from dida.worker.code.source import Code
+from dida.worker.runtime.in_process import InProcess, check_origin
 from dida.worker.runtime.interrupts import Blocked
 from dida.worker.runtime.threads import Threads, TimedOut
-from dida.worker.server.bundles import Bundles
 
 THREADS = 8
 STALL = 1.0
@@ -34,13 +33,12 @@ STALL = 1.0
 
 
 class Turns:
-    """The flows of one worker."""
+    """The flows of one process."""
 
-    def __init__(self, reactor: Any, operators: Operators, bundles: Bundles, limit: float = TURN_SECONDS) -> None:
+    def __init__(self, reactor: Any, here: InProcess, limit: float = TURN_SECONDS) -> None:
         self._now: Callable[[], float] = reactor.seconds
-        self._operators = operators
+        self._here = here
         self._limit = limit
-        self._bundles = bundles
         self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
         self._sessions = Sessions()
         self._running: dict[Replay, tuple[int, float]] = {}
@@ -51,43 +49,33 @@ class Turns:
         """Let the threads end."""
         self._threads.stop()
 
-    async def answer(self, turn: Turn) -> Reply:
-        """Run a turn."""
-        if not turn.code:
-            return await self._answer(turn, self._operators.folder)
-        try:
-            async with self._bundles.folder(turn.code) as folder:
-                return await self._answer(turn, folder)
-        except CodeLacking as problem:
-            raise Unavailable(str(problem)) from None
-
-    async def _answer(self, turn: Turn, folder: OperatorFolder) -> Reply:
+    async def take(self, turn: Turn, code: Code) -> dict[str, Any] | None:
+        """Run a turn, and return the members of its reply; None if its session is not here. Raises Unavailable."""
         replay = self._sessions.take(turn)
-        if replay is not None and turn.code and not replay.file.startswith(folder.path):
-            self._sessions.evicted.append(replay)  # its modules were removed while it waited
-            replay = None
         while self._sessions.evicted:
             evicted = self._sessions.evicted.pop()
             Deferred.fromCoroutine(self._bounded(evicted, evicted.close, turn.deadline)).addErrback(ignored)
         if replay is None and turn.number:
-            return No()
+            return None
         try:
-            replay = replay or (await self._find(turn, folder)).replay(turn.run, turn.input, turn.scheduled)
+            replay = replay or await self._begin(turn, code)
         except StepFailed as problem:
             if problem.lack:
                 raise Unavailable(str(problem)) from None
-            return Ok((), {"problem": str(problem)})
+            return {"problem": str(problem)}
         turned = await self._bounded(replay, partial(replay.turn, turn.events), turn.deadline)
         self._sessions.keep(turn, replay, turned)
-        return Ok((), {name: value for name, value in asdict(turned).items() if value})
+        return {name: value for name, value in asdict(turned).items() if value}
 
-    async def _find(self, turn: Turn, folder: OperatorFolder) -> FlowDefinition:
-        kind = folder.known(turn.flow) or await self._operators.find(turn.flow, turn.deadline, folder, turn.code)
-        check_origin(folder, turn.flow, turn.file)
+    async def _begin(self, turn: Turn, code: Code) -> Replay:
+        kind = code.known(turn.flow) or await self._here.find(turn.flow, turn.deadline, code, turn.code)
+        check_origin(code, turn.flow, turn.file)
         definition = getattr(kind, "definition", None)
         if not isinstance(definition, FlowDefinition):
             raise StepFailed("is no longer a flow")
-        return definition
+        replay = definition.replay(turn.run, turn.input, turn.scheduled)
+        replay.mistakes.strict = isinstance(code, AppCode)
+        return replay
 
     async def _bounded(self, replay: Replay, work: Callable[[], Any], deadline: float) -> Turned:
         def call() -> Any:

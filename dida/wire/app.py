@@ -1,0 +1,46 @@
+"""The `[app]` table of `dida.toml`, which says how to import an application. A bundle carries it as a file."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+APP_FILE = ".dida-app.json"
+"""Its name in a bundle. No other hidden file is shipped, so a plain folder never has it."""
+APP = "[app]"
+"""Stands in place of an operator's name for a problem of the whole application."""
+
+_Text = Annotated[str, Meta(min_length=1)]
+
+
+class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
+    """Paths are relative to the project's directory, or to the root of a bundle."""
+
+    modules: tuple[_Text, ...] = ()
+    """Modules, or packages with their submodules."""
+    path: tuple[_Text, ...] = ()
+    """The import roots. In a project they default to `src` if that exists, and otherwise to the directory itself."""
+    setup: str = ""
+    """`MODULE:FUNCTION`, which is called before the modules are imported."""
+    django: str = ""
+    """The settings module of a Django project."""
+    env_file: str = ""
+    requirements: str = ""
+
+    def problem(self) -> tuple[str, str] | None:
+        """Return a setting that is invalid, and what to do about it."""
+        for name in self.modules:
+            if not _is_dotted(name):
+                return "modules", f"{name!r} is not a module name: write it as in an import, such as shop.tasks"
+        if self.django and not _is_dotted(self.django):
+            return "django", f"{self.django!r} is not a module name: name the settings, such as mysite.settings"
+        if self.setup and not (self.setup.count(":") == 1 and all(map(_is_dotted, self.setup.split(":")))):
+            return "setup", f"{self.setup!r} is not a function: write MODULE:FUNCTION, such as shop.boot:setup"
+        if not (self.modules or self.django):
+            return "modules", 'name the modules that have your operators, as in modules = ["shop.tasks"]'
+        return None
+
+
+def _is_dotted(name: str) -> bool:
+    return all(part.isidentifier() for part in name.split(".")) and not name.endswith(".py")

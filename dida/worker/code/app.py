@@ -1,0 +1,250 @@
+"""The operators of an application (`[app]`). Its modules are imported under their real names, once per process."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import reduce
+from importlib import import_module
+from types import FunctionType, ModuleType
+from typing import Any
+
+from dida.chains.texts import raised
+from dida.errors import UserError
+from dida.flows.definition import FlowDefinition
+from dida.functions.definition import Definition, registered
+from dida.functions.middleware import Middleware, with_middleware
+from dida.records import is_class_name
+from dida.wire.app import APP, App
+from dida.wire.deployments import Manifest
+from dida.worker.code.loading import (
+    MAX_HINTS,
+    AmbiguousOperator,
+    BrokenFile,
+    LoadingError,
+    NoOperator,
+    NoSuchOperator,
+    checked,
+)
+from dida.worker.code.roots import is_own_file
+
+NOT_IMPORTED = ("__main__", "conftest", "migrations", "test", "tests")
+"""The submodules of a package that are imported only if `modules` names them. So are those named `test_*`."""
+
+
+class AppCode:
+    """An application whose import roots, `app.path` within `directory`, are on `sys.path`."""
+
+    def __init__(self, directory: str, app: App) -> None:
+        self.path = directory
+        self.app = app
+        self.files: dict[str, str] = {}
+        """The operators and flows, each with its file."""
+        self.hints: dict[str, str] = {}
+        """What to tell somebody who tries to run a function or class that is not an operator, by name."""
+        self.middleware: list[Middleware] = []
+        self._targets: dict[str, Definition | type[Any]] = {}
+        self._kinds: dict[str, type[Any]] = {}
+
+    def load(self, imported: Iterable[ModuleType] = ()) -> None:
+        """Set the application up and import its modules. Raises LoadingError.
+
+        `imported` are further modules with operators, which the process has imported before.
+        """
+        found: list[object] = []
+        token = registered.set(found)
+        try:
+            if self.app.django:
+                os.environ["DJANGO_SETTINGS_MODULE"] = self.app.django
+            if self.app.setup:
+                self._guarded("setup", self._set_up)
+            modules = [each for name in self.app.modules for each in self._import("modules", name)]
+        finally:
+            registered.reset(token)
+        self._collect(found, [*modules, *imported])
+
+    def _set_up(self) -> None:
+        module, _, name = self.app.setup.partition(":")
+        function: Any = reduce(getattr, name.split("."), import_module(module))
+        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+            raise TypeError(f"{name} must be a plain function")
+        function()
+
+    def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
+        """Import a module, and the submodules of a package."""
+        module = self._guarded(setting, lambda: import_module(name))
+        yield module
+        for each in _submodules(vars(module).get("__path__", ())):
+            yield from self._import(setting, f"{name}.{each}")
+
+    def _guarded(self, setting: str, call: Callable[[], Any]) -> Any:
+        try:
+            return call()
+        except BaseException as problem:  # noqa: BLE001 - it is the author's code: SystemExit, too
+            raise BrokenFile(self._describe(problem, setting)) from None
+
+    def _describe(self, problem: BaseException, setting: str) -> str:
+        """Return an exception with the innermost line of the application that led to it, or else with its setting."""
+        text = f"{type(problem).__name__}: {raised(problem).text}"
+        if isinstance(problem, SyntaxError) and is_own_file(problem.filename or "", self._places):
+            return f"{self._shown(problem.filename or '')} line {problem.lineno}: SyntaxError: {problem.msg}"
+        cause: BaseException | None = problem
+        for _ in range(10):  # frameworks wrap the error of a module that they import
+            frames = traceback.extract_tb(cause.__traceback__) if cause else []
+            if own := [frame for frame in frames if is_own_file(frame.filename, self._places)]:
+                return f"{self._shown(own[-1].filename)} line {own[-1].lineno}: {text}"
+            cause = cause and (cause.__cause__ or cause.__context__)
+        missing = isinstance(problem, ModuleNotFoundError)
+        return (
+            f"{APP} {setting}: {text}"
+            + f": check the name, and the import roots ({', '.join(self.app.path)})" * missing
+        )
+
+    @property
+    def _places(self) -> list[str]:
+        return [os.path.normpath(os.path.join(self.path, root)) for root in self.app.path]
+
+    def _shown(self, path: str) -> str:
+        return path.removeprefix(os.path.join(self.path, ""))
+
+    def _collect(self, found: list[object], modules: Sequence[ModuleType]) -> None:
+        for module in modules:
+            for name, value in list(vars(module).items()):
+                found += self._declared(module, name, value)
+        for each in {id(each): each for each in found}.values():
+            if isinstance(each, Middleware):
+                self.middleware.append(each)
+            elif isinstance(each, Definition):
+                self._add(each.name, each)
+            elif isinstance(each, type):
+                self._add(each.__name__, each)
+
+    def _declared(self, module: ModuleType, name: str, value: object) -> list[object]:
+        """Return what a module's member declares. Lazy objects, such as Django's settings, are not evaluated."""
+        if issubclass(type(value), type):
+            return self._operator_class(value)
+        if not callable(value):
+            return []
+        marks = [inspect.getattr_static(value, mark, None) for mark in ("__dida__", "__dida_middleware__")]
+        is_own = issubclass(type(value), FunctionType) and value.__module__ == module.__name__ and name[0] != "_"
+        if is_own and not any(marks) and len(self.hints) < MAX_HINTS:
+            self.hints[name] = f"{name} in {self._file_of(module)} is not an operator: add @dida.operator"
+        return [each for each in marks if each]
+
+    def _operator_class(self, kind: Any) -> list[object]:
+        name = kind.__name__
+        if inspect.getattr_static(kind, "process_record", None) is None or name[0] == "_" or not is_class_name(name):
+            return []
+        try:
+            return [] if inspect.isabstract(kind) else [checked(kind, name, self._where(kind)[0])]
+        except NoOperator as problem:  # it may be a mixin
+            self.hints[name] = str(problem)
+            return []
+
+    def _add(self, name: str, target: Definition | type[Any]) -> None:
+        if (other := self._targets.get(name)) is not None:
+            first, second = (f"{file} line {line}" for file, line in map(self._where, (other, target)))
+            raise AmbiguousOperator(f"{name} is defined in {first} and in {second}: rename one")
+        self._targets[name], self.files[name] = target, self._where(target, with_line=False)[0]
+
+    def _where(self, target: Definition | type[Any], with_line: bool = True) -> tuple[str, int]:
+        if isinstance(target, Definition):
+            code = inspect.unwrap(target.function).__code__
+            return self._shown(code.co_filename), code.co_firstlineno
+        try:
+            line = inspect.getsourcelines(target)[1] if with_line else 0
+        except (OSError, TypeError):  # it was made by a call
+            line = 1
+        return self._file_of(sys.modules.get(target.__module__)), line
+
+    def _file_of(self, module: ModuleType | None) -> str:
+        return self._shown(getattr(module, "__file__", None) or "?")
+
+    def known(self, name: str) -> type[Any] | None:
+        """Return an operator's class if it was asked for before."""
+        return self._kinds.get(name)
+
+    def find(self, name: str) -> type[Any]:
+        """Return an operator's class. Raises LoadingError."""
+        if name not in self._kinds:
+            if (target := self._targets.get(name)) is None:
+                modules = ", ".join(self.app.modules) or "the installed apps"
+                raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
+            try:
+                kind = _as_bound(target).kind if isinstance(target, Definition) else target
+            except UserError as problem:
+                file, line = self._where(target)
+                raise NoOperator(f"{file} line {line}: {problem}") from None
+            self._kinds[name] = with_middleware(kind, self.middleware)
+        return self._kinds[name]
+
+    def check_origin(self, name: str, path: str) -> None:
+        """Raise AmbiguousOperator if a caller means an operator of that name in a file that was not imported.
+
+        `path` is the end of the path of the caller's copy. One that matches no file is taken for a stub.
+        """
+        parts, own = path.split("/"), f"/{self.files.get(name, '')}"
+        for tail in ("/".join(parts[first:]) for first in range(len(parts))) if path.endswith(".py") else ():
+            if own.endswith(f"/{tail}"):
+                return
+            if any(os.path.isfile(os.path.join(root, tail)) for root in self._places):
+                text = f"the call means {name} in {tail}, but the application has the one in {own[1:]}"
+                raise AmbiguousOperator(f"{text}: rename one, and list both in {APP} modules")
+
+    def is_flow(self, name: str) -> bool:
+        """Return True if the operator of that name is a flow."""
+        return isinstance(self._targets[name], FlowDefinition)
+
+    def manifest(self) -> Manifest:
+        """Return the names of the operators."""
+        engines = {name: engine for name in self.files if (engine := self._engine_of(name))}
+        flows = tuple(filter(self.is_flow, self.files))
+        return Manifest(operators=self.files, flows=flows, engines=engines, hints=self.hints, app=True)
+
+    def _engine_of(self, name: str) -> str:
+        target = self._targets[name]
+        engine = target.options.get("engine") if isinstance(target, Definition) else getattr(target, "engine", "")
+        return engine if isinstance(engine, str) else ""
+
+    def details(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return the description of each operator that is a function, or its `problem`."""
+        found = {}
+        for name in names:
+            try:
+                if isinstance(definition := getattr(self.find(name), "definition", None), Definition):
+                    found[name] = definition.describe()
+            except LoadingError as problem:
+                found[name] = {"problem": str(problem)}
+        return found
+
+
+def _as_bound(definition: Definition) -> Definition:
+    """Return the definition with the decorators that its module has put around `@dida.operator`."""
+    function = definition.function
+    outer: Any = vars(sys.modules.get(function.__module__) or sys).get(function.__name__)
+    return definition.around(outer) if inspect.getattr_static(outer, "__dida__", None) is definition else definition
+
+
+def _submodules(directories: Iterable[str]) -> list[str]:
+    """Return the names of a package's submodules, also of the directories that lack an `__init__.py`."""
+    names = set()
+    for entry in (entry for directory in directories if os.path.isdir(directory) for entry in os.scandir(directory)):
+        if entry.name.endswith(".py") and entry.name != "__init__.py" and entry.is_file():
+            names.add(entry.name.removesuffix(".py"))
+        elif entry.is_dir(follow_symlinks=False) and _has_code(entry.path):
+            names.add(entry.name)
+    return sorted(name for name in names if is_imported(name))
+
+
+def is_imported(name: str) -> bool:
+    """Return True if a submodule of that name is imported with its package."""
+    return bool(name) and "." not in name and name not in NOT_IMPORTED and not name.startswith("test_")
+
+
+def _has_code(directory: str) -> bool:
+    if os.path.basename(directory) == "node_modules" or os.path.exists(os.path.join(directory, "pyvenv.cfg")):
+        return False
+    return any(name.endswith(".py") for _, _, names in os.walk(directory) for name in names)

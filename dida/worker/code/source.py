@@ -1,0 +1,81 @@
+"""Describes one version of users' code, and opens it in a process that runs no other."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from msgspec import Struct
+
+from dida.errors import UserError
+from dida.wire.app import APP, App
+from dida.worker.code.aliases import add_aliases
+from dida.worker.code.app import AppCode
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.code.roots import add_roots
+
+Code = OperatorFolder | AppCode
+
+
+class CodeSource(Struct, frozen=True, omit_defaults=True):
+    """An operators folder, or the directory of an application."""
+
+    directory: str
+    app: App | None = None
+    """Its `path` is never empty."""
+    deployment: str = ""
+    """The version; empty for a worker's own code."""
+    shipped: tuple[str, ...] = ()
+    """Of a deployment: the names of all its files."""
+    own_folder: str = ""
+    """The worker's operators folder, of which a deployed one may be a version."""
+    python: str = ""
+    """The interpreter of the environment with the deployment's requirements; empty: the worker's."""
+    search_path: tuple[str, ...] = ()
+    """Entries for `sys.path` that the worker has."""
+
+    def open(self) -> Code:
+        """Make the code importable, and import an application. Raises LoadingError."""
+        if self.app is None:
+            sys.path[:] = dict.fromkeys((*self.search_path, *sys.path))
+            if self.deployment:
+                add_aliases(self.directory, self.own_folder)
+            return OperatorFolder(self.directory, self.shipped)
+        sys.path += [each for each in self.search_path if each not in sys.path]
+        add_roots(self.directory, self.app)
+        code = AppCode(self.directory, self.app)
+        code.load()
+        return code
+
+
+def search_path(app: App | None) -> tuple[str, ...]:
+    """Return this process's `sys.path`. For an application it lacks the working directory, which twistd adds."""
+    here = os.path.realpath(os.curdir) if os.path.exists(os.curdir) else ""
+    entries = (os.path.abspath(each) for each in sys.path if each or here)
+    return tuple(each for each in entries if app is None or os.path.realpath(each) != here)
+
+
+def file_variables(app: App | None, directory: str) -> dict[str, str]:
+    """Return the variables of an application's `env-file` that the environment lacks. Raises UserError."""
+    if app is None or not app.env_file:
+        return {}
+    from dotenv.main import resolve_variables
+    from dotenv.parser import parse_stream
+
+    path = os.path.join(directory, os.path.expanduser(app.env_file))
+    try:
+        with open(path, encoding="utf-8-sig") as stream:
+            lines = list(parse_stream(stream))
+    except FileNotFoundError:  # in production the variables often come from the environment itself
+        return {}
+    except (OSError, UnicodeError) as problem:
+        raise UserError(
+            f"{APP} env-file: cannot read {path}: {getattr(problem, 'strerror', 'it is not UTF-8')}"
+        ) from None
+    for line in lines:
+        if line.error or "\0" in line.original.string or "=" in (line.key or ""):
+            text = line.original.string
+            number = line.original.line + text[: len(text) - len(text.lstrip())].count("\n")
+            raise UserError(f"{app.env_file} line {number}: cannot be parsed: write NAME=value, and close any quotes")
+    values = resolve_variables(((line.key, line.value) for line in lines if line.key), override=False)
+    return {name: value for name, value in values.items() if value is not None and name not in os.environ}

@@ -1,0 +1,57 @@
+"""The operators that a worker tells schedulers about."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from attrs import frozen
+
+from dida.interfaces import ENGINES
+from dida.wire.deployments import Manifest
+from dida.worker.code.loading import OperatorFolder
+from dida.worker.runtime.policy import engine_option, no_engine
+
+
+@frozen
+class OperatorNames:
+    """The names of the operators of a folder or an application."""
+
+    operators: dict[str, str]
+    """Those that this worker can execute, with their files."""
+    classes: list[str]
+    """Other classes, which may inherit from an operator elsewhere."""
+    unable: dict[str, str]
+    """Operators that this worker can't execute as they are, with the reason."""
+    hints: dict[str, str]
+    """Functions that lack the decorator, with what to do."""
+    details: dict[str, dict[str, Any]]
+    """The descriptions of functions, if they were asked for."""
+    flows: list[str]
+    loading: bool = False
+    """True if an application is being imported, so that these are the names from before."""
+
+
+def names_in_folder(folder: OperatorFolder, engines: Collection[str], detail: bool) -> OperatorNames:
+    """List a folder for a worker with these engines. It reads files, and with `detail` imports them."""
+    operators = folder.operators()
+    others = sorted(set(folder.defined()) - set(operators))
+    unable = _without_engine(folder.engines(operators), engines)
+    able = {name: file for name, file in operators.items() if name not in unable}
+    details = folder.details(able) if detail else {}
+    return OperatorNames(able, others, folder.broken() | unable, folder.hints(), details, folder.flows(able))
+
+
+def names_in_manifest(found: Manifest, engines: Collection[str]) -> OperatorNames:
+    """List an application for a worker with these engines."""
+    unable = _without_engine(found.engines, engines)
+    able = {name: file for name, file in found.operators.items() if name not in unable}
+    return OperatorNames(able, [], unable, found.hints, {}, list(found.flows))
+
+
+def _without_engine(needed: Mapping[str, str], engines: Collection[str]) -> dict[str, str]:
+    return {
+        name: f"it needs {engine_option(engine)}" if engine in ENGINES else f"it {no_engine(engine)}"
+        for name, engine in needed.items()
+        if engine not in engines
+    }

@@ -1,0 +1,214 @@
+"""A worker's own application. Each save starts a new generation of runners, and the old one finishes its steps."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from attrs import define, evolve
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from dida.chains.worker.effects import StepFailed
+from dida.client.deployments import app_files
+from dida.client.project import Project, load, located, resolved
+from dida.errors import UserError
+from dida.wire.app import APP, App
+from dida.wire.deployments import Manifest
+from dida.worker.code.source import CodeSource, search_path
+from dida.worker.code.watch import Watch
+from dida.worker.runtime.in_process import lacking
+from dida.worker.runtime.listing import OperatorNames, names_in_manifest
+from dida.worker.runtime.runners import IDLE_TIMEOUT, NotLoaded, Runners, RunnerSettings
+from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
+
+RESCAN_EVERY = 5.0
+"""Seconds between two looks at every file, for file systems that do not report changes."""
+
+_log = Logger()
+
+
+@define(frozen=True)
+class AppOrigin:
+    """Where a worker's application is: the `[app]` of the file `config`, or else `app` in `directory`."""
+
+    directory: str
+    app: App
+    config: str = ""
+
+
+@define(eq=False)
+class Generation:
+    """The code as it was between two saves."""
+
+    runners: Runners
+    users: int = 0
+    used: float = 0.0
+
+
+class OwnApp:
+    """`moment` is as in `Operators`."""
+
+    def __init__(self, settings: RunnerSettings, origin: AppOrigin, moment: Callable[[], object]) -> None:
+        self._settings = settings
+        self._reactor: Any = settings.reactor
+        self._origin = origin
+        self._moment = moment
+        self._checked_in: object = None
+        self._rescanned = 0.0
+        self._invalid = ""
+        """What is wrong with `dida.toml` now."""
+        self._manifest = Manifest()
+        """That of the last import that succeeded."""
+        self._ready = False
+        self._old: list[Generation] = []
+        self._watch = self._new_watch()
+        self._current = self._new_generation()
+
+    def start(self) -> None:
+        """Begin the first import."""
+        self._current.runners.warm_up()
+
+    @property
+    def all_runners(self) -> list[Runners]:
+        """Those of every generation that may have processes."""
+        return [each.runners for each in (*self._old, self._current)]
+
+    def stop(self) -> None:
+        """Stop watching the files."""
+        self._watch.close()
+
+    @property
+    def ready(self) -> bool:
+        """True once the first import has succeeded or failed."""
+        self._ready = self._ready or not self._current.runners.loading
+        return self._ready
+
+    @property
+    def newest_edit(self) -> tuple[float, str]:
+        """The time and the path of the file that was saved last."""
+        return max(
+            ((stamp[0] / 1e9, path) for path, stamp in self._watch.stamps.items() if path.endswith(".py")),
+            default=(0.0, ""),
+        )
+
+    def _new_watch(self) -> Watch:
+        directory, app = self._origin.directory, self._origin.app
+        files = [self._origin.config, app.env_file and os.path.join(directory, os.path.expanduser(app.env_file))]
+        return Watch(
+            [os.path.normpath(os.path.join(directory, root)) for root in app.path], [each for each in files if each]
+        )
+
+    def _new_generation(self) -> Generation:
+        directory, app = self._origin.directory, self._origin.app
+        source = CodeSource(directory, app, search_path=search_path(app))
+        runners = Runners(self._settings, source, directory, partial(app_files, Path(directory), app))
+        runners.explain = partial(located, config=self._origin.config)
+        return Generation(runners, used=self._reactor.seconds())
+
+    def _refresh(self) -> None:
+        """Begin a new generation if a file has changed."""
+        if not self._watch.changed():
+            return
+        self._manifest, self._invalid = self._current.runners.manifest or self._manifest, ""
+        if self._origin.config:
+            self._read_config()
+        self._old.append(self._current)
+        self._current = self._new_generation()
+        self._close_unused()
+
+    def _read_config(self) -> None:
+        try:
+            if (app := load(Path(self._origin.config), Project).app) is None:
+                raise UserError(f"{self._origin.config} has no {APP} any more: restore it, or restart the workers")
+            app = resolved(app, Path(self._origin.directory), self._origin.config)
+        except (UserError, OSError) as problem:
+            self._invalid = str(problem)
+            _log.warn("{why}", why=self._invalid)
+            return
+        if app != self._origin.app:
+            self._origin = evolve(self._origin, app=app)
+            self._watch.close()
+            self._watch = self._new_watch()
+
+    def _close_unused(self) -> None:
+        for each in self._old:
+            if not each.users:
+                each.runners.close()
+        self._old = [each for each in self._old if each.users or each.runners.pids]
+
+    def enter(self) -> Generation | None:
+        """Return the generation for a step or a turn that begins now, or None if it must `wait` for one.
+
+        Pass it to `leave` afterwards. Raises StepFailed.
+        """
+        if (moment := self._moment()) != self._checked_in:
+            self._checked_in = moment
+            self._refresh()
+        if self._invalid:
+            raise NotLoaded(self._invalid)
+        if len(self._old) >= MAX_LIVE and not self._current.runners.pids and self._is_crowded():
+            return None
+        self._current.users += 1
+        return self._current
+
+    def _is_crowded(self) -> bool:
+        return sum(bool(each.users) for each in self._old) >= MAX_LIVE
+
+    async def wait(self) -> Generation:
+        """Wait until an old generation has ended, and `enter`."""
+        ends = self._reactor.seconds() + ROOM_TIMEOUT
+        while (generation := self.enter()) is None:
+            if self._reactor.seconds() >= ends:
+                raise lacking(f"room for another version of the code: {MAX_LIVE} are running")
+            await deferLater(self._reactor, 0.1)
+        return generation
+
+    def leave(self, generation: Generation) -> None:
+        """Note that a step or a turn has ended."""
+        generation.users -= 1
+        generation.used = self._reactor.seconds()
+        if generation is not self._current and not generation.users:
+            self._close_unused()
+
+    def is_outdated(self, generation: Generation) -> bool:
+        """Return True if a file was saved since a generation began."""
+        self._refresh()
+        return generation is not self._current
+
+    async def names(self, detail: bool, shadowed: bool) -> OperatorNames:
+        """Return the names of the operators. While a deployment has `shadowed` them, that imports nothing."""
+        self._rescan()
+        self._refresh()
+        self._close_unused()
+        current, details = self._current, {}
+        if shadowed and not detail:
+            if not current.users and self._reactor.seconds() > current.used + IDLE_TIMEOUT:
+                current.runners.close()
+        elif not (self._invalid or self._is_crowded()):
+            current.runners.warm_up()
+            current.users += 1
+            try:
+                details = await current.runners.details() if detail else {}
+            except StepFailed:
+                pass  # its problem is listed below
+            finally:
+                self.leave(current)
+        names = names_in_manifest(current.runners.manifest or self._manifest, self._settings.engines)
+        loading = current.runners.loading and current.runners.manifest is None
+        if problem := self._invalid or current.runners.problem:
+            names.unable[APP] = problem
+        return evolve(names, details=details, loading=loading)
+
+    def _rescan(self) -> None:
+        def compare(stamps: object) -> None:
+            watch.suspect |= isinstance(stamps, dict) and stamps != watch.stamps
+
+        if self._reactor.seconds() >= self._rescanned + RESCAN_EVERY:
+            self._rescanned, watch = self._reactor.seconds(), self._watch
+            scanned: Deferred[Any] = self._settings.loading.run(watch.snapshot, self._settings.timeout, RESCAN_EVERY)
+            scanned.addBoth(compare)

@@ -1,0 +1,104 @@
+"""Gives each step and each turn to the version of the code that it belongs to.
+
+That is a deployment, the worker's own application, or its own folder. Only the last runs in the worker's process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from dida.chains.worker.budget import Budget
+from dida.chains.worker.effects import StepFailed
+from dida.errors import Unavailable
+from dida.functions.resources import CLOSE_TIMEOUT
+from dida.wire.flows import Turn
+from dida.wire.messages import No, Ok, Reply
+from dida.worker.runtime.execution import Operators
+from dida.worker.runtime.listing import OperatorNames
+from dida.worker.runtime.runners import NotLoaded, Runners
+from dida.worker.runtime.turns import Turns
+from dida.worker.server.bundles import Bundles
+from dida.worker.server.own_app import OwnApp
+
+T = TypeVar("T")
+MAX_RELOADS = 10
+"""How often a step follows further saves while it waits for an import that then fails."""
+
+
+class Versions:
+    """The code of one worker."""
+
+    def __init__(self, reactor: Any, operators: Operators, bundles: Bundles, app: OwnApp | None) -> None:
+        self.bundles = bundles
+        self.app = app
+        self._reactor = reactor
+        self._operators = operators
+        self._turns = Turns(reactor, operators.here)
+
+    @property
+    def all_runners(self) -> list[Runners]:
+        """Those of every version."""
+        return [*self.bundles.all_runners, *(self.app.all_runners if self.app else ())]
+
+    def start(self) -> None:
+        """Begin to import the application."""
+        if self.app is not None:
+            self.app.start()
+
+    def stop(self) -> None:
+        """Let the runners close their resources, and end them."""
+        self._turns.stop()
+        self.bundles.stop()
+        if self.app is not None:
+            self.app.stop()
+        ends = self._reactor.seconds() + CLOSE_TIMEOUT + 1
+        for each in self.all_runners:
+            each.close()
+        for each in self.all_runners:
+            each.stop(ends)
+
+    async def run(self, code: str, url: str, budget: Budget | None, work: Callable[[Runners], Awaitable[T]]) -> T:
+        """Do some work in the runners of a deployment, which the scheduler at `url` has, or of the application."""
+        if code:
+            version = self.bundles.enter(code)
+            try:
+                return await work(version.runners or await self.bundles.install(code, version, url, budget))
+            finally:
+                self.bundles.leave(version)
+        assert self.app is not None
+        reloads = 0
+        while True:
+            generation = self.app.enter() or await self.app.wait()
+            try:
+                return await work(generation.runners)
+            except NotLoaded:  # the import may have met a file that was half written
+                if (reloads := reloads + 1) > MAX_RELOADS or not self.app.is_outdated(generation):
+                    raise
+            finally:
+                self.app.leave(generation)
+
+    async def answer(self, turn: Turn) -> Reply:
+        """Run a turn. Raises Unavailable."""
+        try:
+            if turn.code or self.app is not None:
+                members = await self.run(turn.code, "", None, lambda runners: runners.take_turn(turn))
+            else:
+                members = await self._turns.take(turn, self._operators.folder)
+        except StepFailed as problem:
+            is_new = not turn.number and len(turn.events) < 2
+            if problem.lack or not is_new:  # a flow that is under way waits until the code is repaired
+                raise Unavailable(f"it {problem}") from None
+            members = {"problem": str(problem)}
+        return No() if members is None else Ok((), members)
+
+    async def names(self, detail: bool, shadowed: bool) -> OperatorNames:
+        """Return the worker's own operators."""
+        return await (self._operators.names(detail) if self.app is None else self.app.names(detail, shadowed))
+
+    def newest_edit(self) -> tuple[float, str]:
+        """Return the time and the path of the worker's own file that was saved last."""
+        if self.app is not None:
+            return self.app.newest_edit
+        files = self._operators.folder.files.values()
+        return max(((file.text.stamp[0] / 1e9, file.text.path) for file in files), default=(0.0, ""))

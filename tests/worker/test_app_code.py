@@ -1,0 +1,122 @@
+"""What an application consists of, how its settings are read, and how its changes are noticed."""
+
+import os
+import sys
+
+import pytest
+
+from dida.client.project import Project, load, resolved
+from dida.errors import UserError
+from dida.wire.app import App
+from dida.worker.code.app import AppCode
+from dida.worker.code.loading import AmbiguousOperator, NoSuchOperator
+from dida.worker.code.source import file_variables
+from dida.worker.code.watch import Watch
+from tests.support.apps import write
+
+OPERATOR = "import dida\n@dida.operator\ndef {}(): ...\n"
+CLASS = "class {}:\n    def configure_storage(self, storage): ...\n    def process_record(self, m, i, p): ...\n"
+
+
+@pytest.fixture
+def loaded(tmp_path, monkeypatch):
+    def load(files, *modules):
+        monkeypatch.syspath_prepend(write(tmp_path, files))
+        (code := AppCode(str(tmp_path), App(modules, (".",)))).load()
+        return code
+
+    yield load
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("mall", "mall_library")]:
+        del sys.modules[name]
+
+
+def test_a_package_brings_its_submodules_but_not_its_tests_or_scripts(loaded):
+    broken = dict.fromkeys(["__main__", "tests/x", "test_a", "conftest", "migrations/0001"], "1/0")
+    files = {
+        "a": OPERATOR.format("a") + "from mall_library import shared, Step\ndef helper(): ...",
+        "no_init/b": OPERATOR.format("b") + "for n in 'xy': dida.operator(name=n)(lambda: None)",
+        "c": CLASS.format("Own") + "class Mixin:\n    def process_record(self): ...",
+    }
+    files = {f"mall/{name}.py": text for name, text in (files | broken).items()}
+    code = loaded(files | {"mall_library.py": OPERATOR.format("shared") + CLASS.format("Step")}, "mall", "mall.a")
+    assert sorted(code.files) == ["Own", "Step", "a", "b", "shared", "x", "y"]
+    assert code.files["b"] == "mall/no_init/b.py"
+    with pytest.raises(NoSuchOperator, match=r"add @dida\.operator"):
+        code.find("helper")
+
+
+def test_a_decorator_around_an_operator_runs(loaded):
+    text = """
+        import functools, dida
+        def doubled(function):
+            return functools.wraps(function)(lambda: 2 * function())
+        @doubled
+        @dida.operator
+        def one(): return 1
+    """
+    assert loaded({"mall.py": text}, "mall").find("one").definition.function() == 2
+
+
+@pytest.mark.parametrize("second", [OPERATOR, CLASS])
+def test_two_of_one_name_are_refused(loaded, second):
+    with pytest.raises(AmbiguousOperator, match=r"a is defined in mall/a.py line 2 and in mall/b.py line \d"):
+        loaded({"mall/a.py": OPERATOR.format("a"), "mall/b.py": second.format("a")}, "mall")
+
+
+def test_a_call_that_means_a_module_which_is_not_listed_is_refused(loaded):
+    code = loaded({"mall/a/tasks.py": OPERATOR.format("a"), "mall/b/tasks.py": OPERATOR.format("a")}, "mall.a")
+    for meant in ("srv/mall/a/tasks.py", "somewhere/stubs.py", ""):
+        code.check_origin("a", meant)
+    with pytest.raises(AmbiguousOperator, match=r"means a in mall/b/tasks\.py"):
+        code.check_origin("a", "srv/mall/b/tasks.py")
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("[app]", r"\[app\] modules: name the modules"),
+        ('[app]\nmodule = ["a"]', "did you mean modules"),
+        ('\n[app]\nmodules = ["shop/tasks.py"]', "dida.toml line 3: .* not a module name"),
+        ('[app]\nmodules = "a"\nsetup = "a.setup"', "line 3: .*MODULE:FUNCTION"),
+        ('[app]\nmodules = "a"\npath = ["lib"]', "line 3: .*lib is not a directory"),
+        ("[app]\nmodules = 5", "invalid app.modules"),
+        ('operators = "."\n[app]\nmodules = ["a"]', "remove operators"),
+    ],
+)
+def test_invalid_settings_get_one_line(tmp_path, text, why):
+    config = write(tmp_path, {"dida.toml": text}) / "dida.toml"
+    with pytest.raises(UserError, match=why):
+        resolved(load(config, Project).app, tmp_path, str(config))
+
+
+def test_the_env_file_yields_to_the_environment_and_must_parse(tmp_path, monkeypatch):
+    monkeypatch.setenv("SET", "outer")
+    app = App(env_file=".env")
+    assert file_variables(app, str(tmp_path)) == {}
+    write(tmp_path, {".env": '\ufeffSET=inner\nexport NEW="${SET} # é" # note\n'})
+    assert file_variables(app, str(tmp_path)) == {"NEW": "outer # é"}
+    write(tmp_path, {".env": "A=1\n\nB='open\n"})
+    with pytest.raises(UserError, match=r"\.env line 3"):
+        file_variables(app, str(tmp_path))
+
+
+@pytest.mark.parametrize("inotify", [True, False])
+def test_every_way_of_saving_is_noticed_and_other_files_are_not(tmp_path, inotify):
+    write(tmp_path, {"a/b.py": "1", ".venv/c.py": "", "env/pyvenv.cfg": "", "env/d.py": ""})
+    watch = Watch([str(tmp_path)], [str(tmp_path / ".env")])
+    if not inotify:
+        watch.close()
+    write(tmp_path, {"db.sqlite3": "", ".venv/c.py": "2", "env/d.py": "2", "a/__pycache__/b.pyc": "", "a/.#b.py": ""})
+    assert not watch.changed()
+    for change in (
+        lambda: write(tmp_path, {"a/b.py": "22"}),
+        lambda: os.replace(write(tmp_path, {"a/b.tmp": "3"}) / "a/b.tmp", tmp_path / "a/b.py"),
+        lambda: write(tmp_path, {"new/deep/e.py": ""}),
+        lambda: write(tmp_path, {"new/deep/e.py": "1"}),
+        lambda: os.rename(tmp_path / "new", tmp_path / "old"),
+        lambda: write(tmp_path, {".env": "A=1"}),
+        (tmp_path / "a/b.py").unlink,
+    ):
+        change()
+        assert (watch.changed(), watch.changed()) == (True, False)
+    watch.close()
