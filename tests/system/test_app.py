@@ -293,7 +293,8 @@ def test_modules_by_hand_and_runners_end_with_their_worker(tmp_path):
             getattr(worker, stop)()
             worker.wait_end()
             until("the runner has ended", lambda pid=pid: not is_alive(pid), 5)
-            assert (tmp_path / "closed1").exists() == (stop == "ask_to_end")
+            if stop == "ask_to_end":  # after a kill, the end of its socket and its own SIGKILL race
+                assert (tmp_path / "closed1").exists()
 
 
 PLAIN = """
