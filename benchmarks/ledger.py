@@ -11,7 +11,7 @@ from itertools import repeat
 from benchmarks import peers
 from benchmarks.bench import Bench
 from benchmarks.load import LoadFailed, one_by_one, pipelined
-from benchmarks.nodes import RUN_DEADLINE, Chains, chains, cpu_seconds, resident
+from benchmarks.nodes import OPERATORS, RUN_DEADLINE, Chains, chains, cpu_seconds, resident
 from benchmarks.report import Beside, Figure, Row, Target
 from dida.ledger.leadership import TAKEOVER
 from tools.harness.netcat import ask, object_of
@@ -27,9 +27,9 @@ def _flow(name: str, calls: int) -> str:
 
 
 @contextmanager
-def durable_system() -> Iterator[Chains]:
-    """A system whose scheduler leads the ledger and has run some flows."""
-    with chains(3, storage_options=("--membership", "majority"), disks=True) as system:
+def durable_system(code: Sequence[str] = ("--modules", "flows", "--path", str(OPERATORS))) -> Iterator[Chains]:
+    """A system whose scheduler leads the ledger and has run some flows. `code` are the workers' options for theirs."""
+    with chains(3, storage_options=("--membership", "majority"), disks=True, code=code) as system:
         one_by_one(system.port, _flow("in_a_row", 3), 20, "ok done")
         yield system
 
@@ -71,7 +71,10 @@ def _memory_row(group: str, what: str, system: Chains, fill: Callable[[], None],
 Other = tuple[str, Callable[[], float], Target | None]
 
 
-def _row(bench: Bench, group: str, what: str, unit: str, ours: Callable[[], float], others: Sequence[Other]) -> Row:
+def in_turns_row(
+    bench: Bench, group: str, what: str, unit: str, ours: Callable[[], float], others: Sequence[Other]
+) -> Row:
+    """Measure DIDA and the others in turns."""
     first, *rest = (Figure.median(side, unit) for side in bench.in_turns(ours, *(side for _, side, _ in others)))
     beside = tuple(Beside(name, figure, target) for (name, _, target), figure in zip(others, rest, strict=True))
     return Row(group=group, what=what, dida=first, beside=beside)
@@ -86,10 +89,23 @@ def queues(bench: Bench) -> Iterator[Row]:
         _drain(system)
         return count / (time.perf_counter() - begun)
 
-    with durable_system() as system, ExitStack() as stack:
+    with durable_system(("--operators", str(OPERATORS))) as system, ExitStack() as stack:
         dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
         others = [("DBOS", partial(dbos, "queue", bench.scaled(200)), at_least(5))] if dbos else []
-        yield _row(bench, "queues", "queued jobs finished", "/s", partial(rate, bench.scaled(2000)), others)
+        yield in_turns_row(bench, "queues", "queued jobs finished", "/s", partial(rate, bench.scaled(2000)), others)
+
+
+def cpu_per_job(bench: Bench, system: Chains) -> float:
+    """Return the milliseconds of CPU to queue and finish a job."""
+    before, count = _cpu(system), bench.scaled(2000)
+    _submit(system, JOB, count)
+    _drain(system)
+    return 1000 * (_cpu(system) - before) / count
+
+
+def flow_p50(bench: Bench, system: Chains) -> float:
+    """Return the median milliseconds of a flow of three steps, one at a time."""
+    return one_by_one(system.port, _flow("in_a_row", 3), bench.scaled(60), "ok done").p50
 
 
 def _cpu_per_job(system: Chains, depth: int, count: int) -> float:
@@ -124,7 +140,7 @@ def backlog(bench: Bench) -> Iterator[Row]:
             _submit(short, JOB, few)
             ours, theirs = partial(_cpu_per_job, long, many, few // 4), partial(_cpu_per_job, short, few, few // 4)
             what = f"CPU per job, {many:,} queued"
-            yield _row(bench, "backlog", what, "ms", ours, [(f"{few:,} queued", theirs, at_most(1.2))])
+            yield in_turns_row(bench, "backlog", what, "ms", ours, [(f"{few:,} queued", theirs, at_most(1.2))])
         taken = [_failover(long.nodes[f"sc{n + 1}"], long.start_scheduler(f"sc{n + 2}")) for n in range(bench.turns)]
     timeout = Beside("takeover timeout", Figure(TAKEOVER, "s"), at_most(1.5))
     yield Row(group="backlog", what=f"failover, {many:,} queued", dida=Figure.median(taken, "s"), beside=(timeout,))
@@ -134,20 +150,19 @@ def flows(bench: Bench) -> Iterator[Row]:
     """Flows of three empty steps in a row."""
     line = _flow("in_a_row", 3)
 
-    def p50() -> float:
-        return one_by_one(system.port, line, bench.scaled(60), "ok done").p50
-
     def rate() -> float:
         return pipelined(system.port, repeat(f"#r {line}", bench.scaled(400)), AT_ONCE, b"#r ok done")
 
     with durable_system() as system, ExitStack() as stack:
         dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
         others = [("DBOS", partial(dbos, "rate", bench.scaled(100)), at_least(4))] if dbos else []
-        yield _row(bench, "flows", f"flow of 3 steps, {AT_ONCE} at once", "/s", rate, others)
+        yield in_turns_row(bench, "flows", f"flow of 3 steps, {AT_ONCE} at once", "/s", rate, others)
         others = [("DBOS", partial(dbos, "p50", bench.scaled(60)), at_most(1))] if dbos else []
         if temporal := bench.peer(stack, "Temporal", peers.workflows("temporal", bench.peers_python)):
             others.append(("Temporal", partial(temporal, "p50", bench.scaled(10)), at_most(0.1)))
-        yield _row(bench, "flows", "flow of 3 steps, one at a time, p50", "ms", p50, others)
+        yield in_turns_row(
+            bench, "flows", "flow of 3 steps, one at a time, p50", "ms", partial(flow_p50, bench, system), others
+        )
 
 
 def children(bench: Bench) -> Iterator[Row]:
@@ -163,7 +178,7 @@ def children(bench: Bench) -> Iterator[Row]:
             calls = bench.backlog // share
             small = (text.format(calls // 10), partial(cpu, name, calls // 10, 3), at_most(1.3))
             what = f"CPU per child, {text.format(calls)}"
-            yield _row(bench, "children", what, "ms", partial(cpu, name, calls, 1), [small])
+            yield in_turns_row(bench, "children", what, "ms", partial(cpu, name, calls, 1), [small])
 
 
 def sleeping(bench: Bench) -> Iterator[Row]:
@@ -182,4 +197,4 @@ def sleeping(bench: Bench) -> Iterator[Row]:
         yield _memory_row("sleeping", "memory per sleeping flow", full, fill, bench.backlog, 4)
         with durable_system() as empty:
             what, other = f"idle CPU, {bench.backlog:,} sleeping flows", ("none", partial(idle, empty), at_most(1.5))
-            yield _row(bench, "sleeping", what, "ms/s", partial(idle, full), [other])
+            yield in_turns_row(bench, "sleeping", what, "ms/s", partial(idle, full), [other])

@@ -217,6 +217,7 @@ def chains(
     worker_options: Sequence[str] = (),
     storage_options: Sequence[str] = (),
     disks: bool = False,
+    code: Sequence[str] = ("--operators", str(OPERATORS)),
 ) -> Iterator[Chains]:
     """A scheduler (with `options`) that is ready, with workers and storage nodes; the records are there."""
     with storage(replicas, *storage_options, disks=disks) as cluster, tempfile.TemporaryDirectory() as folder:
@@ -232,7 +233,7 @@ def chains(
 
             named: list[str] = []
             for number in range(1, workers + 1):
-                worker = start("dida-worker", f"w{number}", "--operators", str(OPERATORS), *worker_options)
+                worker = start("dida-worker", f"w{number}", *code, *worker_options)
                 named += ["--worker", f"w{number}=http://127.0.0.1:{worker.port}"]
 
             def start_scheduler(id: str) -> NodeProcess:

@@ -19,6 +19,7 @@ from benchmarks.entry import command, http, metrics
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
 from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.runners import runners
 from benchmarks.secured import tls
 from benchmarks.steps import steps
 from benchmarks.transactions import transactions
@@ -357,6 +358,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "queues": ledger.queues,
     "backlog": ledger.backlog,
     "flows": ledger.flows,
+    "runners": runners,
     "children": ledger.children,
     "sleeping": ledger.sleeping,
     "http": http,
