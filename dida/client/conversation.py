@@ -475,7 +475,7 @@ class Conversation:
         state, text = reply.words[:2]
         run = reply.object.get("run", "")
         for warning in reply.object.get("warnings", ()):
-            self._warn_once(warning)
+            self.warn_once(warning)
         if state == DONE:
             return Outcome(run, "done", text, "", reply.object)
         return Outcome(run, "failed", "", text, reply.object)
@@ -561,14 +561,15 @@ class Conversation:
                 if self.nodes.schedulers[:1] != [leader]:
                     self.nodes.schedulers = list(dict.fromkeys([leader, *self.nodes.schedulers]))
                 for warning in reply.object.get("warning", "").splitlines():
-                    self._warn_once(warning)
+                    self.warn_once(warning)
                 return expect_ok(reply)
             if self._now() >= ends:
                 raise problem
             yield next(pauses)
             self.nodes.schedulers = []
 
-    def _warn_once(self, text: str) -> None:
+    def warn_once(self, text: str) -> None:
+        """Log a warning for the client's user, unless it was logged before."""
         if text not in self._warned:
             import logging  # slow to import
 

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from dida.errors import UserError, shown
 from dida.functions.json_text import read_float, with_floats
-from dida.text import decode_text
+from dida.text import decode_text, without_bom
 from dida.wire.app import APP, App
 
 S = TypeVar("S", bound=Struct)
@@ -115,6 +115,17 @@ def located(text: str, config: str) -> str:
         return f"{os.path.basename(config)}: {setting[0]}"
 
     return re.sub(r"\[app\] ([a-z-]+):", place, text)
+
+
+def app_config(directory: Path) -> Path | None:
+    """Return the directory's configuration file if it has an `[app]`, even if something else in it is invalid."""
+    path = directory / CONFIG
+    with suppress(OSError):
+        if path.is_file() and re.search(
+            rb"""(?m)^[ \t]*\[?[ \t]*["']?app["']?[ \t]*[].=]""", without_bom(path.read_bytes())
+        ):
+            return path
+    return None
 
 
 def config_around(folder: Path) -> Path | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections import Counter
 from collections.abc import Mapping
 from hashlib import sha256
 from io import BytesIO
@@ -32,12 +33,19 @@ def parts_of(bundle: bytes) -> list[bytes]:
 def check_sizes(sizes: Mapping[str, int], packed: int = 0) -> None:
     """Raise BadRequest if files of these sizes, which compress to `packed` bytes, do not fit a bundle."""
     if len(sizes) > MAX_FILES:
-        raise BadRequest(f"the bundle is too large (the limit is {MAX_FILES} files): deploy only the operators' folder")
-    if packed > MAX_BUNDLE or sum(sizes.values()) > MAX_UNPACKED:
-        raise BadRequest(
-            f"the bundle is too large (the limit is {MAX_BUNDLE >> 20} MiB compressed, {MAX_UNPACKED >> 20} MiB"
-            f" unpacked): move big files such as {max(sizes, key=sizes.__getitem__)} out of the folder"
-        )
+        crowded = Counter("/".join(name.split("/")[:-1][:2]) for name in sizes).most_common(1)[0][0]
+        limit, culprit, advice = f"{MAX_FILES} files", f"those in {crowded or '.'}", "deploy only the operators' folder"
+    elif packed > MAX_BUNDLE or sum(sizes.values()) > MAX_UNPACKED:
+        limit = f"{MAX_BUNDLE >> 20} MiB compressed, {MAX_UNPACKED >> 20} MiB unpacked"
+        culprit = max(sizes, key=sizes.__getitem__)
+        advice = f"move big files such as {culprit} out of the folder"
+    else:
+        return
+    if APP_FILE in sizes and culprit.endswith(".whl"):
+        advice = f"let workers fetch big wheels such as {culprit} from an index, or from an absolute path"
+    elif APP_FILE in sizes:
+        advice = f"list files such as {culprit} in .gitignore, or name narrower import roots as path in {APP}"
+    raise BadRequest(f"the bundle is too large (the limit is {limit}): {advice}")
 
 
 def _check_name(name: str) -> None:
@@ -78,6 +86,17 @@ def names_in(bundle: bytes) -> list[str]:
         return ZipFile(BytesIO(bundle)).namelist()
     except (BadZipFile, EOFError, RuntimeError, ValueError):
         return []
+
+
+def has_requirements(bundle: bytes) -> bool:
+    """Return True for an application with `requirements`. It unpacks no other file; False if the bundle is invalid."""
+    try:
+        with ZipFile(BytesIO(bundle)) as archive:
+            if archive.getinfo(APP_FILE).compress_type not in (ZIP_STORED, ZIP_DEFLATED):
+                return False
+            return bool(msgspec.json.decode(archive.open(APP_FILE).read(MAX_BUNDLE), type=App).requirements)
+    except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError, KeyError, msgspec.DecodeError):
+        return False
 
 
 def app_in(files: Mapping[str, bytes]) -> App | None:

@@ -27,6 +27,7 @@ from dida.errors import DidaError, Unavailable, UserError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.shortage import lack_of
+from dida.wire.bundles import app_in
 from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
 from dida.worker.code.source import CodeSource, file_variables
@@ -284,7 +285,7 @@ class Runners:
             raise StepFailed(f"was not executed: its files cannot be copied into the sandbox: {problem}") from None
         if not self._copy:
             raise StepFailed("was not executed: copying its files takes too long")
-        return replace(self.source, directory=self._copy)
+        return replace(self.source, directory=self._copy, app=app_in(self.files()))  # its roots are relative
 
     def _make_copy(self) -> None:
         if not (self._copy and os.path.isdir(self._copy)):

@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from attrs import define, evolve
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from dida.chains.worker.effects import StepFailed
-from dida.client.deployments import app_files
 from dida.client.project import Project, load, located, resolved
+from dida.client.shipping import app_files
 from dida.errors import UserError
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest
@@ -106,7 +107,8 @@ class OwnApp:
     def _new_generation(self) -> Generation:
         directory, app = self._origin.directory, self._origin.app
         source = CodeSource(directory, app, search_path=search_path(app))
-        runners = Runners(self._settings, source, directory, partial(app_files, Path(directory), app))
+        read = partial(app_files, Path(directory), replace(app, requirements=""))  # only deployments install them
+        runners = Runners(self._settings, source, directory, read)
         runners.explain = partial(located, config=self._origin.config)
         return Generation(runners, used=self._reactor.seconds())
 

@@ -1,0 +1,54 @@
+"""Recognizes the files and directories of a project that must never be deployed."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+from dida.permissions import OF_PEOPLE
+
+KEY_SUFFIXES = (".key", ".p8", ".pk8", ".p12", ".pfx", ".jks", ".jceks", ".keystore", ".ppk")
+_HEADER = rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
+_WHOLE_KEY = re.compile(_HEADER + rb"""(?:\\[nr]|[\s"'+,b]){0,100}(?:Proc-Type:|Version:|[A-Za-z0-9+/]{60})""")
+"""The header with the beginning of a key, also within a string."""
+_KEY_HEADER = re.compile(rb"^[ \t]*" + _HEADER + rb"|" + _HEADER + rb"(?:\\r)?\\n[A-Za-z0-9+/]", re.MULTILINE)
+_TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(OF_PEOPLE)}) ".encode())
+_TOKEN = re.compile(rb"[\w-]{43}\s*")
+_SQLITE = b"SQLite format 3\0"
+_DATABASE_SUFFIXES = (".sqlite", ".sqlite3")
+
+
+def sensitive_file(path: Path, content: bytes) -> str:
+    """Return what makes a file sensitive, such as "a private key"; empty if nothing does."""
+    is_code = path.suffix in (".py", ".pyi")
+    if content.startswith(_SQLITE) or path.suffix in _DATABASE_SUFFIXES or _belongs_to_database(path):
+        return "a SQLite database"
+    if path.suffix.lower() in KEY_SUFFIXES or (
+        b"PRIVATE KEY" in content and (_WHOLE_KEY.search(content) or (not is_code and _KEY_HEADER.search(content)))
+    ):
+        return "a private key"
+    if not is_code and (path.name in ("token", "tokens") or _TOKEN_HASHES.match(content) or _TOKEN.fullmatch(content)):
+        return "a token file"
+    return ""
+
+
+def _belongs_to_database(path: Path) -> bool:
+    name, _, ending = path.name.rpartition("-")
+    if not name or ending not in ("wal", "shm", "journal"):
+        return False
+    if name.endswith((*_DATABASE_SUFFIXES, ".db")):
+        return True
+    if not (database := path.with_name(name)).is_file():
+        return False
+    with database.open("rb") as file:
+        return file.read(len(_SQLITE)) == _SQLITE
+
+
+def is_data_directory(directory: Path) -> bool:
+    """Return True for the data directory of a node (`dida.disk.folder`)."""
+    try:
+        identity = directory / "identity.json"
+        return identity.is_file() and {"format", "role", "id"} <= json.loads(identity.read_bytes()).keys()
+    except (OSError, ValueError, AttributeError):
+        return False
