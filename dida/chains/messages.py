@@ -11,7 +11,7 @@ from dida import errors
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
 from dida.permissions import Permission
 from dida.wire import messages
-from dida.wire.deployments import DEPLOYMENT, Inspect
+from dida.wire.deployments import DEPLOYMENT, Build, Inspect
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
@@ -488,6 +488,7 @@ WORKER = (
     Drain,
     ReportTo,
     ListOperators,
+    Build,
     Inspect,
     WorkerDebug,
     SchedulerAt,

@@ -8,12 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import replace
 
 from dida.cli.connection import asks, system
 from dida.cli.output import as_table, emit, warn
 from dida.cli.queues import warn_of_missing
 from dida.client.project import CONFIG, config_around, project_around
 from dida.errors import UserError
+from dida.wire.app import APP, App
 
 if TYPE_CHECKING:
     from dida.client.results import DeploymentInfo
@@ -26,14 +28,19 @@ if TYPE_CHECKING:
 @click.option("--clear", is_flag=True, help="return to the workers' own folders and hot reload")
 @asks
 def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url: str | None, form: str) -> None:
-    """Check FOLDER's code and make it current on all workers (verb: deploy).
+    """Check the project's code, or FOLDER's, and make it current on all workers (verb: deploy).
 
     Runs that have started keep their version. The queues and schedules in dida.toml are applied too.
     """
     from dida.client.declared import Declared
+    from dida.client.deployments import default_folder
 
-    if (folder is not None) + listing + rollback + clear != 1:
-        raise UserError("give exactly one of FOLDER, --list, --rollback and --clear")
+    if (given := (folder is not None) + listing + rollback + clear) > 1:
+        raise UserError("give only one of FOLDER, --list, --rollback and --clear")
+    if folder is not None:
+        _warn_if_part_of_app(folder)
+    code = _code_in(folder) if folder else None if given else default_folder()
+    folder = folder or (None if given else Path.cwd())
     declared = Declared(project_around(folder)) if folder else None
     with system(url) as d:
         if listing:
@@ -41,7 +48,7 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
             return
         if declared:
             declared.check(d)
-        now = d.deploy(_code_in(folder)) if folder else d.rollback() if rollback else d.clear_deployment()
+        now = d.deploy(code, progress=_show_progress) if code else d.rollback() if rollback else d.clear_deployment()
         text = (
             f"{'rolled back to' if rollback else 'deployed'} {now.version} ({now.files} file{'s' * (now.files != 1)})"
         )
@@ -54,6 +61,18 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
             warn_of_missing(d, declared.operators)
             for name in declared.left_behind(d) if config_around(folder) else ():
                 warn(f"warning: schedule {name} is not in {CONFIG}, but still exists: dida schedule delete {name}")
+
+
+def _show_progress(worker: str, text: str) -> None:
+    warn(text, prefix=f"installing requirements on {worker}: ")
+
+
+def _warn_if_part_of_app(folder: Path) -> None:
+    """A folder is deployed as it is, which matters unless the project's `[app]` merely names it."""
+    config, path = config_around(folder), folder.resolve()
+    app = project_around(folder).app if config and config.parent in path.parents else None
+    if app and replace(app, path=()) != App(modules=(path.name,)):
+        warn(f"warning: {folder} is deployed as a plain folder: to apply {APP}, run dida deploy without a folder")
 
 
 def _code_in(folder: Path) -> Path:

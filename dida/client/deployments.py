@@ -4,69 +4,108 @@ from __future__ import annotations
 
 import os
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from dida.client.conversation import Call, Conversation
 from dida.client.driver import driven
-from dida.client.project import CONFIG, Project, load, located, resolved
+from dida.client.operations import Pause
+from dida.client.project import CONFIG, Project, app_config, config_around, load, located, resolved
 from dida.client.results import DeploymentInfo
-from dida.errors import BadRequest
-from dida.wire.app import APP_FILE, App
-from dida.wire.deployments import DEPLOY_TIMEOUT, Deploy, ListDeployments, Upload
+from dida.errors import BadRequest, Unavailable, UnknownVerb, UserError
+from dida.wire.app import APP, APP_FILE
+from dida.wire.deployments import (
+    DEPLOY_TIMEOUT,
+    INSTALL_POLL,
+    MAX_INSTALL_TIMEOUT,
+    Deploy,
+    Install,
+    ListDeployments,
+    Upload,
+)
+
+Progress = Callable[[str, str], object]
 
 
-def _files(folder: Path, above: tuple[Path, ...]) -> Iterator[Path]:
-    """Yield the files to ship. `above` are the real paths of the folder and its parents, from the root down."""
-    for path in sorted(folder.iterdir()):
-        if path.name.startswith(".") or path.name == "__pycache__" or not path.exists():
-            continue
-        real = path.resolve()
-        if not real.is_relative_to(above[0]):  # workers do not follow such links either
-            continue
-        if path.is_file():
-            yield path
-        elif path.is_dir() and real not in above and not _is_environment(path):
-            yield from _files(path, (*above, real))
-
-
-def _is_environment(folder: Path) -> bool:
-    return (folder / "pyvenv.cfg").exists() or (folder / "conda-meta").exists()
-
-
-def _read(root: Path, folders: Iterable[Path]) -> dict[str, bytes]:
-    """Return the files to ship from some folders, by their names within `root`. Raises BadRequest."""
-    from dida.wire import bundles  # zipfile is slow to import
-
-    try:
-        found = islice((path for each in folders for path in _files(each, (each.resolve(),))), bundles.MAX_FILES + 1)
-        paths = {path.relative_to(root).as_posix(): path for path in found}
-        bundles.check_sizes({name: path.stat().st_size for name, path in paths.items()})
-        return {name: path.read_bytes() for name, path in paths.items()}
-    except OSError as problem:
-        raise BadRequest(f"cannot read {problem.filename}: {(problem.strerror or '').lower()}") from None
-
-
-def app_files(directory: Path, app: App) -> dict[str, bytes]:
-    """Return the files of an application's bundle. Raises BadRequest."""
-    return _read(directory, (directory / root for root in app.path)) | {APP_FILE: msgspec.json.encode(app)}
-
-
-def bundle_of(root: Path) -> bytes:
+def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> bytes:
     """Return the bundle of a project with an `[app]`, or of any other folder. Raises BadRequest."""
+    from dida.client import shipping  # it is slow to import, like zipfile
     from dida.wire import bundles
 
-    app = load(root / CONFIG, Project).app if os.path.isfile(root / CONFIG) else None
-    return bundles.pack(app_files(root, resolved(app, root, str(root / CONFIG))) if app else _read(root, [root]))
+    try:
+        if (config := app_config(root)) is None or (app := load(config, Project).app) is None:
+            return bundles.pack(shipping.folder_files(root))
+        selected = shipping.AppFiles(root, resolved(app, root, str(config)))
+    except UserError as problem:
+        raise BadRequest(*problem.words) from None
+    except BadRequest as problem:
+        raise _located(problem, root) from None
+    if selected.warning:
+        warn(selected.warning)
+    return bundles.pack(selected.files)
 
 
-def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
+def _located(problem: BadRequest, root: Path) -> BadRequest:
+    if app_config(root) is None:
+        return problem
+    return BadRequest(located(" ".join(problem.words), str(root / CONFIG)))
+
+
+def default_folder() -> Path:
+    """Return what to deploy of the project around the working directory. Raises BadRequest."""
+    config = config_around(Path.cwd())
+    try:
+        project = load(config, Project) if config else Project()
+    except UserError as problem:
+        raise BadRequest(*problem.words) from None
+    root = config.parent if config else Path.cwd()
+    folder = root if project.app else root / os.path.expanduser(project.operators or "operators")
+    if not folder.is_dir():
+        raise BadRequest(
+            f"there is neither an {APP} in {CONFIG} nor a folder {folder}: name a folder, or run dida init"
+        )
+    return folder
+
+
+def _upload(talk: Conversation, bundle: bytes) -> Call[str]:
+    """Store a bundle, and return its version."""
+    from dida.wire import bundles
+
+    version = bundles.version_of(bundle)
+    for index, part in enumerate(bundles.parts_of(bundle)):
+        yield from talk.ask_leader(Upload(version, index, b64encode(part).decode()))
+    return version
+
+
+def _install(talk: Conversation, version: str, progress: Progress | None) -> Call[None]:
+    """Wait until the workers have installed a bundle's requirements. Each has its own deadline for that."""
+    shown: dict[str, str] = {}
+    for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):
+        try:
+            reply = yield from talk.ask_leader(Install(version, deadline=DEPLOY_TIMEOUT), slow=True)
+        except UnknownVerb:  # a scheduler of release 0.2
+            return
+        for worker, text in (installing := reply.object["installing"]).items():
+            if progress and text != shown.get(worker):
+                progress(worker, text)
+        if not (shown := installing):
+            return
+        yield Pause(INSTALL_POLL)
+    raise Unavailable(f"the requirements are still being installed on {', '.join(shown)}: see the workers' logs")
+
+
+def change(talk: Conversation, request: Deploy, progress: Progress | None = None) -> Call[DeploymentInfo]:
     """Change which version is current, and return that."""
     slow = request.action == "set"
+    if slow and APP_FILE in request.files and not request.version:
+        from dida.wire import bundles
+
+        bundle = bundles.pack({name: text.encode() for name, text in request.files.items()})
+        request = replace(request, version=(yield from _upload(talk, bundle)), files={})
+    if slow and request.version and not request.files:
+        yield from _install(talk, request.version, progress)
     reply = yield from talk.ask_leader(replace(request, deadline=DEPLOY_TIMEOUT) if slow else request, slow)
     return DeploymentInfo(reply.object)
 
@@ -83,17 +122,20 @@ class CodeDeployment:
     _talk: Conversation
 
     @driven
-    def deploy(self, folder: str | os.PathLike[str]) -> Call[DeploymentInfo]:
-        """Make a folder's code current on all workers. Raises `BadRequest` if it is broken or too large."""
-        from dida.wire import bundles
+    def deploy(
+        self, folder: str | os.PathLike[str] | None = None, *, progress: Callable[[str, str], object] | None = None
+    ) -> Call[DeploymentInfo]:
+        """Make a project's or a folder's code current on all workers; by default that around the working directory.
 
-        version = bundles.version_of(bundle := bundle_of(Path(folder)))
-        for index, part in enumerate(bundles.parts_of(bundle)):
-            yield from self._talk.ask_leader(Upload(version, index, b64encode(part).decode()))
+        While workers install `requirements`, `progress` is called with a worker's id and what it is doing. Raises
+        `BadRequest` if the code is broken or too large.
+        """
+        root = default_folder() if folder is None else Path(folder)
+        version = yield from _upload(self._talk, bundle_of(root, self._talk.warn_once))
         try:
-            return (yield from change(self._talk, Deploy("set", version)))
+            return (yield from change(self._talk, Deploy("set", version), progress))
         except BadRequest as problem:
-            raise BadRequest(located(" ".join(problem.words), os.path.join(folder, CONFIG))) from None
+            raise _located(problem, root) from None
 
     @driven
     def deployments(self) -> Call[list[DeploymentInfo]]:

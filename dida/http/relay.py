@@ -19,7 +19,7 @@ from dida.http.guard import lacking
 from dida.pcs.messages import Output
 from dida.permissions import Permission
 from dida.wire import durable, grammar, messages, runs
-from dida.wire.deployments import LOOPBACK_ONLY, Deploy, ListDeployments, Upload
+from dida.wire.deployments import LOOPBACK_ONLY, Deploy, Install, ListDeployments, Upload
 from dida.wire.messages import Error, Reply, System, vocabulary
 from dida.wire.whole import whole
 
@@ -29,7 +29,7 @@ VERBS = vocabulary(
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
     *(messages.Commit, messages.Watch, messages.Crash, Output),
     *durable.DURABLE,
-    *(Upload, Deploy, ListDeployments),
+    *(Upload, Install, Deploy, ListDeployments),
 )
 NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"  # noqa: S105
 
@@ -47,7 +47,7 @@ def pass_line(request: Exchange) -> Call[Response]:
     _, asked = grammar.decode(body.line.encode(), VERBS)
     if refusal := lacking(asked.permission, request.caller.granted):  # the node would only see who the gateway is
         return refusal
-    if isinstance(asked, Upload | Deploy) and not request.private:
+    if isinstance(asked, Upload | Install | Deploy) and not request.private:
         raise errors.Forbidden(LOOPBACK_ONLY)
     if body.node:
         address = Address.parse(body.node)

@@ -54,6 +54,12 @@ class Deployments:
         self._uploads[version] = self._around.now()
         self._table.put(BundlePart(f"{version}/{index}", data))
 
+    def keep(self, version: str) -> None:
+        """Note that a version is still about to be deployed."""
+        self._unused.discard(version)
+        if version in self._uploads:
+            self._uploads[version] = self._around.now()
+
     def parts(self, version: str) -> list[bytes]:
         """Return the parts of a version, up to the first one that is missing."""
         return [row.data for row in takewhile(bool, self._rows(version)) if row]

@@ -25,8 +25,20 @@ from dida.scheduler.election import Election
 from dida.scheduler.presence import ANNOUNCE_EVERY
 from dida.scheduler.workers import Workers
 from dida.wire.app import APP, APP_FILE
-from dida.wire.bundles import names_in, pack, parts_of, version_of
-from dida.wire.deployments import DEPLOY_TIMEOUT, PART, Deploy, Download, Inspect, ListDeployments, Manifest, Upload
+from dida.wire.bundles import has_requirements, names_in, pack, parts_of, version_of
+from dida.wire.deployments import (
+    DEPLOY_TIMEOUT,
+    INSTALL_POLL,
+    PART,
+    Build,
+    Deploy,
+    Download,
+    Inspect,
+    Install,
+    ListDeployments,
+    Manifest,
+    Upload,
+)
 from dida.wire.grammar import structure
 from dida.wire.messages import Error, Ok, Reply, Request, System
 
@@ -46,6 +58,8 @@ class Deploying:
     _workers: Workers
     _runs: Runs
     _checking: list[str] = Factory(list)
+    _installing: dict[str, None] = Factory(dict)
+    """The versions whose installation has neither succeeded nor failed yet."""
     _collected: float = float("-inf")
     _warned: float = 0.0
     """The time of the last shadowed edit that a client was told of."""
@@ -56,6 +70,8 @@ class Deploying:
             return Ok((), await self._listing(request.detail))
         if isinstance(request, Deploy):
             return await self._deploy(request)
+        if isinstance(request, Install):
+            return Ok((), {"installing": await self._install(request.version, 0.8 * request.deadline)})
         assert isinstance(request, Upload | Download)
         ledger = self._election.ledger()
         if isinstance(request, Upload):
@@ -93,7 +109,8 @@ class Deploying:
             self._checking.append(version)
             try:
                 deployments.verify(version)
-                manifest, warnings = await self._check(version, min(DEPLOY_TIMEOUT, request.deadline) * 0.9)
+                left = await self._await_installation(version, request.deadline * 0.9)
+                manifest, warnings = await self._check(version, min(DEPLOY_TIMEOUT * 0.9, left))
                 if not deployments.rollout.history:
                     await self._let_standbys_notice()
             except BadRequest:
@@ -110,6 +127,43 @@ class Deploying:
         _log.info("new runs use {code}", code=f"deployment {current}" if current else "the workers' folders")
         self._workers.ask_for_operators()
         return reply
+
+    async def _install(self, version: str, seconds: float) -> dict[str, str]:
+        """Have the workers install a bundle's requirements. Return the progress of those that have not finished."""
+        deployments = self._election.ledger().deployments
+        if afresh := version not in self._installing:
+            deployments.verify(version)
+            if not has_requirements(b"".join(deployments.parts(version))):
+                return {}
+            self._installing = dict.fromkeys([*self._installing, version][-MAX_UPLOADS:])
+            await self._workers.ask_for_operators()
+        deployments.keep(version)
+        ids = [id for id in self._workers.reachable if id in self._runs.catalog.with_runners]
+        request = Build(version, self._election.url, afresh, deadline=seconds)
+        asked = [self._workers[id].link.ask(request, seconds) for id in ids]
+        progress, refusals = dict[str, str](), dict[str, list[str]]()
+        for id, (_, reply) in zip(ids, await DeferredList(asked, consumeErrors=True), strict=True):
+            if isinstance(reply, Ok) and reply.words:  # a worker that does not reply is named by the check
+                progress[id] = reply.words[0]
+            elif isinstance(reply, Error) and reply.code == errors.BAD_REQUEST:
+                refusals.setdefault(" ".join(reply.words), []).append(id)
+        if refusals or not progress:
+            self._installing.pop(version, None)
+        if refusals:
+            self._election.ledger().deployments.discard(version)
+            raise _refused(refusals)
+        return progress
+
+    async def _await_installation(self, version: str, seconds: float) -> float:
+        """Return how many of the seconds are left for the check. The workers go on if they take too long."""
+        ends = self._reactor.seconds() + seconds
+        for_check = min(seconds / 2, DEPLOY_TIMEOUT * 0.9)
+        while progress := await self._install(version, for_check):
+            if self._reactor.seconds() + for_check >= ends:
+                text = f"the requirements are still being installed on {', '.join(progress)}"
+                raise Unavailable(f"{text}: repeat the request, or give it a longer deadline")
+            await deferLater(self._reactor, INSTALL_POLL)
+        return max(for_check, float(ends - self._reactor.seconds()))
 
     async def _check(self, version: str, seconds: float) -> tuple[Manifest, list[str]]:
         """Have every worker import the bundle. Return what it has, and warnings."""
@@ -132,8 +186,7 @@ class Deploying:
             else:
                 warnings.append(f"{id} could not check the code: see its log")
         if refusals:
-            reasons = (f"on {', '.join(workers)}: {why}" for why, workers in list(refusals.items())[:5])
-            raise BadRequest(f"nothing was deployed; {'; '.join(reasons)}")
+            raise _refused(refusals)
         if not manifests:
             raise Unavailable(f"no worker can check the code: {'; '.join(warnings) or 'start one first'}")
         details = {name: detail for each in manifests for name, detail in each.details.items()}
@@ -183,6 +236,12 @@ class Deploying:
                 "deployment_current", "1 for the current version of the code, 0 for other stored ones.", versions
             )
             yield gauge("deployment_bytes", "Size of all stored bundles.", sum(each["bytes"] for each in stored))
+
+
+def _refused(refusals: dict[str, list[str]]) -> BadRequest:
+    """`refusals` are reasons, each with the workers that have given it."""
+    reasons = (f"on {', '.join(workers)}: {why}" for why, workers in list(refusals.items())[:5])
+    return BadRequest(f"nothing was deployed; {'; '.join(reasons)}")
 
 
 def _decoded(text: str) -> bytes:

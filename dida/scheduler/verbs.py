@@ -169,7 +169,7 @@ class ClientVerbs(NodeCommands, ABC):
     cmd_download = cmd_deployments
 
     def peer_request(self, request: Request, connection: LineServer) -> Answer:
-        """Answer `upload` and `deploy`. A standby checks its own caller, since the leader only sees the standby."""
+        """Answer the verbs that deploy. A standby checks its own caller, since the leader only sees the standby."""
         if not is_private(connection.transport):
             raise errors.Forbidden(LOOPBACK_ONLY)
         return self.cmd_deployments(request)

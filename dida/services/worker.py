@@ -27,8 +27,10 @@ from dida.services.ports import fail
 from dida.services.stock import stock_folder
 from dida.services.traces import node_provider
 from dida.wire.app import APP, App
+from dida.wire.deployments import MAX_INSTALL_TIMEOUT
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.runtime.confined import check
+from dida.worker.runtime.environments import INSTALL_TIMEOUT
 from dida.worker.runtime.execution import Operators
 from dida.worker.runtime.isolation import Bounds
 from dida.worker.runtime.policy import DEFAULT_TIMEOUT
@@ -57,6 +59,13 @@ class Options(NodeOptions):
             DEFAULT_TIMEOUT,
             "timeout for one operator, in s",
             number(0.001, 86_400, "seconds", float),
+        ],
+        [
+            "install-timeout",
+            None,
+            INSTALL_TIMEOUT,
+            "timeout for installing a deployment's requirements, in s",
+            number(1, MAX_INSTALL_TIMEOUT, "seconds", float),
         ],
         [
             "max-operators",
@@ -168,6 +177,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         bounds=Bounds(options["operator-memory"] or half_of_memory(), sandbox),
         engines=engines.connected(reactor, me, options.engines),
         tracer_provider=node_provider(me.id, reactor),
+        install_timeout=float(options["install-timeout"]),
     )
     node = WorkerNode(
         reactor,

@@ -16,6 +16,10 @@ PART = 64 * 1024
 MAX_PARTS = MAX_BUNDLE // PART
 DEPLOY_TIMEOUT = 90.0
 """Seconds for the workers to fetch and import a bundle."""
+MAX_INSTALL_TIMEOUT = 14_400.0
+"""The most seconds that a worker may take to install requirements."""
+INSTALL_POLL = 0.5
+"""Seconds between two requests for the progress of that."""
 LOOPBACK_ONLY = "without TLS, code can be deployed over loopback only: connect to localhost, or set up TLS (dida ca)"
 
 CodeVersion = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}$(?!\n)", description="16 hex digits")]
@@ -50,6 +54,14 @@ class Upload(Request, frozen=True):
     data: str
 
 
+class Install(Request, frozen=True):
+    usage: ClassVar[str] = "install VERSION"
+    about: ClassVar[str] = "have the workers install a bundle's requirements; repeat it until none is {installing}"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    of_connection: ClassVar[bool] = True
+    version: CodeVersion
+
+
 class Deploy(Request, frozen=True):
     usage: ClassVar[str] = "deploy ACTION"
     about: ClassVar[str] = "set {version, or files: {NAME: TEXT}}, rollback or clear the code of all workers"
@@ -77,6 +89,16 @@ class Download(Request, frozen=True):
     index: PartIndex
 
 
+class Build(Request, frozen=True):
+    usage: ClassVar[str] = "build VERSION URL"
+    about: ClassVar[str] = "from the scheduler at URL: download a bundle, and start to install its requirements"
+    permission: ClassVar[Permission] = Permission.NODE
+    version: CodeVersion
+    url: str
+    afresh: bool = False
+    """True if an earlier failure does not count."""
+
+
 class Inspect(Request, frozen=True):
     usage: ClassVar[str] = "inspect VERSION URL"
     about: ClassVar[str] = "from the scheduler at URL: download a bundle, import it, and list its operators"
@@ -85,4 +107,4 @@ class Inspect(Request, frozen=True):
     url: str
 
 
-DEPLOYMENT = (Upload, Deploy, ListDeployments, Download)
+DEPLOYMENT = (Upload, Install, Deploy, ListDeployments, Download)

@@ -34,6 +34,7 @@ from dida.wire import grammar
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.code.source import CodeSource
 from dida.worker.runtime.attempt import StepAttempt
+from dida.worker.runtime.environments import INSTALL_TIMEOUT
 from dida.worker.runtime.forks import Forks
 from dida.worker.runtime.in_process import (
     InProcess,
@@ -89,6 +90,7 @@ class Operators:
         bounds: Bounds | None = None,
         engines: EngineSteps | None = None,
         tracer_provider: Any = None,
+        install_timeout: float = INSTALL_TIMEOUT,
     ) -> None:
         """`known_values` limits what travels with a run, `bounds` what operators in separate processes may take."""
         self._bounds = bounds or Bounds()
@@ -98,6 +100,7 @@ class Operators:
         self.folder = folder
         self.lack = lack
         self.timeout = timeout
+        self.install_timeout = install_timeout
         self.threads = Threads(reactor, threads)
         self.log = LogOfSteps(reactor.seconds)
         self._reactor = reactor

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from base64 import b64decode
 from collections.abc import Callable, Iterable
+from functools import partial
 from tempfile import mkdtemp
 from typing import Any, TypeVar
 
@@ -25,11 +26,12 @@ from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.shortage import Lacking
 from dida.wire.app import APP_FILE
 from dida.wire.bundles import app_in, unpack, version_of
-from dida.wire.deployments import MAX_PARTS, Download, Inspect
+from dida.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
 from dida.wire.messages import Ok, expect_ok
 from dida.worker.code.source import CodeSource, search_path
 from dida.worker.code.temporary import own_folder, remove
 from dida.worker.code.unpacked import write_files
+from dida.worker.runtime.environments import Environment
 from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.runtime.inspection import inspect_code
 from dida.worker.runtime.runners import IDLE_TIMEOUT, Runners, RunnerSettings
@@ -39,8 +41,10 @@ MAX_IDLE = 5
 """The most versions that are kept beside the current one while no step uses them."""
 MAX_LIVE = 8
 """The most versions beside the current one that have runners. Steps of another one wait for room."""
+MAX_INSTALLING = 4
+"""The most versions whose requirements are installed at a time."""
 ROOM_TIMEOUT = 60.0
-"""Seconds after which such a step is passed on to another worker."""
+"""Seconds after which a step that waits for room is passed on to another worker."""
 DOWNLOAD_TIMEOUT = 20.0
 """Seconds for which a download is retried, which covers a failover."""
 AGAIN = 0.25
@@ -55,15 +59,30 @@ class Version:
 
     runners: Runners | None = None
     """None until it is unpacked."""
+    environment: Environment | None = None
+    """That with its requirements, if it has some."""
     admitted: bool = False
     """True once it counts as one of the live versions."""
     lock: DeferredLock = Factory(DeferredLock)
     users: int = 0
     used: float = 0.0
 
+    @property
+    def ready(self) -> Runners | None:
+        """Its runners, unless it needs `Bundles.install`."""
+        return self.runners if self.environment is None or self.environment.is_ready() else None
+
+    @property
+    def busy(self) -> bool:
+        """True while it is used, or its requirements are being installed."""
+        return bool(self.users) or (self.environment is not None and self.environment.is_installing())
+
 
 class Bundles:
-    """`schedulers` are those of the worker's options; `leader` returns the leader's URL, or an empty string."""
+    """`schedulers` are those of the worker's options; `leader` returns the leader's URL, or an empty string.
+
+    `install_timeout` is the time for installing requirements, in seconds.
+    """
 
     def __init__(
         self,
@@ -73,6 +92,7 @@ class Bundles:
         own_folder: str,
         schedulers: Iterable[Address],
         leader: Callable[[], str],
+        install_timeout: float,
     ) -> None:
         self._reactor = reactor
         self._pool = pool
@@ -80,6 +100,7 @@ class Bundles:
         self._own_folder = own_folder
         self._hosts = {"localhost", *(each.host for each in schedulers)}
         self._leader = leader
+        self._install_timeout = install_timeout
         self._threads = Threads(reactor, 4)
         self._versions: dict[str, Version] = {}
         self._closing: list[Runners] = []
@@ -89,8 +110,11 @@ class Bundles:
         """The time of the last shadowed edit, and its warning."""
 
     def stop(self) -> None:
-        """Let idle threads end."""
+        """Let idle threads end, and stop installing."""
         self._threads.stop()
+        for each in self._versions.values():
+            if each.environment is not None:
+                each.environment.close()
 
     @property
     def all_runners(self) -> list[Runners]:
@@ -109,37 +133,71 @@ class Bundles:
         version.used = self._reactor.seconds()
 
     async def install(self, code: str, version: Version, url: str, budget: Budget | None = None) -> Runners:
-        """Get a version from the leader or the scheduler at `url`. Raises CodeLacking.
+        """Get a version from the leader or the scheduler at `url`, with its requirements. Raises CodeLacking.
 
-        The wait counts as that for a thread in the `budget` of a step.
+        The wait counts as that for a thread in the `budget` of a step. Nothing else waits for an installer.
         """
         if budget is not None:
             budget.set_queued(True, self._reactor.seconds())
             await self._await_room(code, version)
         elif not url:  # a turn, which the scheduler sends again
             await self._await_room(code, version, 1.0)
+        try:
+            runners = await self._unpack(code, version, url)
+            while progress := self._prepare(version):
+                if budget is None:
+                    raise Unavailable(f"its requirements are being installed ({progress})")
+                await deferLater(self._reactor, AGAIN)
+            return runners
+        except DidaError as problem:
+            raise CodeLacking(code, " ".join(problem.words)) from None
+        finally:
+            if budget is not None:
+                budget.set_queued(False, self._reactor.seconds())
+
+    async def _unpack(self, code: str, version: Version, url: str) -> Runners:
         ends = self._reactor.seconds() + DOWNLOAD_TIMEOUT
         await version.lock.acquire()
         try:
             if version.runners is None:
-                bundle = await self._fetch(code, url, ends)
-                source = await self._in_thread(lambda: _written(code, bundle, self._own_folder), DOWNLOAD_TIMEOUT)
+                write = partial(
+                    _written, code, await self._fetch(code, url, ends), self._own_folder, self._install_timeout
+                )
+                source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
                 version.runners, version.admitted = Runners(self._settings, source), True
                 self.tidy()
             return version.runners
-        except DidaError as problem:
-            raise CodeLacking(code, " ".join(problem.words)) from None
         finally:
             self._reactor.callLater(0, version.lock.release)  # or a long line of waiting steps would recurse
-            if budget is not None:
-                budget.set_queued(False, self._reactor.seconds())
+
+    def _prepare(self, version: Version) -> str:
+        """Return the progress of installing a version's requirements; empty once that is done. Raises BadRequest."""
+        if (environment := version.environment) is None:
+            return ""
+        if not (environment.is_installing() or environment.exists()):
+            others = [each.environment for each in self._versions.values() if each.environment]
+            if sum(each.is_installing() for each in others) >= MAX_INSTALLING:
+                return "waiting for the installations of other versions"
+        return environment.prepare()
+
+    async def build(self, request: Build) -> Ok:
+        """Start to install a bundle's requirements. Reply with the progress, unless that is done. Raises DidaError."""
+        version = self.enter(request.version)
+        try:
+            await self._unpack(request.version, version, request.url)
+            if request.afresh and version.environment is not None:
+                version.environment.forget_failure()
+            progress = self._prepare(version)
+        finally:
+            self.leave(version)
+        return Ok((progress,) if progress else ())
 
     async def _await_room(self, code: str, version: Version, seconds: float = ROOM_TIMEOUT) -> None:
         ends = self._reactor.seconds() + seconds
         while not (version.admitted or code == self._current):
             if len(others := self._live()) < MAX_LIVE:
                 version.admitted = True
-            elif idle := [(each.used, code) for code, each in others.items() if not each.users]:
+            elif idle := [(each.used, code) for code, each in others.items() if not each.busy]:
                 self._remove(min(idle)[1])
             elif self._reactor.seconds() >= ends:
                 raise CodeLacking(code, f"this worker is already running {MAX_LIVE} other old versions")
@@ -192,11 +250,14 @@ class Bundles:
         engines, seconds = list(self._settings.engines), min(self._settings.timeout + 5, 0.8 * request.deadline)
         version = self.enter(request.version)
         try:
-            runners = version.runners or await self.install(request.version, version, request.url)
-            found = await self._in_thread(lambda: inspect_code(runners.source, engines, seconds), request.deadline)
+            runners = version.ready or await self.install(request.version, version, request.url)
+            check = partial(_inspected, runners.source, version.environment, engines, seconds)
+            found = await self._in_thread(check, request.deadline)
             runners.warm_up()  # so that the first runs need not wait for the import
         except CodeLacking as problem:
-            raise BadRequest(f"the code {problem}") from None
+            raise (Unavailable if version.runners and not version.ready else BadRequest)(
+                f"the code {problem}"
+            ) from None
         finally:
             self.leave(version)
         return Ok((), to_builtins(replace(found, files=len(set(runners.source.shipped) - {APP_FILE}))))
@@ -217,7 +278,10 @@ class Bundles:
 
     def tidy(self) -> None:
         """Remove versions that are idle, and forget those that a cleaner of temporary files has taken."""
-        idle = sorted(((each.used, code) for code, each in self._versions.items() if not each.users), reverse=True)
+        for each in self._versions.values():
+            if not each.ready and each.busy:  # this also lets go of an environment that was deleted
+                each.used = self._reactor.seconds()
+        idle = sorted(((each.used, code) for code, each in self._versions.items() if not each.busy), reverse=True)
         for rank, (used, code) in enumerate(idle):
             runners = self._versions[code].runners
             old = rank >= MAX_IDLE or self._reactor.seconds() > used + IDLE_TIMEOUT
@@ -228,18 +292,28 @@ class Bundles:
             remove(runners.source.directory)
 
     def _remove(self, code: str) -> None:
-        if (runners := self._versions.pop(code).runners) is not None:
+        version = self._versions.pop(code)
+        if version.environment is not None:
+            version.environment.close()
+        if (runners := version.runners) is not None:
             runners.close()
             self._closing.append(runners)
 
 
-def _written(code: str, bundle: bytes, own: str) -> CodeSource:
+def _written(code: str, bundle: bytes, own: str, install_timeout: float) -> tuple[CodeSource, Environment | None]:
     files = unpack(bundle)
     app = app_in(files)
     path = os.path.realpath(mkdtemp(prefix=f"{code}-", dir=own_folder()))
     try:
         write_files(path, files)
-    except OSError:
+        environment = Environment(path, files, app.requirements, install_timeout) if app and app.requirements else None
+    except (OSError, BadRequest):
         remove(path)
         raise
-    return CodeSource(path, app, code, tuple(files), own, search_path=search_path(app))
+    python = environment.python if environment else ""
+    return CodeSource(path, app, code, tuple(files), own, python, search_path(app)), environment
+
+
+def _inspected(source: CodeSource, environment: Environment | None, engines: list[str], seconds: float) -> Manifest:
+    found = inspect_code(source, engines, seconds)
+    return replace(found, warnings=(*found.warnings, *environment.warnings())) if environment else found

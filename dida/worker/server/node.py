@@ -33,7 +33,7 @@ from dida.metrics import Metric, gauge
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire import grammar
-from dida.wire.deployments import Inspect
+from dida.wire.deployments import Build, Inspect
 from dida.wire.flows import SEMANTICS, Turn
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
@@ -111,7 +111,13 @@ class WorkerNode(NodeCommands):
         self._pool = ConnectionPool(reactor, max_line)
         settings = operators.runner_settings
         self.bundles = Bundles(
-            reactor, self._pool, settings, operators.folder.path, schedulers, lambda: self.state.leader.url
+            reactor,
+            self._pool,
+            settings,
+            operators.folder.path,
+            schedulers,
+            lambda: self.state.leader.url,
+            operators.install_timeout,
         )
         self.versions = Versions(reactor, operators, self.bundles, OwnApp(settings, app, self._moment) if app else None)
         self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
@@ -308,6 +314,9 @@ class WorkerNode(NodeCommands):
             deployable=True,
             **{name: value for name, value in more.items() if value},
         )
+
+    def cmd_build(self, request: Build) -> Answer:
+        return Deferred.fromCoroutine(self.bundles.build(request))
 
     def cmd_inspect(self, request: Inspect) -> Answer:
         return Deferred.fromCoroutine(self.bundles.inspect(request))

@@ -63,7 +63,7 @@ class Versions:
         if code:
             version = self.bundles.enter(code)
             try:
-                return await work(version.runners or await self.bundles.install(code, version, url, budget))
+                return await work(version.ready or await self.bundles.install(code, version, url, budget))
             finally:
                 self.bundles.leave(version)
         assert self.app is not None

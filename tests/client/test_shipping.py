@@ -1,0 +1,187 @@
+"""Which files of an application are deployed."""
+
+import os
+import shutil
+import sqlite3
+import subprocess
+from contextlib import closing
+from tempfile import TemporaryDirectory
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from dida.client.deployments import bundle_of, default_folder
+from dida.disk.folder import DataFolder
+from dida.errors import BadRequest
+from dida.permissions import Permission
+from dida.security import tokens
+from dida.wire.app import APP_FILE
+from dida.wire.bundles import MAX_FILES, MAX_UNPACKED, app_in, unpack
+from tests.support.apps import write
+from tests.support.wheels import wheel
+
+CONFIG = '[app]\nmodules = ["shop.tasks"]\n'
+KEY = f"-----BEGIN PRIVATE KEY-----\n{'QUJD' * 16}\n-----END PRIVATE KEY-----\n"
+
+
+def project(folder, files=None, config=CONFIG):
+    return write(folder, {"dida.toml": config, "shop/tasks.py": ""} | (files or {}))
+
+
+def shipped(folder, warnings=None):
+    """Return the names beside those that every project has."""
+    found = unpack(bundle_of(folder, ([] if warnings is None else warnings).append))
+    return set(found) - {APP_FILE, "dida.toml", "shop/tasks.py"}
+
+
+NAMES = st.sampled_from(["a", "b", "a.log", "b c", "#a", "!a"])
+PATTERNS = st.builds(
+    lambda before, parts, after: before + "/".join(parts) + after,
+    st.sampled_from(["", "", "!", "/", "!/", "\\", " "]),
+    st.lists(NAMES | st.sampled_from(["*", "**", "*.log", "?", "[ab]", "[!a]", "a*"]), min_size=1, max_size=3),
+    st.sampled_from(["", "", "/", " ", "\r"]),
+)
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not shutil.which("git"), reason="it takes git")
+@settings(max_examples=max(60, settings().max_examples // 2))
+@given(
+    st.lists(st.lists(NAMES, min_size=1, max_size=3).map("/".join), min_size=8, max_size=20),
+    st.dictionaries(st.sampled_from(["", "root/", "root/a/"]), st.lists(PATTERNS, max_size=4), min_size=1),
+)
+def test_gitignore_means_what_it_does_to_git(paths, ignores):
+    with TemporaryDirectory() as top:
+        files = {f"root/{it}": "" for it in paths if it != "a" and not any(each.startswith(f"{it}/") for each in paths)}
+        files |= {f"{where}.gitignore": "\n".join(lines) for where, lines in ignores.items()}
+        for name, text in files.items():
+            os.makedirs(os.path.dirname(f"{top}/{name}"), exist_ok=True)
+            with open(f"{top}/{name}", "w", newline="") as file:
+                file.write(text + "\n!/root/" * (name == ".gitignore"))
+        folder = write(top, {"dida.toml": '[app]\nmodules = ["json"]\npath = ["root"]\n', "root/z": ""})
+        subprocess.run(["git", "init", "-q", "--template=", top], check=True)
+        listed = subprocess.check_output(
+            ["git", "ls-files", "-zo", "--exclude-per-directory=.gitignore", "root"], cwd=top
+        )
+        assert shipped(folder) == {each for each in listed.decode().split("\0") if each and "/." not in each}
+
+
+def test_the_gitignore_files_above_count_only_within_a_repository(tmp_path):
+    folder = project(tmp_path / "repo" / "site", {"a.log": "", "b.tmp": "", "c.txt": "", ".gitignore": "c.txt"})
+    write(tmp_path, {".gitignore": "*.tmp", "repo/.gitignore": "/site/*.log"})
+    assert shipped(folder) == {"a.log", "b.tmp"}
+    write(tmp_path, {"repo/.git": "gitdir: a worktree"})
+    assert shipped(folder) == {"b.tmp"}
+    write(tmp_path, {"repo/.gitignore": "*\n*.log"})  # as in a home directory that is a repository
+    assert shipped(folder) == {"b.tmp"}
+
+
+def test_secrets_and_data_are_withheld_and_named(tmp_path):
+    config = f'data = "records"\n{CONFIG}env-file = "conf/production"\n'
+    code = {
+        "shop/pem.py": 'HEADER = "-----BEGIN RSA PRIVATE KEY-----"\nDOC = """\n-----BEGIN PRIVATE KEY-----\n..."""',
+        "shop/tokens/__init__.py": "",
+        "shop/data/identity.json": '{"id": 1}',
+        "ca.pem": KEY.replace("PRIVATE KEY", "CERTIFICATE"),
+        "travel-journal": "",
+        "README": "The file starts with -----BEGIN PRIVATE KEY-----.",
+    }
+    silent = {".env": "", "a/.b/c": "", "env/pyvenv.cfg": "", "node_modules/a": "", "x.log": KEY, ".gitignore": "*.log"}
+    secret = {
+        "conf/production": "A=b",
+        "id_ed25519": KEY.replace("PRIVATE", "OPENSSH PRIVATE"),
+        "both.pem": code["ca.pem"] + KEY,
+        "account.json": f'{{"private_key": {KEY!r}}}',
+        "shop/embedded.py": f"KEY = {KEY!r}",
+        "store.P12": "",
+        "new.sqlite3": "",
+        "store-wal": "",
+        "gone.db-journal": "",
+    }
+    project(tmp_path, code | silent | secret | {"records/notes": ""}, config)
+    with closing(sqlite3.connect(tmp_path / "store")) as database:
+        database.execute("create table t (c)")
+    os.truncate(tmp_path / "store", MAX_UNPACKED + 1)
+    DataFolder(str(tmp_path / "old" / "s1"), "storage", "s1").close()
+    (tmp_path / "mine.txt").write_text(tokens.new(tmp_path / "access", Permission.ADMIN, "me") + "\n")
+    links = {"to-env": ".env", "to-conf": "conf/production", "to-log": "x.log", "to-data": "records", "out": ".."}
+    for name, target in (links | {"loop": ".", "self": "self", "to-readme": "README"}).items():
+        (tmp_path / name).symlink_to(target)
+    os.mkfifo(tmp_path / "pipe")
+    assert shipped(tmp_path, warnings := []) == {*code, "to-readme"}
+    count = len([*secret, *links, "records", "store", "old/s1", "mine.txt", "access"])
+    assert warnings == [
+        "not shipped: access (a token file), account.json (a private key), both.pem (a private key),"
+        f" conf/production (the env-file), gone.db-journal (a SQLite database), and {count - 5} more"
+    ]
+
+
+def test_a_plain_folder_ships_all_that_it_did(tmp_path):
+    files = {"a.py": "", "key.pem": KEY, "a.sqlite3": "", "node_modules/a": "", "dida.toml": "not toml"}
+    assert set(unpack(bundle_of(write(tmp_path, files | {".gitignore": "*"})))) == set(files)
+
+
+def test_only_the_roots_are_shipped_and_the_version_is_the_same_anywhere(tmp_path):
+    files = {"src/shop/tasks.py": "", "lib/b.py": "", "docs/a": ""}
+    first = write(tmp_path / "1", files | {"dida.toml": f'{CONFIG}path = ["src/", "./lib"]'})
+    second = write(tmp_path / "2", files | {"dida.toml": f'{CONFIG}path = ["{tmp_path}/2/src", "../2/lib"]'})
+    assert shipped(first) == {"src/shop/tasks.py", "lib/b.py"}
+    assert bundle_of(first) == bundle_of(second)
+    assert app_in(unpack(bundle_of(second))).path == ("src", "lib")
+
+
+@pytest.mark.parametrize(
+    ("files", "more", "error"),
+    [
+        ({".gitignore": "\ntasks.py"}, "", r"line 2: \[app\] modules: .* shop/tasks.py.*ignored by .gitignore line 2"),
+        ({".gitignore": "shop/"}, "", r"line 2: \[app\] modules: .*: shop is ignored by .gitignore line 1"),
+        ({"shop/tasks.py": f"K = {KEY!r}"}, "", r"modules: shop.tasks needs shop/tasks.py.*it is a private key"),
+        ({"site1/local.py": "", "site1/.gitignore": "l*"}, 'django = "site1.local"', r"line 3: .*site1/.gitignore"),
+        ({"gen/a.py": "", ".gitignore": "gen"}, 'path = [".", "gen"]', r"line 3: \[app\] path: gen cannot be shipped"),
+        ({}, 'path = [".", ".."]', r"dida.toml line 3: \[app\] path: \.\. is outside the project"),
+        ({}, 'path = ["nowhere"]', r"dida.toml line 3: \[app\] path: nowhere is not a directory"),
+        ({}, 'requirements = "r.txt"', r"dida.toml line 3: \[app\] requirements: there is no file r.txt"),
+        (
+            {".r.txt": ""},
+            'requirements = ".r.txt"',
+            r"line 3: \[app\] requirements: .r.txt cannot be shipped: it is hid",
+        ),
+        ({"r.txt": "\n-r ../r.txt"}, 'requirements = "r.txt"', r"r.txt line 2: ../r.txt is outside the project"),
+        ({"r.txt": "-f w", "w": ""}, 'requirements = "r.txt"', r"cannot read .*w: not a directory"),
+    ],
+)
+def test_what_cannot_be_shipped_is_refused_in_one_line(tmp_path, files, more, error):
+    with pytest.raises(BadRequest, match=error):
+        bundle_of(project(tmp_path, files, CONFIG + more))
+
+
+def test_requirements_bring_what_they_refer_to_even_if_git_ignores_it(tmp_path):
+    needed = {
+        "deps/live.txt": "-r base.txt\n-c ../pins.txt\n./libs/own\n-e .",
+        "deps/base.txt": "--find-links dist\nleft==1",
+        "pins.txt": "",
+        "libs/own/pyproject.toml": "",
+    }
+    others = {".gitignore": "dist\npins.txt\nbuild", "deps/dev.txt": "", "dist/notes": "", "libs/own/build/a": ""}
+    project(tmp_path, needed | others | {"src/shop/tasks.py": ""}, f'{CONFIG}requirements = "./deps/live.txt"')
+    built = wheel(tmp_path / "dist", "left", "1")
+    assert shipped(tmp_path) == {*needed, "src/shop/tasks.py", f"dist/{built.name}"}
+
+
+def test_an_application_that_is_too_large_is_told_what_to_ignore(tmp_path):
+    os.truncate(project(tmp_path, {"media/film": ""}) / "media/film", MAX_UNPACKED)
+    with pytest.raises(BadRequest, match=r"too large.*media/film in \.gitignore.* path in \[app\]"):
+        bundle_of(tmp_path)
+    write(tmp_path, {"media/film": ""} | {f"static/img/{number}": "" for number in range(MAX_FILES)})
+    with pytest.raises(BadRequest, match=r"too large.*those in static/img in \.gitignore"):
+        bundle_of(tmp_path)
+
+
+def test_without_a_folder_the_project_around_is_meant(tmp_path, monkeypatch):
+    monkeypatch.chdir(write(tmp_path, {"deep/er/a": "", "jobs/a.py": ""}) / "deep" / "er")
+    with pytest.raises(BadRequest, match="name a folder, or run dida init"):
+        default_folder()
+    for config, meant in (('operators = "jobs"', tmp_path / "jobs"), (CONFIG, tmp_path)):
+        write(tmp_path, {"dida.toml": config})
+        assert default_folder() == meant
