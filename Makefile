@@ -176,6 +176,7 @@ ray:
 	@$(MAKE) engine ENGINE=ray
 	@unshare --map-root-user --net sh -c 'ip link set lo up && exec $(BIN)/pytest -k ray -m "long or not long" \
 	    tests/system/test_engines.py tests/system/test_engine_needs.py tests/system/test_shared_engines.py \
+	    tests/system/test_engine_apps.py \
 	    tests/contract/test_operators_storage.py'
 
 ROUNDS ?= 50

@@ -11,7 +11,7 @@ from dida import errors
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
 from dida.permissions import Permission
 from dida.wire import messages
-from dida.wire.deployments import DEPLOYMENT, Build, Inspect
+from dida.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
@@ -469,6 +469,10 @@ class StepCall(Request, frozen=True):
     """A random word that the worker has given to the engine with the step: it allows nothing but this."""
     begin: str = ""
     """The sender's versions of Python and DIDA."""
+    preparing: bool = False
+    """True while the sender installs or imports the step's code, which does not count towards its timeout."""
+    part: PartIndex | None = None
+    """Asks for that part of the step's bundle, in base64."""
     progress: tuple[int | float, int | float | None] | None = None
     call: str = ""
     arguments: tuple[Any, ...] = ()

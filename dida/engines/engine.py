@@ -50,7 +50,10 @@ class Engine(Protocol):
         """Ask the cluster for its workers. Raises EngineAway."""
 
     def submit(self, key: str, task: str, on_over: OnOver, needs: Amounts) -> None:
-        """Let one process of the engine execute the task, once. Raises EngineAway."""
+        """Let one process of the engine execute the task, once. Raises EngineAway.
+
+        A key may end in `@VERSION`. An engine that can do so keeps separate processes for each such version.
+        """
 
     def abandon(self, key: str, begun: bool) -> None:
         """Forget a task, and cancel it as far as the engine can. A key that is not known is ignored."""

@@ -6,6 +6,7 @@ A process has one connection to Ray. It is encrypted if Ray's own `RAY_USE_TLS` 
 from __future__ import annotations
 
 import os
+import re
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -77,7 +78,9 @@ class Ray:
         """Submit the task; Ray does not retry it."""
         if key in self._results and not self._results[key][1].done():
             return  # it is still waiting there
-        options = {_OPTIONS[name]: amount for name, amount in needs.items() if name in _OPTIONS}
+        options: dict[str, Any] = {_OPTIONS[name]: amount for name, amount in needs.items() if name in _OPTIONS}
+        if version := re.search("@([0-9a-f]{16})$", key):  # a process has one runtime environment for life
+            options["runtime_env"] = {"env_vars": {"_DIDA_VERSION": version[1]}}
         named = {name: amount for name, amount in needs.items() if name not in _OPTIONS}
         try:
             remote = self._remote.options(name=key, resources=named, **options)

@@ -8,6 +8,7 @@ the try, and without its ticket what still runs there has no effect.
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from secrets import token_hex, token_urlsafe
@@ -31,6 +32,7 @@ from dida.functions.needs import Amounts, fits, shortfall
 from dida.protocols import tls
 from dida.protocols.lines import LineServer, ok
 from dida.wire.messages import Error, Reply
+from dida.worker.runtime.engine_runners import EngineBundle
 from dida.worker.runtime.isolation import MAX_CALLS, MAX_LINE, answered
 from dida.worker.runtime.printing import Printed
 from dida.worker.runtime.remote import Home, Task, versions
@@ -45,6 +47,8 @@ RESEND_PAUSE = 0.2
 """Seconds before a task that the engine has lost is sent again."""
 SURVEY_INTERVAL = 2.0
 """Seconds between two checks that a connected cluster is alive, and which workers it has."""
+PREPARING_TIMEOUT = 30.0
+"""Seconds for which a step waits after a process has said that it is preparing the code."""
 PATIENCE = 60.0
 """Time after which a call of an engine's client counts as failed, in seconds."""
 
@@ -61,6 +65,8 @@ class _Step:
     limit: float
     budget: Budget
     needs: Amounts
+    parts: Sequence[bytes] = ()
+    """Those of its bundle, if it has one."""
     outcome: Deferred[Any] = field(factory=Deferred)
     timer: IDelayedCall | None = None
     begun: bool = False
@@ -117,7 +123,7 @@ class EngineSteps:
         needs: Amounts,
         request: Execute,
         task: Mapping[str, Any],
-        files: Mapping[str, bytes],
+        code: Mapping[str, bytes] | EngineBundle,
         storage: RunStorage,
         printed: Printed,
         limit: float,
@@ -125,8 +131,9 @@ class EngineSteps:
     ) -> Any:
         """Return the message with the outcome, or TimedOut.
 
-        `limit` is the time for a process to begin it, and then for the execution, in seconds. The wait is extended
-        while the engine is busy with this worker's other steps.
+        `code` is a bundle, or the operator's files from the worker's own folder. `limit` is the time for a process to
+        begin it, and then for the execution, in seconds. The wait is extended while the engine is busy with this
+        worker's other steps, or prepares the code.
         """
         link = self._links[engine]
         ticket, at = token_urlsafe(32), request.assignment
@@ -136,7 +143,12 @@ class EngineSteps:
         step.timer = self._reactor.callLater(limit, self._late, step)
         self._steps[ticket] = step
         shared = engine != "ray"  # Ray gives each client processes of its own
-        link.submit(key, Task(home=self._home(ticket), files=files, step=task, shared=shared), step)
+        if isinstance(code, EngineBundle):
+            key, step.parts = f"{key}@{code.described.version}", code.parts
+            sent = Task(home=self._home(ticket), files={}, step=task, shared=shared, code=code.described)
+        else:
+            sent = Task(home=self._home(ticket), files=code, step=task, shared=shared)
+        link.submit(key, sent, step)
         try:
             return await step.outcome
         finally:
@@ -163,8 +175,10 @@ class EngineSteps:
         if request.ticket == self._look:
             return self._mismatch(request.begin) or ok()
         step = self._steps.get(request.ticket)
-        if step is None or (request.begin and step.begun):
+        if step is None or ((request.begin or request.preparing) and step.begun):
             return Error(UNAVAILABLE, ("the step has ended: its storage is closed",))
+        if request.preparing:
+            return self._keep_waiting(step, request.part, connection)
         if request.printed:
             step.printed.write(request.printed.encode())
         if request.progress is not None and step.budget.link is not None:
@@ -176,6 +190,13 @@ class EngineSteps:
         if not request.call:
             return ok()
         return Deferred.fromCoroutine(_answer(step, request.call, list(request.arguments)))
+
+    def _keep_waiting(self, step: _Step, part: int | None, connection: LineServer) -> Reply:
+        assert step.timer is not None
+        connection.admit(MAX_LINE)
+        step.timer.reset(PREPARING_TIMEOUT)
+        step.link.busy_until = max(step.link.busy_until, self._reactor.seconds() + PREPARING_TIMEOUT)
+        return ok() if part is None else ok(b64encode(b"".join(step.parts[part : part + 1])).decode())
 
     def _begin(self, step: _Step, there: str, connection: LineServer) -> Reply:
         step.begun = True

@@ -11,6 +11,7 @@ from contextvars import Context
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from attrs import evolve, frozen
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, St
 from dida.client.blocking import BlockingStorage
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.client.storage_client import StorageClient
-from dida.errors import DidaError
+from dida.errors import DidaError, plain
 from dida.functions.definition import Stop, instantiate
 from dida.functions.warnings import add_warning
 from dida.protocols.shortage import lack_of, lack_of_descriptors
@@ -34,6 +35,7 @@ from dida.wire import grammar
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.code.source import CodeSource
 from dida.worker.runtime.attempt import StepAttempt
+from dida.worker.runtime.engine_runners import EngineBundle
 from dida.worker.runtime.environments import INSTALL_TIMEOUT
 from dida.worker.runtime.forks import Forks
 from dida.worker.runtime.in_process import (
@@ -53,7 +55,7 @@ from dida.worker.runtime.loops import AsyncioStorage
 from dida.worker.runtime.policy import ExecutionPolicy, engine_option, policy_of
 from dida.worker.runtime.printing import LogOfSteps, Printed
 from dida.worker.runtime.run_storage import RunStorage
-from dida.worker.runtime.runners import Runners, RunnerSettings
+from dida.worker.runtime.runners import MIN_IMPORT_TIMEOUT, Runners, RunnerSettings
 from dida.worker.runtime.threads import Threads, TimedOut
 
 if TYPE_CHECKING:
@@ -110,6 +112,7 @@ class Operators:
         self.loops, self.loading = self.here.loops, self.here.loading
         self._resources = ResourceLifetimes()
         self._random = Random()
+        self._bundles: WeakKeyDictionary[Runners, EngineBundle] = WeakKeyDictionary()
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
         """Tells a step's scheduler that it may take so many seconds."""
         self.keep_defaults: Callable[[Execute, Budget, str], str | Awaitable[str]] = lambda request, budget, text: text
@@ -354,17 +357,24 @@ class Operators:
         if self.engines is None or policy.engine not in self.engines.names:
             raise EngineLacking(policy.engine)
         task = task_of(it.request, policy.module if runners else self.folder.module_of(name), it.storage.deadline)
-        read = runners.files if runners else partial(self.folder.sources, name)
+        read = partial(self._bundle_of, runners) if runners else partial(self.folder.sources, name)
         try:
             files = await self.loading.run(read, self.timeout, it.budget.granted)
         except (OSError, DidaError) as problem:
-            raise StepFailed(f"was not executed: its files cannot be sent to {policy.engine}: {problem}") from None
+            why = plain(problem) if isinstance(problem, DidaError) else problem
+            raise StepFailed(f"was not executed: its files cannot be sent to {policy.engine}: {why}") from None
         if isinstance(files, TimedOut):
             raise StepFailed("was not executed: reading its files takes too long")
         outcome = await self.engines.execute(
             policy.engine, policy.needs or {}, it.request, task, files, it.storage, it.printed, it.limit, it.budget
         )
         return outcome if isinstance(outcome, TimedOut) else _output_in(outcome, it.budget)
+
+    def _bundle_of(self, runners: Runners) -> EngineBundle:
+        if runners not in self._bundles:
+            import_timeout = max(self.timeout + 5, MIN_IMPORT_TIMEOUT)
+            self._bundles[runners] = EngineBundle(runners.files(), import_timeout, self.install_timeout)
+        return self._bundles[runners]
 
     def _lateness(self, late: TimedOut, policy: ExecutionPolicy, limit: float, left: float, in_runner: bool) -> str:
         if not late.begun:

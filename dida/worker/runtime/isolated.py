@@ -34,7 +34,7 @@ from dida.protocols.clock import sleep
 from dida.wire import grammar
 from dida.wire.messages import Request
 from dida.worker.code.loading import OperatorFolder, load
-from dida.worker.code.source import CodeSource
+from dida.worker.code.source import Code, CodeSource
 from dida.worker.runtime.confined import enclose, limit
 
 SYNC_INTERVAL = 0.25
@@ -178,9 +178,14 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
 
 
 def _find(folder: str, task: Mapping[str, Any]) -> type[Any]:
-    name, module = task["operator"], tuple(task.get("module", ()))
     code = msgspec.convert(task["source"], CodeSource).open() if "source" in task else OperatorFolder(folder)
-    return load(os.path.abspath(folder), module, name)[0] if module else code.find(name)
+    return find_in(code, task)
+
+
+def find_in(code: Code, task: Mapping[str, Any]) -> type[Any]:
+    """Return the class of a task's operator. Raises LoadingError."""
+    name, module = task["operator"], tuple(task.get("module", ()))
+    return load(os.path.abspath(code.path), module, name)[0] if module else code.find(name)
 
 
 def log_all() -> None:

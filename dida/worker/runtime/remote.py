@@ -3,16 +3,20 @@
 The text has the operator's files, its input, and where the worker is. The process connects to the worker: that has the
 connections to the storage, and the ids of the run's updates. So a call from here is the run's like any other, and is
 refused once the worker has given the step up. What the operator prints is sent with its next call, or after a second.
+
+Only the operators of a worker's own folder share that process. An application or a deployment is downloaded from the
+worker, and gets an interpreter to itself: a process that Ray keeps for that version, or else a child
+(`engine_runners`).
 """
 
 from __future__ import annotations
 
 import os
 import platform
-import sys
-from collections.abc import Mapping
-from contextlib import suppress
-from functools import cache
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing, suppress
+from functools import cache, partial
 from threading import Lock, Thread
 from typing import Any
 from weakref import WeakSet
@@ -22,15 +26,20 @@ import msgspec
 from dida import __version__
 from dida.addresses import Address
 from dida.chains.messages import StepCall
+from dida.chains.texts import MAX_REASON, bounded
 from dida.client.sockets import Connection
 from dida.errors import BAD_REQUEST, DidaError, Unavailable
 from dida.protocols.clock import sleep
 from dida.security.client import Access
-from dida.wire.messages import Error, Reply
-from dida.worker import loaded
+from dida.wire.bundles import unpack
+from dida.wire.messages import Error, Ok, Reply, expect_ok
+from dida.worker.code.by_value import pickle_by_value
 from dida.worker.code.loading import load
+from dida.worker.code.source import Code, file_variables
 from dida.worker.code.unpacked import Unpacked
+from dida.worker.runtime.engine_runners import CodeVersion, EngineRunners, NotStarted, unpacked
 from dida.worker.runtime.isolated import execute as execute_task
+from dida.worker.runtime.isolated import find_in
 from dida.worker.runtime.printing import Printed, Streams
 
 SPARE = 5.0
@@ -65,6 +74,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     """As a separate process gets it (`dida.worker.runtime.isolated`)."""
     shared: bool = False
     """True if the process also runs other programs' tasks."""
+    code: CodeVersion | None = None
+    """In place of `files`."""
 
 
 def versions() -> str:
@@ -92,21 +103,88 @@ def look(text: str) -> str:
 def execute(text: str) -> None:
     """Execute a step, unless it has begun elsewhere. The outcome goes to its worker; DidaError if that is gone."""
     task = msgspec.json.decode(text, type=Task)
-    _prepare(task.shared)
+    if task.code is None:
+        prepare(task.shared)
+        with ExitStack() as stack:
+            execute_here(task, lambda: _load(task, stack.enter_context(_unpacked.folder(task.files))))
+    elif task.shared or task.code.has_requirements or not _own.claim(task.code.version):
+        _execute_in_child(task, task.code, text)
+    else:
+        _own.execute(task, task.code)
+
+
+def _load(task: Task, folder: str) -> type[Any]:
+    return load(folder, tuple(task.step["module"]), task.step["operator"])[0]
+
+
+def execute_here(task: Task, find: Callable[[], type[Any]]) -> None:
+    """Execute a step in this process, unless it has begun elsewhere. `find` returns its class. Raises DidaError."""
     printed = Printed()
     worker = _Connected(task, printed)
     if not worker.begin():
         return
     printing = printed.enter()
     try:
-        with _unpacked.folder(task.files) as folder:
-            name, module = task.step["operator"], tuple(task.step["module"])
-            execute_task(task.step, lambda: load(folder, module, name)[0], worker, "an engine")
+        execute_task(task.step, find, worker, "an engine")
     except OSError as problem:
         worker.end(failed=f"was not executed: its files can't be used there: {problem}")
     finally:
         printed.leave(printing)
         worker.close()
+
+
+def _execute_in_child(task: Task, code: CodeVersion, text: str) -> None:
+    with _creating:
+        runners = _runners()
+    with closing(_Connected(task, Printed())) as worker:
+        try:
+            runners.execute(code, text, partial(worker.download, code), worker.keep_waiting)
+        except NotStarted as problem:
+            if worker.begin():  # else the child had begun it
+                worker.end(failed=bounded(f"could not be loaded on the cluster: {problem}", MAX_REASON))
+
+
+class _OwnVersion:
+    """The version that this process has imported itself. Ray runs one task at a time in it."""
+
+    def __init__(self) -> None:
+        self._version = ""
+        self._code: Code | None = None
+
+    def claim(self, version: str) -> bool:
+        """Return True unless the process has another version."""
+        self._version = self._version or version
+        return self._version == version
+
+    def execute(self, task: Task, code: CodeVersion) -> None:
+        """Execute a step of that version. Raises DidaError."""
+        prepare(shared=False)
+        if self._code is not None and os.path.isdir(self._code.path):
+            execute_here(task, partial(self._find, task, self._code))
+            return
+        if self._code is not None:  # a cleaner of temporary files has taken it
+            os._exit(1)
+        with closing(_Connected(task, Printed())) as worker:
+            files = unpack(worker.download(code))
+        opened = False
+
+        def open_and_find() -> type[Any]:
+            nonlocal opened
+            source, opened = unpacked(code.version, files), True
+            os.environ.update(file_variables(source.app, os.curdir))
+            self._code = source.open()
+            return self._find(task, self._code)
+
+        try:
+            execute_here(task, open_and_find)
+        finally:
+            if opened and self._code is None:  # it is half imported: Ray starts another process for the next step
+                os._exit(1)
+
+    def _find(self, task: Task, code: Code) -> type[Any]:
+        kind = find_in(code, task.step)
+        pickle_by_value(code.path)
+        return kind
 
 
 class _Connected:
@@ -128,6 +206,18 @@ class _Connected:
         if isinstance(reply, Error):
             self.close()
         return not self._closed
+
+    def download(self, code: CodeVersion) -> bytes:
+        """Return the step's bundle. Raises DidaError."""
+        return b"".join(b64decode(self._before_begin(part=index).words[0]) for index in range(code.parts))
+
+    def keep_waiting(self) -> None:
+        """Tell the worker that the step's code is being prepared. Raises DidaError if the step has ended."""
+        self._before_begin()
+
+    def _before_begin(self, part: int | None = None) -> Ok:
+        with self._asking:
+            return expect_ok(self._say(preparing=True, part=part))
 
     def ask(self, **members: Any) -> dict[str, Any]:
         """Make a storage call."""
@@ -167,10 +257,13 @@ class _Connected:
 
 _unpacked = Unpacked()
 _connected: WeakSet[_Connected] = WeakSet()
+_own = _OwnVersion()
+_runners = cache(EngineRunners)
+_creating = Lock()
 
 
 @cache
-def _prepare(shared: bool) -> None:
+def prepare(shared: bool) -> None:
     """Let what operators print go to their steps, and let them spread their functions over the cluster.
 
     These go as text, too: the other processes do not have the files. A child that an operator forks has no worker.
@@ -178,9 +271,7 @@ def _prepare(shared: bool) -> None:
     Streams().start(shared)
     Thread(target=_tell_printed, daemon=True).start()
     os.register_at_fork(after_in_child=_let_go)
-    for name in ("cloudpickle", "ray.cloudpickle"):
-        if name in sys.modules:
-            sys.modules[name].register_pickle_by_value(loaded)
+    pickle_by_value()
 
 
 def _tell_printed() -> None:
