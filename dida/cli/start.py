@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import json
+import os
+from itertools import chain, count
 from pathlib import Path
 
 import click
+from msgspec import to_builtins
 
 from dida.cli.output import say
+from dida.cli.state import FOLDER
+from dida.client.project import CONFIG
 from dida.errors import UserError
+from dida.wire.app import App
 
-FILES = {
-    "dida.toml": """# Settings for dida up. Its flags override them.
-data = "data"  # directory for records and runs; without it they are kept in memory only
+SETTINGS = """# Settings for dida up. Its flags override them.
+data = "{data}"  # directory for records and runs; without it they are kept in memory only
 storage-nodes = 3
 worker-nodes = 2
+
+# The code that workers import and dida deploy ships.
+[app]
+{app}
+# requirements = "requirements.txt"  # pinned libraries, installed for each deployment
 
 # Any node option can go in a table named storage, worker, scheduler or gateway:
 #
@@ -29,7 +40,8 @@ worker-nodes = 2
 # cron = "0 8 * * *"
 # input = "Ada"
 # operators = ["Greet"]
-""",
+"""
+SAMPLES = {
     "operators/greet.py": '''"""Each function is an operator. Workers reload this file when it changes."""
 
 import dida
@@ -84,31 +96,77 @@ if __name__ == "__main__":
     print("ok")
 ''',
 }
+IGNORED = ("/logs", ".env", ".venv", "__pycache__")
+"""What git ignores in a new project, beside DIDA's state and data."""
+NEXT_WITH_SAMPLES = (
+    ("pytest", "test the operators"),
+    ("dida up --detach", "start a local system"),
+    ("dida run Ada --app greeting", "run them"),
+    ("dida map names --app greeting", "run them for each line of a file"),
+    ("dida down", "stop the system"),
+)
 
 
 @click.command()
 @click.argument("folder", default=".", type=click.Path(file_okay=False, path_type=Path))
 def init(folder: Path) -> None:
-    """Create a project with sample operators and a test."""
-    there = [name for name in FILES if (folder / name).exists()]
-    if there:
-        raise UserError(f"{folder / there[0]} exists already: choose another folder")
-    for name, content in FILES.items():
+    """Create a project with sample operators and a test, or add DIDA to an existing one.
+
+    Beside a manage.py or pyproject.toml it writes only dida.toml, and adds to .gitignore.
+    """
+    from dida.cli.existing_project import app_of, is_existing_project
+
+    samples = {} if is_existing_project(folder) else SAMPLES
+    if there := [name for name in (CONFIG, *samples) if os.path.lexists(folder / name)]:
+        raise UserError(f"{folder / there[0]} exists already: {'choose another folder' if samples else 'edit it'}")
+    app = App(("operators",), (".",) if (folder / "src").is_dir() else ()) if samples else app_of(folder)
+    data = _data_directory(folder)
+    for name, content in {CONFIG: SETTINGS.format(data=data, app=_table_of(app)), **samples}.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(content)
+        path.write_text(content, "utf-8")
         say(f"made     {path}")
+    _ignore(folder / ".gitignore", [FOLDER, f"/{data}", *(IGNORED if samples else ())])
     click.echo("\nNext:")
     if folder != Path():
         say(f"  cd {folder}")
-    for command, what in (
-        ("pytest", "test the operators"),
-        ("dida up --detach", "start a local system"),
-        ("dida run Ada --app greeting", "run them"),
-        ("dida map names --app greeting", "run them for each line of a file"),
-        ("dida down", "stop the system"),
-    ):
+    for command, what in NEXT_WITH_SAMPLES if samples else _next_for(app):
         say(f"  {command:32}  {what}")
+
+
+def _next_for(app: App) -> list[tuple[str, str]]:
+    where = "an installed app's tasks.py" if app.django else ", ".join(app.modules)
+    return [
+        ("@dida.operator", f"put it on a function in {where}"),
+        (f"dida check {CONFIG}", "import the code as workers do"),
+        ("dida up --detach", "start a local system"),
+        ("dida operators", "see what can be run"),
+        ("dida down", "stop the system"),
+    ]
+
+
+def _table_of(app: App) -> str:
+    lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in to_builtins(app).items()]
+    return "\n".join(lines + ['# env-file = ".env"  # variables for the code; never deployed'] * (not app.env_file))
+
+
+def _data_directory(folder: Path) -> str:
+    """Return a name that is free, or else that an earlier `dida up --data` has used."""
+    from dida.disk.folder import storage_folders
+
+    names = chain(("data", "dida-data"), (f"dida-data-{number}" for number in count(2)))
+    return next(name for name in names if not os.path.lexists(folder / name) or storage_folders(folder / name))
+
+
+def _ignore(file: Path, patterns: list[str]) -> None:
+    """Append the patterns that a .gitignore lacks."""
+    before = file.read_bytes() if (existed := file.exists()) else b""
+    present = {line.rstrip(b" /") for line in before.splitlines()}
+    if new := [each.encode() for each in patterns if not present & {each.encode(), each.lstrip("/").encode()}]:
+        end = b"\r\n" if b"\r\n" in before else b"\n"
+        with file.open("ab") as stream:
+            stream.write(end * (before[-1:] not in (b"", b"\n")) + end.join(new) + end)
+        say(f"{'updated' if existed else 'made':8} {file}")
 
 
 @click.command()

@@ -52,6 +52,8 @@ def load(path: Path, kind: type[S]) -> S:
         table = tomllib.loads(decode_text(path.read_bytes(), str(path)), parse_float=read_float)
         settings = known_settings(table, kind.__struct_encode_fields__, str(path))
         if isinstance(app := settings.get("app"), dict):
+            for key in (key for key in app if key.replace("-", "_") in Project.__struct_fields__):
+                raise UserError(f"{path} {APP}: {key} applies to the whole system: move it above the first table")
             app = known_settings(app, App.__struct_encode_fields__, f"{path} {APP}")
             lists = {key: [each] for key, each in app.items() if key in ("modules", "path") and isinstance(each, str)}
             settings["app"] = app | lists

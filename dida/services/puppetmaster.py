@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, cast
 
 from twisted.application.service import Service
@@ -12,6 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import ILogObserver
 
 from dida.addresses import Address
+from dida.client.project import app_config
 from dida.errors import UserError
 from dida.pcs.data_root import check_data_root
 from dida.pcs.launch import node_option
@@ -137,7 +139,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         fail(options.command, f"--operators {operators}: no such folder")
     folder = OperatorFolder(operators or stock_folder("operators"))
     folders = options["files"] or [stock_folder("pmscripts")]
-    has_app = any(
+    has_app = (operators is None and app_config(Path()) is not None) or any(
         each.startswith(("worker.app=", "worker.modules=", "worker.django=")) for each in options["node-option"]
     )
     session = Session(reactor or shared_reactor(), options, folders, (lambda: None) if has_app else folder.candidates)

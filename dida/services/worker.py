@@ -9,7 +9,7 @@ from typing import Any
 from twisted.python import usage
 
 from dida.addresses import Address, NodeAddress
-from dida.client.project import Project, load, resolved
+from dida.client.project import Project, app_config, load, resolved
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
 from dida.services import engines
@@ -49,7 +49,7 @@ class Options(NodeOptions):
     optParameters = [
         ["gossip-delay", None, 0, "delay before a request is forwarded, in ms", milliseconds],
         ["operators", None, None, "directory of operator files (default: ./operators, or the bundled ones)"],
-        ["app", None, None, "run the [app] of this dida.toml instead of an operators folder"],
+        ["app", None, None, "run the [app] of this dida.toml (default: ./dida.toml, if it has one)"],
         ["setup", None, None, "with --modules: MODULE:FUNCTION to call before the imports"],
         ["django", None, None, "settings module of a Django project, whose tasks become operators"],
         ["env-file", None, None, "with --modules: file of environment variables for the application"],
@@ -149,15 +149,17 @@ class Options(NodeOptions):
             )
 
     def _app(self) -> AppOrigin | None:
-        """Return the application that the options name, if they do. Raises UserError."""
+        """Return the application that the options name, or else that of the working directory. Raises UserError."""
         app = App(
             tuple(self.modules), tuple(self.roots), *(self[name] or "" for name in ("setup", "django", "env-file"))
         )
         if (self["operators"] is not None) + (self["app"] is not None) + (app != App()) > 1:
             raise UserError("give only one of --operators, --app and --modules")
-        if self["app"] is None:
-            return None if app == App() else AppOrigin(os.getcwd(), resolved(app, Path.cwd()))
-        config = Path(self["app"]).absolute()
+        if app != App():
+            return AppOrigin(os.getcwd(), resolved(app, Path.cwd()))
+        if self["operators"] is not None or (given := self["app"] or app_config(Path())) is None:
+            return None
+        config = Path(given).absolute()
         if (declared := load(config, Project).app) is None:
             raise UserError(f"--app {config}: {f'it has no {APP}' if config.exists() else 'no such file'}")
         return AppOrigin(str(config.parent), resolved(declared, config.parent, str(config)), str(config))

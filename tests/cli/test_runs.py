@@ -241,8 +241,9 @@ def test_a_mistyped_command_gets_a_hint(url, words, hint):
     assert hint in done.output
 
 
-def test_deploying_a_project_ships_only_its_operators(url, tmp_path):
+def test_deploying_a_project_without_an_app_ships_only_its_operators(url, tmp_path):
     assert CliRunner().invoke(main, ["init", str(tmp_path)]).exit_code == 0
+    (tmp_path / "dida.toml").write_text('data = "data"')
     done = CliRunner().invoke(main, ["deploy", str(tmp_path), "--url", url])
     CliRunner().invoke(main, ["deploy", "--clear", "--url", url])
     assert "(1 file)" in done.output

@@ -83,6 +83,38 @@ def test_the_script_to_begin_with(tmp_path: Path) -> None:
     assert status == 0 and "2 runs: 2 done" in text, text
 
 
+MORE = """
+import os, dida
+from operators.greet import shout
+
+@dida.operator(name="Where")
+def where(text: str) -> str:
+    return f"{__name__} {os.environ.get('PLACE')}"
+"""
+
+
+def test_a_new_project_runs_its_app_in_scripts_and_deploys_with_or_without_a_folder(tmp_path):
+    dida(tmp_path, "init")
+    config = tmp_path / "dida.toml"
+    config.write_text(config.read_text().replace("# env-file", "env-file"))
+    (tmp_path / ".env").write_text("PLACE=here")
+    (tmp_path / "operators" / "more.py").write_text(MORE)
+    (tmp_path / "where").write_text("operator Where 0")
+    (tmp_path / "ask").write_text(ask := 'client x where\nexpect-run LAST done "operators.more here"\n')
+    nodes = (f"{node} localhost:{free_port()}\n" for node in ("storage s1", "worker w1", "scheduler sc1"))
+    (tmp_path / "script").write_text("".join(nodes) + ask)
+    status, text = dida(tmp_path, "play", "script")
+    assert status == 0 and "1 done" in text, text
+    with running(tmp_path, "ask"):
+        until("the script is played", lambda: "1 done" in (tmp_path / ".dida" / "up.log").read_text())
+        status, text = dida(tmp_path / "operators", "deploy")
+        assert status == 0 and "warning" not in text, text
+        assert dida(tmp_path, "run", "x", "Where") == (0, "operators.more here\n")
+        status, text = dida(tmp_path, "deploy", "operators")
+        assert status == 0 and "(2 files)" in text and "deployed as a plain folder" in text, text
+        assert dida(tmp_path, "run", "Ada", "Greet", "Shout") == (0, "HELLO ADA, VISIT 1\n")
+
+
 SMALL = "--detach", "--storage-nodes", "1", "--worker-nodes", "1"
 
 

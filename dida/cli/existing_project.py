@@ -1,0 +1,100 @@
+"""Works out the `[app]` of an existing project for `dida init`. It reads files, and imports nothing."""
+
+from __future__ import annotations
+
+import os
+import re
+import tomllib
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from dida.client.shipping import is_environment
+from dida.errors import UserError
+from dida.wire.app import App
+from dida.worker.code.app import is_imported
+
+_NOT_THE_APPLICATION = ("build", "dist", "docs", "examples", "node_modules", "scripts", "setup")
+_SETTINGS = re.compile(r"""^[^#\n]*DJANGO_SETTINGS_MODULE["'\]\s]*[,=]\s*["']([\w.]+)["']""", re.MULTILINE)
+_OPERATOR = re.compile(
+    rb"^\s*(@dida\.(operator|flow|middleware)\b|(async )?def process_record\b|from dida import .*\b(operator|flow)\b)",
+    re.MULTILINE,
+)
+
+
+def is_existing_project(folder: Path) -> bool:
+    """Return True for the directory of a Django project or a Python package."""
+    return (folder / "manage.py").is_file() or (folder / "pyproject.toml").is_file()
+
+
+def app_of(folder: Path) -> App:
+    """Return the settings that fit an existing project. Raises UserError and OSError."""
+    env_file = ".env" if (folder / ".env").is_file() else ""
+    default = folder / "src" if (folder / "src").is_dir() else folder
+    inner = (each for each in sorted(folder.glob("*/manage.py")) if _is_source(each.parent))
+    for manage in (each for each in (folder / "manage.py", *inner) if each.is_file()):
+        if settings := _settings_in(manage):
+            roots = [manage.parent]
+            roots += [default] if default not in (folder, manage.parent) and any(_modules_in(default)) else []
+            return App(django=settings, path=_path(folder, roots, default), env_file=env_file)
+        if "django" in (text := manage.read_text(errors="replace")) and "execute_from_command_line" in text:
+            raise UserError(f"{manage} names no settings module: set DJANGO_SETTINGS_MODULE, and run dida init again")
+    root = default if any(_modules_in(default)) else folder
+    return App(modules=_task_modules(folder, root), path=_path(folder, [root], default), env_file=env_file)
+
+
+def _path(folder: Path, roots: list[Path], default: Path) -> tuple[str, ...]:
+    return () if roots == [default] else tuple(each.relative_to(folder).as_posix() for each in roots)
+
+
+def _settings_in(manage: Path) -> str:
+    if found := _SETTINGS.search(text := manage.read_text(errors="replace")):
+        return found[1]
+    if "django" not in text:  # other frameworks have a file of that name too
+        return ""
+    guesses = [f"{each.parent.name}.settings" for each in manage.parent.glob("*/settings.py")]
+    return os.environ.get("DJANGO_SETTINGS_MODULE") or (guesses[0] if len(guesses) == 1 else "")
+
+
+def _task_modules(folder: Path, root: Path) -> tuple[str, ...]:
+    """Return the modules that have operators or are named for them; without any, the project's packages."""
+    modules = dict(_modules_in(root))
+    found = set()
+    for name, path in modules.items():
+        if package := re.match(r"((?:\w+\.)*?tasks|operators)(\.|$)", name):
+            found.add(package[1])
+        elif _OPERATOR.search(path.read_bytes()):
+            found.add(name)
+    if found:
+        return tuple(sorted(each for each in found if not any(each.startswith(f"{other}.") for other in found)))
+    tops = sorted({name.partition(".")[0] for name in modules})
+    if (own := _project_name(folder)) in tops:
+        return (own,)
+    return tuple(each for each in tops if (root / each / "__init__.py").is_file()) or ("tasks",)
+
+
+def _project_name(folder: Path) -> str:
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        table = tomllib.loads((folder / "pyproject.toml").read_text())
+        return re.sub(r"[-.]", "_", (table.get("project") or table["tool"]["poetry"])["name"]).lower()
+    return ""
+
+
+def _modules_in(directory: Path, package: tuple[str, ...] = ()) -> Iterator[tuple[str, Path]]:
+    """Yield the name and the file of each module that may belong to the application."""
+    for path in sorted(directory.iterdir()) if os.access(directory, os.R_OK | os.X_OK) else ():
+        if path.name == "__init__.py" and package:
+            yield ".".join(package), path
+        elif not (package or _is_source(path)) or not (path.stem.isidentifier() and is_imported(path.stem)):
+            continue
+        elif path.suffix == ".py" and path.is_file():
+            yield ".".join((*package, path.stem)), path
+        elif path.is_dir() and not (
+            path.suffix or path.is_symlink() or path.name == "node_modules" or is_environment(path)
+        ):
+            yield from _modules_in(path, (*package, path.name))
+
+
+def _is_source(path: Path) -> bool:
+    """Return False for what lies beside the application at the top of a project."""
+    return is_imported(path.stem) and path.stem not in (*_NOT_THE_APPLICATION, "__init__")

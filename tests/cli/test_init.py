@@ -1,0 +1,92 @@
+"""`dida init` in new and in existing projects."""
+
+import pytest
+from click.testing import CliRunner
+
+from dida.cli.main import main
+from dida.client.project import Project, load, resolved
+from dida.disk.folder import DataFolder
+from dida.wire.app import App
+from tests.support.apps import write
+
+MANAGE = """
+# os.environ.setdefault("DJANGO_SETTINGS_MODULE", "old.settings")
+os.environ.setdefault(
+    'DJANGO_SETTINGS_MODULE', 'mysite.settings.dev'
+)
+from django.core.management import execute_from_command_line
+"""
+VAGUE = "from django.core.management import execute_from_command_line"
+PACKAGE = {"pyproject.toml": '[project]\nname = "My-Shop"'}
+OPERATOR = "import dida\n@dida.operator\ndef job(): ..."
+
+
+def init(folder):
+    done = CliRunner().invoke(main, ["init", str(folder)])
+    assert done.exit_code == 0, done.output
+    resolved((project := load(folder / "dida.toml", Project)).app, folder)
+    return project
+
+
+def files_in(folder):
+    return {path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("files", "app"),
+    [
+        ({"manage.py": MANAGE, ".env": ""} | PACKAGE, App(django="mysite.settings.dev", env_file=".env")),
+        ({"manage.py": MANAGE, "src/main.js": ""}, App(django="mysite.settings.dev", path=(".",))),
+        ({"manage.py": MANAGE, "src/polls/a.py": ""}, App(django="mysite.settings.dev", path=(".", "src"))),
+        ({"src/manage.py": MANAGE} | PACKAGE, App(django="mysite.settings.dev")),
+        ({"web/manage.py": MANAGE} | PACKAGE, App(django="mysite.settings.dev", path=("web",))),
+        ({"manage.py": VAGUE, "config/settings.py": ""}, App(django="config.settings")),
+        ({"manage.py": "import flask", "blog/__init__.py": ""}, App(("blog",))),
+        ({"src/my_shop/web.py": "", "src/other/__init__.py": ""} | PACKAGE, App(("my_shop",))),
+        ({"src/my_shop/web.py": "", "src/my_shop/tasks.py": ""} | PACKAGE, App(("my_shop.tasks",))),
+        (
+            {"a/tasks/x.py": OPERATOR, "a/jobs.py": OPERATOR, "a/web.py": "import dida", "operators/b.py": ""}
+            | PACKAGE,
+            App(("a.jobs", "a.tasks", "operators")),
+        ),
+        (
+            {"a/__init__.py": "", "tests/__init__.py": OPERATOR, "a/test_b.py": OPERATOR, "src/x.c": ""} | PACKAGE,
+            App(("a",), (".",)),
+        ),
+        ({"pyproject.toml": "not toml", "main.py": "", "env/pyvenv.cfg": "", "env/tasks.py": ""}, App(("tasks",))),
+    ],
+)
+def test_an_existing_project_gets_only_settings_that_fit(tmp_path, monkeypatch, files, app):
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    assert init(write(tmp_path, files)).app == app
+    assert files_in(tmp_path) == {*files, "dida.toml", ".gitignore"}
+    assert (tmp_path / ".gitignore").read_text() == ".dida\n/data\n"
+
+
+def test_django_without_settings_is_refused_before_anything_is_written(tmp_path, monkeypatch):
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    done = CliRunner().invoke(main, ["init", str(write(tmp_path, {"manage.py": VAGUE}))])
+    assert (done.exit_code, "set DJANGO_SETTINGS_MODULE" in done.output, files_in(tmp_path)) == (2, True, {"manage.py"})
+
+
+def test_the_users_own_data_and_gitignore_stay(tmp_path):
+    write(tmp_path, PACKAGE | {"data/prices.csv": ""})
+    (tmp_path / ".gitignore").write_bytes(b".dida/\r\n*.log")
+    assert init(tmp_path).data == "dida-data"
+    assert (tmp_path / ".gitignore").read_bytes() == b".dida/\r\n*.log\r\n/dida-data\r\n"
+    again = CliRunner().invoke(main, ["init", str(tmp_path)])
+    assert (again.exit_code, "dida.toml exists already" in again.output) == (2, True)
+
+
+def test_a_new_project_imports_its_operators_and_keeps_the_records_that_are_there(tmp_path):
+    DataFolder(str(tmp_path / "data" / "s1"), "storage", "s1").close()
+    project = init(write(tmp_path, {"src/main.c": ""}))
+    assert (project.app, project.data) == (App(("operators",), (".",)), "data")
+    assert {".dida", "/data", ".env"} <= set((tmp_path / ".gitignore").read_text().split())
+
+
+def test_a_system_setting_that_was_appended_is_told_where_to_go(tmp_path):
+    init(tmp_path)
+    with (config := tmp_path / "dida.toml").open("a") as file:
+        file.write("ports = 9000\n")
+    assert "move it above the first table" in CliRunner().invoke(main, ["check", str(config)]).output
