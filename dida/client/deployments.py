@@ -26,8 +26,6 @@ from dida.wire.deployments import (
     Upload,
 )
 
-Progress = Callable[[str, str], object]
-
 
 def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> bytes:
     """Return the bundle of a project with an `[app]`, or of any other folder. Raises BadRequest."""
@@ -79,7 +77,7 @@ def _upload(talk: Conversation, bundle: bytes) -> Call[str]:
     return version
 
 
-def _install(talk: Conversation, version: str, progress: Progress | None) -> Call[None]:
+def _install(talk: Conversation, version: str, progress: Callable[[str, str], object] | None) -> Call[None]:
     """Wait until the workers have installed a bundle's requirements. Each has its own deadline for that."""
     shown: dict[str, str] = {}
     for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):
@@ -96,16 +94,20 @@ def _install(talk: Conversation, version: str, progress: Progress | None) -> Cal
     raise Unavailable(f"the requirements are still being installed on {', '.join(shown)}: see the workers' logs")
 
 
-def change(talk: Conversation, request: Deploy, progress: Progress | None = None) -> Call[DeploymentInfo]:
-    """Change which version is current, and return that."""
-    slow = request.action == "set"
-    if slow and APP_FILE in request.files and not request.version:
+def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
+    """Change which version is current, and return that. It waits for any requirements to be installed."""
+    if request.action == "set" and APP_FILE in request.files and not request.version:
         from dida.wire import bundles
 
         bundle = bundles.pack({name: text.encode() for name, text in request.files.items()})
         request = replace(request, version=(yield from _upload(talk, bundle)), files={})
-    if slow and request.version and not request.files:
-        yield from _install(talk, request.version, progress)
+    if request.action == "set" and request.version and not request.files:
+        yield from _install(talk, request.version, None)
+    return (yield from _switch(talk, request))
+
+
+def _switch(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
+    slow = request.action == "set"
     reply = yield from talk.ask_leader(replace(request, deadline=DEPLOY_TIMEOUT) if slow else request, slow)
     return DeploymentInfo(reply.object)
 
@@ -130,10 +132,14 @@ class CodeDeployment:
         While workers install `requirements`, `progress` is called with a worker's id and what it is doing. Raises
         `BadRequest` if the code is broken or too large.
         """
+        from dida.wire import bundles
+
         root = default_folder() if folder is None else Path(folder)
-        version = yield from _upload(self._talk, bundle_of(root, self._talk.warn_once))
+        version = yield from _upload(self._talk, bundle := bundle_of(root, self._talk.warn_once))
         try:
-            return (yield from change(self._talk, Deploy("set", version), progress))
+            if bundles.has_requirements(bundle):
+                yield from _install(self._talk, version, progress)
+            return (yield from _switch(self._talk, Deploy("set", version)))
         except BadRequest as problem:
             raise _located(problem, root) from None
 

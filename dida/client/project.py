@@ -121,13 +121,16 @@ def located(text: str, config: str) -> str:
 
 def app_config(directory: Path) -> Path | None:
     """Return the directory's configuration file if it has an `[app]`, even if something else in it is invalid."""
-    path = directory / CONFIG
-    with suppress(OSError):
-        if path.is_file() and re.search(
-            rb"""(?m)^[ \t]*\[?[ \t]*["']?app["']?[ \t]*[].=]""", without_bom(path.read_bytes())
-        ):
-            return path
-    return None
+    import tomllib
+
+    try:
+        text = without_bom(path.read_bytes()).decode(errors="replace") if (path := directory / CONFIG).is_file() else ""
+    except OSError:
+        return None
+    try:
+        return path if "app" in tomllib.loads(text) else None
+    except tomllib.TOMLDecodeError:
+        return path if re.search(r"(?m)^\s*\[\s*app\s*\]", text) else None
 
 
 def config_around(folder: Path) -> Path | None:

@@ -117,8 +117,9 @@ def test_secrets_and_data_are_withheld_and_named(tmp_path):
     ]
 
 
-def test_a_plain_folder_ships_all_that_it_did(tmp_path):
-    files = {"a.py": "", "key.pem": KEY, "a.sqlite3": "", "node_modules/a": "", "dida.toml": "not toml"}
+@pytest.mark.parametrize("config", ["not toml", "[schedules.a.input]\napp = 1"])
+def test_a_plain_folder_ships_all_that_it_did(tmp_path, config):
+    files = {"a.py": "", "key.pem": KEY, "a.sqlite3": "", "node_modules/a": "", "dida.toml": config}
     assert set(unpack(bundle_of(write(tmp_path, files | {".gitignore": "*"})))) == set(files)
 
 

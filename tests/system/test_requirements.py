@@ -113,6 +113,7 @@ def test_unpinned_packages_are_named(d, tmp_path):
         ("-r more.txt", r"more.txt line 2: INSTALLER failed: .*needy.*"),
         ("modern==1", r"line 3 and requirements.txt line 4: INSTALLER failed: .*dida>=99"),
         ("--no-such-option", r"requirements.txt( line 4)?: INSTALLER failed: (Unexpected|.*no such option)"),
+        ("-e ./own", r"requirements.txt line 4: INSTALLER failed: .*no compiler"),
         ("msgspec==99", r"requirements.txt: DIDA cannot run with these versions: \w+Error"),
     ],
 )
@@ -120,6 +121,8 @@ def test_a_requirement_that_cannot_be_met_names_its_line_and_changes_nothing(sys
     current = d.deploy(shop(tmp_path / "good", "1.0")).version
     for name, version, requires in (("needy", "1", ["lost==1"]), ("modern", "1", ["dida>=99"]), ("msgspec", "99", [])):
         wheel(tmp_path / "bad" / "wheels", name, version, requires)
+    backend = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
+    write(tmp_path / "bad" / "own", {"pyproject.toml": backend, "backend.py": "raise SystemExit('no compiler')"})
     with pytest.raises(BadRequest, match=error.replace("INSTALLER", system.installer)) as failed:
         d.deploy(write(shop(tmp_path / "bad", "5", more), {"more.txt": "\nneedy==1"}))
     assert "\n" not in str(failed.value) and "dida-requirements" not in str(failed.value)
@@ -222,10 +225,13 @@ def test_the_verb_and_the_route_install_too(tmp_path):
         assert d.call("shared")[0] == "2"
 
 
+@pytest.mark.skipif(not shutil.which("bwrap"), reason="it takes bubblewrap")
 def test_a_workers_own_application_uses_its_environment(tmp_path):
     write(shop(tmp_path, "1"), {"src/pricing.py": "VERSION = 'own'", "requirements.txt": "not valid"})
+    with (tmp_path / "dida.toml").open("a") as config:
+        config.write(f'path = ["{tmp_path}/src"]')  # the sandbox has a copy elsewhere
     with System(tmp_path) as system, system.connect() as d:
-        system.worker("--app", "dida.toml", more=installer_variables(tmp_path, "uv"))
+        system.worker("--operator-sandbox", "bwrap", more=installer_variables(tmp_path, "uv"))
         assert d.call("shared")[0] == d.call("isolated")[0] == "own"
         assert not environments(tmp_path)
 

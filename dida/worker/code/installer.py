@@ -119,10 +119,12 @@ class _Build:
         name, command = self._installer()
         self._say(f"starting {name}")
         if output := self._call([*command, "-r", _LISTS[False], "-c", _LISTS[True]], self._inputs, f"{name}: "):
-            shown = [each.replace(f"{self._inputs.as_uri()}/", "").replace(f"{self._inputs}/", "") for each in output]
-            raise _Failed(explain(shown, name, self._job.file, self._job.lines))
+            raise _Failed(_explained(list(map(self._shown, output)), name, self._job.file, self._job.lines))
         remove(str(stand_in))
         remove(str(self._inputs))
+
+    def _shown(self, text: str) -> str:
+        return text.replace(f"{self._inputs.as_uri()}/", "").replace(f"{self._inputs}/", "")
 
     def _text_of(self, line: Line) -> str:
         return f"--find-links {(self._inputs / line.path).as_uri()}" if line.kind == "links" else line.text
@@ -153,8 +155,8 @@ class _Build:
         ) as process:
             for line in filter(None, map(str.strip, process.stdout or ())):
                 output.append(line)
-                if prefix and re.match(r"[A-Z][a-z]+(ing|ed|t) (?!in )", line):
-                    self._say(prefix + _shortened(line.partition(" (from ")[0].replace(f"{self._inputs}/", ""), 200))
+                if prefix and re.match(r"[A-Z][a-z]+(ing|ed|t) (?!in |Python )", line):
+                    self._say(prefix + _shortened(self._shown(line.partition(" (from ")[0]), 200))
         return [*output] or [f"exit status {process.returncode}"] if process.returncode else []
 
     def _say(self, text: str) -> None:
@@ -179,7 +181,7 @@ def _listed(lines: Sequence[Line], constraints: bool) -> list[Line]:
     return [line for line in lines if (line.constraint and line.kind == "package") == constraints]
 
 
-def explain(output: Sequence[str], installer: str, file: str, lines: Sequence[Line]) -> str:
+def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence[Line]) -> str:
     """Return an installer's error as one line, which begins with the lines of the requirements that it is about."""
     first = next((at for at, each in enumerate(output) if re.match(r"(?i)error:|×", each)), max(0, len(output) - 5))
     error = " ".join(re.sub(r"^(?i:error:)|^[×│╰├─▶>\s]+", "", each) for each in output[first:])
@@ -191,9 +193,11 @@ def explain(output: Sequence[str], installer: str, file: str, lines: Sequence[Li
         among, number = _listed(lines, (found[1] or found[4]) == _LISTS[True]), int(found[2] or found[3])
         return among[number - 1] if 0 < number <= len(among) else None
 
-    numbered = [*re.finditer(reference, error), *reversed([*re.finditer(reference, " ".join(output[:first]))])]
-    culprits = _named_in(error, lines)[:MAX_BLAMED] or list(filter(None, map(line_at, numbered)))[:1]
-    places = " and ".join(line.place for line in culprits) or file
+    begun = [each for each in output[:first] if each.startswith(("Collecting ", "Processing "))]
+    for text in (error, *begun[-1:]):  # pip's error about a build does not name the package
+        if culprits := _named_in(text, lines) or list(filter(None, map(line_at, re.finditer(reference, text)))):
+            break
+    places = " and ".join(line.place for line in culprits[:MAX_BLAMED]) or file
     error = re.sub(reference, lambda found: line.place if (line := line_at(found)) else file, error)
     return f"{places}: {installer} failed: {_shortened(re.sub(listed, file, error))}"
 
