@@ -15,7 +15,6 @@ from urllib.parse import unquote
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dida import __version__
 from dida.errors import BadRequest, UserError
 from dida.text import decode_text
 from dida.wire.app import APP
@@ -66,13 +65,16 @@ def normalized(name: str) -> str:
 class Requirements:
     """The file `name`. Both functions take a path within the project; `read` returns None unless that is a file.
 
-    Raises BadRequest.
+    `release` is that of the worker's DIDA, for the `warnings`. Raises BadRequest.
     """
 
-    def __init__(self, name: str, read: Callable[[str], bytes | None], exists: Callable[[str], bool]) -> None:
+    def __init__(
+        self, name: str, read: Callable[[str], bytes | None], exists: Callable[[str], bool], release: str = ""
+    ) -> None:
         self.name = name
         self.lines: list[Line] = []
         self.warnings: list[str] = []
+        self._release = release
         self._read = read
         self._exists = exists
         self._included: set[tuple[str, bool]] = set()
@@ -118,8 +120,8 @@ class Requirements:
         if specifier and not specifier[1].endswith(PACKAGE_SUFFIXES):
             exact = re.search(r"(?:^|,)\s*===?\s*([^\s,*]+)\s*(?:,|$)", specifier[3] or "")
             line = replace(line, name=normalized(specifier[1]), pinned=bool(exact))
-            if line.name == "dida" and exact and exact[1] != __version__:
-                self.warnings.append(f"{line.place} is skipped: deployments use their worker's DIDA, {__version__}")
+            if line.name == "dida" and exact and exact[1] != self._release:
+                self.warnings.append(f"{line.place} is skipped: deployments use their worker's DIDA, {self._release}")
         elif location and ("/" in location[3] or location[3][0] == "." or location[3].endswith(PACKAGE_SUFFIXES)):
             line = self._with_location(line, location)
         else:

@@ -12,7 +12,9 @@ WHEEL = "dist/My_Lib-1.0-py3-none-any.whl"
 def read(text, **more):
     files = {"r.txt": text if isinstance(text, bytes) else text.encode(), WHEEL: b"", "libs/own/setup.py": b""}
     files |= {f"sub/{name}.txt": each.encode() for name, each in more.items()}
-    return Requirements("r.txt", files.get, lambda path: any(f"{each}/".startswith(f"{path}/") for each in files))
+    return Requirements(
+        "r.txt", files.get, lambda path: any(f"{each}/".startswith(f"{path}/") for each in files), __version__
+    )
 
 
 @pytest.mark.parametrize(

@@ -197,6 +197,8 @@ def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence
     for text in (error, *begun[-1:]):  # pip's error about a build does not name the package
         if culprits := _named_in(text, lines) or list(filter(None, map(line_at, re.finditer(reference, text)))):
             break
+    if not culprits and "build backend" in error:  # uv does not name a directory whose metadata it cannot get
+        culprits = [line for line in lines if line.kind == "package" and not line.name]
     places = " and ".join(line.place for line in culprits[:MAX_BLAMED]) or file
     error = re.sub(reference, lambda found: line.place if (line := line_at(found)) else file, error)
     return f"{places}: {installer} failed: {_shortened(re.sub(listed, file, error))}"

@@ -24,11 +24,12 @@ from dida.engines import subtasks
 from dida.errors import BadRequest, UserError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.clock import monotonic, sleep
-from dida.wire.bundles import app_in, has_requirements, pack, parts_of, unpack, version_of
+from dida.wire.bundles import app_in, unpack
 from dida.worker.code.source import CodeSource, file_variables, search_path
 from dida.worker.code.temporary import own_folder, remove
 from dida.worker.code.unpacked import write_files
 from dida.worker.runtime.crashes import MAX_DUMP, failed_import
+from dida.worker.runtime.engine_bundles import CodeVersion
 from dida.worker.runtime.environments import Environment
 from dida.worker.runtime.interpreter import python_command
 
@@ -41,26 +42,6 @@ IDLE_TIMEOUT = 60.0
 TICK = 0.25
 DONE = b"done\n"
 """The child's last line about a step."""
-
-
-class CodeVersion(msgspec.Struct, frozen=True):
-    """An application or a deployment, whose bundle the engine's process downloads from the step's worker."""
-
-    version: str
-    parts: int
-    has_requirements: bool
-    import_timeout: float
-    install_timeout: float
-
-
-class EngineBundle:
-    """A version's files as a worker offers them to engines. Blocks; raises BadRequest."""
-
-    def __init__(self, files: Mapping[str, bytes], import_timeout: float, install_timeout: float) -> None:
-        self.parts = parts_of(bundle := pack(files))
-        self.described = CodeVersion(
-            version_of(bundle), len(self.parts), has_requirements(bundle), import_timeout, install_timeout
-        )
 
 
 class Launch(msgspec.Struct, frozen=True):

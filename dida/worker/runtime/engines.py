@@ -32,7 +32,7 @@ from dida.functions.needs import Amounts, fits, shortfall
 from dida.protocols import tls
 from dida.protocols.lines import LineServer, ok
 from dida.wire.messages import Error, Reply
-from dida.worker.runtime.engine_runners import EngineBundle
+from dida.worker.runtime.engine_bundles import EngineBundle
 from dida.worker.runtime.isolation import MAX_CALLS, MAX_LINE, answered
 from dida.worker.runtime.printing import Printed
 from dida.worker.runtime.remote import Home, Task, versions

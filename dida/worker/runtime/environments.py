@@ -47,7 +47,9 @@ class Environment:
     """
 
     def __init__(self, directory: str, files: Mapping[str, bytes], file: str, seconds: float) -> None:
-        self._requirements = Requirements(file, files.get, lambda it: any(f"{n}/".startswith(f"{it}/") for n in files))
+        self._requirements = Requirements(
+            file, files.get, lambda path: any(f"{name}/".startswith(f"{path}/") for name in files), dida.__version__
+        )
         lines = self._requirements.lines
         inputs = sorted({name for line in lines if line.path for name in files if line.needs(name)})
         package = os.path.realpath(os.path.dirname(dida.__file__))

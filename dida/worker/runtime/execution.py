@@ -35,7 +35,7 @@ from dida.wire import grammar
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.code.source import CodeSource
 from dida.worker.runtime.attempt import StepAttempt
-from dida.worker.runtime.engine_runners import EngineBundle
+from dida.worker.runtime.engine_bundles import EngineBundle
 from dida.worker.runtime.environments import INSTALL_TIMEOUT
 from dida.worker.runtime.forks import Forks
 from dida.worker.runtime.in_process import (

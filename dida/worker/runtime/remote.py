@@ -37,7 +37,8 @@ from dida.worker.code.by_value import pickle_by_value
 from dida.worker.code.loading import load
 from dida.worker.code.source import Code, file_variables
 from dida.worker.code.unpacked import Unpacked
-from dida.worker.runtime.engine_runners import CodeVersion, EngineRunners, NotStarted, unpacked
+from dida.worker.runtime.engine_bundles import CodeVersion
+from dida.worker.runtime.engine_runners import EngineRunners, NotStarted, unpacked
 from dida.worker.runtime.isolated import execute as execute_task
 from dida.worker.runtime.isolated import find_in
 from dida.worker.runtime.printing import Printed, Streams
