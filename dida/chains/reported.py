@@ -57,5 +57,6 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     )
     if run is not None:
         before = it.chain[-1].mark.updates if it.chain else 0
+        run.failed_attempt = it.attempt
         run.error, run.untouched = it.error, epoch == FIRST and it.settled and it.mark.updates == before
     return run

@@ -159,6 +159,10 @@ class RunRecord:
     more: Mapping[str, Any] = MappingProxyType({})
     """Further members of replies, if it is the snapshot of a durable run."""
     lineage: Lineage | None = None
+    began: float = 0.0
+    """When a durable run last left its queue, in seconds since 1970; 0 if it has not."""
+    failed_attempt: int = 0
+    """The number of the attempt that failed it; 0 if that is unknown."""
     _first_open: int = 0
     """All steps before this position are confirmed."""
 
@@ -327,6 +331,10 @@ def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
         members["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
     if detail:
         members |= {"start": run.start, "phase": run.phase}
+    if detail and run.began:
+        members["began"] = run.began
+    if detail and run.failed_attempt:
+        members["attempt"] = run.failed_attempt
     if detail and run.state != DONE:
         members["remaining"] = [step.operator for step in run.chain if step.position not in run.confirmed]
     if detail and run.values:

@@ -86,13 +86,17 @@ class CurrentStep:
 
 
 class Run(RunStatus, _RunLabels, _Warned):
-    """A run as it is now. `position`, `operator` and `worker` identify a failed step."""
+    """A run as it is now. `position`, `operator`, `worker` and `attempt` identify a failed step.
+
+    `start` is when it was submitted, and `began` when a durable run last left its queue.
+    """
 
     steps: list[Step]  # type: ignore[assignment]
     progress: Progress | None  # type: ignore[assignment]
     ms: float
     rounds: int
     start: float | None
+    began: float | None
     current: CurrentStep | None
     remaining: list[str] | None
     values: list[list[str]] | None  # type: ignore[assignment]
@@ -100,6 +104,7 @@ class Run(RunStatus, _RunLabels, _Warned):
     position: int | None
     operator: str | None
     worker: str | None
+    attempt: int | None
     printed: str | None
     traceback: str | None
 

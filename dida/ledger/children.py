@@ -143,7 +143,6 @@ class Children:
             ledger.table.effects.append(Launch(job, job.child))
         else:
             stuck = job.updates and "executed again" in run.reason
-            failure = Failure(
-                run.reason + (FRESH_HINT if stuck else ""), at.worker, run.printed.get(0, ""), run.traceback, run.error
-            )
+            reason = run.reason + (FRESH_HINT if stuck else "")
+            failure = Failure(reason, at.worker, run.printed.get(0, ""), run.traceback, run.error, run.failed_attempt)
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))

@@ -33,6 +33,8 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
     traceback: str = ""
     error: tuple[str, str] | None = None
     """The type's name and the message of the exception."""
+    attempt: int = 0
+    """The number of the attempt that failed; 0 if that is unknown."""
 
 
 class Job(Row, eq=False):

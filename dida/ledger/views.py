@@ -67,6 +67,7 @@ class Views:
             application=job.application,
             traceparent=job.traceparent,
             start=job.start,
+            began=job.began,
             code=job.code or "",
             unsaved=unsaved,
             reported=(position, *child.reported[1:]) if child and child.reported else None,
@@ -98,7 +99,7 @@ class Views:
             run.ms = round(max(0.0, job.ended - job.began) * 1000, 3) if job.began else 0.0
         if failure is not None and job.phase in ENDED:
             run.reason, run.traceback, run.failed_at = failure.reason, failure.traceback, position
-            run.printed, run.error = {position: failure.printed}, failure.error
+            run.printed, run.error, run.failed_attempt = {position: failure.printed}, failure.error, failure.attempt
             for each in unpaid[:3]:
                 run.reason += f"; a compensation failed: {each.failure.reason}" if each.failure else ""
         return run

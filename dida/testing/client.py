@@ -202,6 +202,7 @@ class LocalSystem(Driver):
             reason += f" (tried {local.tries} times)" * (local.tries > 1)
             runs.on_failed(run.id, reason, now, at.next, at.chain[: at.next], at.meta.after)
             run.error, run.untouched = (error.kind, error.text), local.untouched
+            run.failed_attempt = at.assignment.attempt
         else:
             run.stopped = local.stopped
             self.durable.warnings += (text for step in done.chain for text in step.warnings)

@@ -95,7 +95,7 @@ class Result(Request, frozen=True):
     timeout: Seconds | None = None
     detail: bool = False
     """True: the reply `timed-out` has the steps that have ended by then, and `ok` the beginnings of `values`, as far as
-    they have travelled with the run, and its `start`."""
+    they have travelled with the run, and its `start`. It adds when a durable run `began`, and the failed `attempt`."""
 
     def __post_init__(self) -> None:
         if self.timeout is not None:
