@@ -134,7 +134,7 @@ class Connections:
     def ask(self, address: Address, request: Request, timeout: float) -> Reply:
         """Send a request to a node and return the reply."""
         free = self._free.get().setdefault(address, deque())
-        connection = _take(free) or Connection(address, self._access)
+        connection = _take(free) or Connection(address, self._access, min(CONNECT, timeout))
         try:
             reply = connection.ask(request, timeout)
         except BaseException:

@@ -26,7 +26,7 @@ from dida.client import calls, driver
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
 from dida.client.outcomes import Outcome, Started
-from dida.client.sockets import Connection, Connections
+from dida.client.sockets import CONNECT, Connection, Connections
 from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
 from dida.errors import DidaError
 from dida.functions.state import AsyncState, State, awaitable, finish
@@ -61,7 +61,7 @@ class Driver(driver.Driver):
         return self.connections.ask(step.address, step.request, step.timeout)
 
     async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
-        with closing(Connection(address, self._access, auth=False)) as connection:
+        with closing(Connection(address, self._access, min(CONNECT, timeout), auth=False)) as connection:
             return connection.post(data, timeout)
 
     async def pause(self, seconds: float) -> None:
