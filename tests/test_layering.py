@@ -35,6 +35,8 @@ without some of its members: it must be higher than any before, of which nobody 
 
 DATES = {
     "dida.cli.deploy",
+    "dida.django.arguments",
+    "dida.django.results",
     "dida.functions.comparison",
     "dida.functions.context",
     "dida.functions.encoding",

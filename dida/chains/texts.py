@@ -24,6 +24,8 @@ MAX_TRACE = 8000
 MAX_FRAMES = 20
 MAX_REASON = 4000
 """The most characters of the reason why a run failed."""
+_CALLERS = ("dida.functions", "dida.django")
+"""The packages whose frames lie between `process_record` and a user's function."""
 
 
 class NotAnOutput(TypeError):
@@ -90,7 +92,7 @@ def _from_operator(problem: BaseException) -> TracebackType | None:
     step = problem.__traceback__
     while step is not None and step.tb_frame.f_code.co_name != "process_record":
         step = step.tb_next
-    while step is not None and step.tb_next and step.tb_frame.f_globals.get("__package__") == "dida.functions":
+    while step is not None and step.tb_next and step.tb_frame.f_globals.get("__package__") in _CALLERS:
         step = step.tb_next
     return step or problem.__traceback__
 

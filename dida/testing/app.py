@@ -9,8 +9,9 @@ from pathlib import Path
 
 from dida.client.project import Project, config_around, load, located, resolved
 from dida.errors import UserError
-from dida.worker.code.app import AppCode, is_imported
+from dida.worker.code.app import AppCode
 from dida.worker.code.loading import LoadingError
+from dida.worker.code.modules import is_imported
 from dida.worker.code.roots import is_own_file
 from dida.worker.code.source import file_variables
 
@@ -39,7 +40,7 @@ def _loaded(config: Path) -> AppCode | None:
         and name.partition(".")[0] != "dida"
     ]
     try:
-        (code := AppCode(str(config.parent), app)).load(imported)
+        (code := AppCode(str(config.parent), app, testing=True)).load(imported)
     except LoadingError as problem:
         raise UserError(located(str(problem), str(config))) from None
     return code

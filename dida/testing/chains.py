@@ -40,7 +40,6 @@ from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.functions.definition import Stop, definition_in, definition_of, instantiate, is_final
 from dida.functions.encoding import encode
 from dida.functions.link import StepLink
-from dida.functions.middleware import with_middleware
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
@@ -361,7 +360,9 @@ async def _output(request: Execute, kind: type[Any], storage: _Mortal, link: Ste
     operator = instantiate(kind, _Awaited(storage) if asynchronous else storage, link)
     try:
         output = operator.process_record(request.step_meta(), request.input, request.previous_output)
-        if asynchronous and getattr(kind, "loop", "") == "asyncio":
+        if hasattr(kind, "_dida_run") and asyncio._get_running_loop() is None:  # a framework has its own way
+            output = kind._dida_run(_closing_resources(output))
+        elif asynchronous and getattr(kind, "loop", "") == "asyncio":
             with ThreadPoolExecutor(1) as thread:  # a separate loop, whatever runs here
                 output = thread.submit(copy_context().run, asyncio.run, _closing_resources(output)).result()
         elif asynchronous:
@@ -387,7 +388,7 @@ def kind_of(operator: Operator, folder: str) -> type[Any]:
     app = app_for(folder)
     if not isinstance(operator, str):
         kind = operator if isinstance(operator, type) else definition_of(operator).kind
-        return with_middleware(kind, app.middleware) if app else kind
+        return app.wrap(kind) if app else kind
     if app is not None:
         return app.find(operator)
     within = os.path.join(os.path.abspath(folder), "")

@@ -36,6 +36,9 @@ from dida.wire.whole import whole
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
 
+entered: list[LocalClient] = []
+"""The clients whose `with` blocks are running. Django's tasks are enqueued on the last one."""
+
 
 def local_client(folder: str = "operators") -> LocalClient:
     """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`,
@@ -61,9 +64,11 @@ class LocalClient(Client):
             self.system.durable.advance(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
 
     def close(self) -> None:
+        entered[:] = [each for each in entered if each.system is not self.system]
         self.system.durable.close()
 
     def __enter__(self) -> LocalClient:
+        entered.append(self)
         return self
 
 

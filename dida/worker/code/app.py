@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import reduce
 from importlib import import_module
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, Protocol
 
 from dida.chains.texts import raised
 from dida.errors import UserError
@@ -29,23 +29,44 @@ from dida.worker.code.loading import (
     NoSuchOperator,
     checked,
 )
+from dida.worker.code.modules import submodules
 from dida.worker.code.roots import is_own_file
 
-NOT_IMPORTED = ("__main__", "conftest", "migrations", "test", "tests")
-"""The submodules of a package that are imported only if `modules` names them. So are those named `test_*`."""
+
+class Framework(Protocol):
+    """`dida.django.project.Project`, which belongs to a higher layer."""
+
+    def deployment_problem(self, directory: str) -> str: ...
+    def set_up(self) -> list[str]: ...
+    def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]: ...
+    def wrap(self, kind: type[Any], middleware: list[Middleware]) -> type[Any]: ...
 
 
 class AppCode:
-    """An application whose import roots, `app.path` within `directory`, are on `sys.path`."""
+    """An application whose import roots, `app.path` within `directory`, are on `sys.path`.
 
-    def __init__(self, directory: str, app: App) -> None:
+    `worker` is as in `CodeSource`. `testing`: this process is a test's, which may have set Django up in its own way.
+    """
+
+    def __init__(
+        self,
+        directory: str,
+        app: App,
+        deployed: bool = False,
+        worker: tuple[str, str] = ("", ""),
+        testing: bool = False,
+    ) -> None:
         self.path = directory
         self.app = app
         self.files: dict[str, str] = {}
         """The operators and flows, each with its file."""
         self.hints: dict[str, str] = {}
         """What to tell somebody who tries to run a function or class that is not an operator, by name."""
-        self.middleware: list[Middleware] = []
+        self._middleware: list[Middleware] = []
+        self._deployed = deployed
+        self._worker = worker
+        self._testing = testing
+        self._django: Framework | None = None
         self._targets: dict[str, Definition | type[Any]] = {}
         self._kinds: dict[str, type[Any]] = {}
 
@@ -57,11 +78,12 @@ class AppCode:
         found: list[object] = []
         token = registered.set(found)
         try:
-            if self.app.django:
+            if self.app.django and not (self._testing and os.environ.get("DJANGO_SETTINGS_MODULE")):
                 os.environ["DJANGO_SETTINGS_MODULE"] = self.app.django
             if self.app.setup:
                 self._guarded("setup", self._set_up)
-            modules = [each for name in self.app.modules for each in self._import("modules", name)]
+            modules = self._set_up_django() if self.app.django else []
+            modules += (each for name in self.app.modules for each in self._import("modules", name))
         finally:
             registered.reset(token)
         self._collect(found, [*modules, *imported])
@@ -73,11 +95,21 @@ class AppCode:
             raise TypeError(f"{name} must be a plain function")
         function()
 
+    def _set_up_django(self) -> list[ModuleType]:
+        """Return the `tasks` modules of the installed apps."""
+        django: Framework = self._guarded(
+            "django", lambda: import_module("dida.django.project").Project(self._worker, self._testing)
+        )
+        if self._deployed and (problem := self._guarded("django", lambda: django.deployment_problem(self.path))):
+            raise BrokenFile(self._shown(problem))
+        self._django = django
+        return [each for name in self._guarded("django", django.set_up) for each in self._import("django", name)]
+
     def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
         """Import a module, and the submodules of a package."""
         module = self._guarded(setting, lambda: import_module(name))
         yield module
-        for each in _submodules(vars(module).get("__path__", ())):
+        for each in submodules(module):
             yield from self._import(setting, f"{name}.{each}")
 
     def _guarded(self, setting: str, call: Callable[[], Any]) -> Any:
@@ -114,9 +146,12 @@ class AppCode:
         for module in modules:
             for name, value in list(vars(module).items()):
                 found += self._declared(module, name, value)
+        if (django := self._django) is not None:
+            found, hints = self._guarded("django", lambda: django.finish(found))
+            self.hints |= hints
         for each in {id(each): each for each in found}.values():
             if isinstance(each, Middleware):
-                self.middleware.append(each)
+                self._middleware.append(each)
             elif isinstance(each, Definition):
                 self._add(each.name, each)
             elif isinstance(each, type):
@@ -178,8 +213,12 @@ class AppCode:
             except UserError as problem:
                 file, line = self._where(target)
                 raise NoOperator(f"{file} line {line}: {problem}") from None
-            self._kinds[name] = with_middleware(kind, self.middleware)
+            self._kinds[name] = self.wrap(kind)
         return self._kinds[name]
+
+    def wrap(self, kind: type[Any]) -> type[Any]:
+        """Return an operator class whose attempts run inside the application's middleware."""
+        return (self._django.wrap if self._django else with_middleware)(kind, self._middleware)
 
     def check_origin(self, name: str, path: str) -> None:
         """Raise AmbiguousOperator if a caller means an operator of that name in a file that was not imported.
@@ -226,25 +265,3 @@ def _as_bound(definition: Definition) -> Definition:
     function = definition.function
     outer: Any = vars(sys.modules.get(function.__module__) or sys).get(function.__name__)
     return definition.around(outer) if inspect.getattr_static(outer, "__dida__", None) is definition else definition
-
-
-def _submodules(directories: Iterable[str]) -> list[str]:
-    """Return the names of a package's submodules, also of the directories that lack an `__init__.py`."""
-    names = set()
-    for entry in (entry for directory in directories if os.path.isdir(directory) for entry in os.scandir(directory)):
-        if entry.name.endswith(".py") and entry.name != "__init__.py" and entry.is_file():
-            names.add(entry.name.removesuffix(".py"))
-        elif entry.is_dir(follow_symlinks=False) and _has_code(entry.path):
-            names.add(entry.name)
-    return sorted(name for name in names if is_imported(name))
-
-
-def is_imported(name: str) -> bool:
-    """Return True if a submodule of that name is imported with its package."""
-    return bool(name) and "." not in name and name not in NOT_IMPORTED and not name.startswith("test_")
-
-
-def _has_code(directory: str) -> bool:
-    if os.path.basename(directory) == "node_modules" or os.path.exists(os.path.join(directory, "pyvenv.cfg")):
-        return False
-    return any(name.endswith(".py") for _, _, names in os.walk(directory) for name in names)

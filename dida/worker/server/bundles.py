@@ -93,7 +93,9 @@ class Bundles:
         schedulers: Iterable[Address],
         leader: Callable[[], str],
         install_timeout: float,
+        worker: tuple[str, str],
     ) -> None:
+        self._worker = worker
         self._reactor = reactor
         self._pool = pool
         self._settings = settings
@@ -164,7 +166,7 @@ class Bundles:
                     _written, code, await self._fetch(code, url, ends), self._own_folder, self._install_timeout
                 )
                 source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
-                version.runners, version.admitted = Runners(self._settings, source), True
+                version.runners, version.admitted = Runners(self._settings, replace(source, worker=self._worker)), True
                 self.tidy()
             return version.runners
         finally:

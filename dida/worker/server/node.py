@@ -109,7 +109,7 @@ class WorkerNode(NodeCommands):
         schedulers = list(schedulers)
         self.registration = Registration(reactor, me, schedulers, timing.register_every)
         self._pool = ConnectionPool(reactor, max_line)
-        settings = operators.runner_settings
+        settings, worker = operators.runner_settings, (me.id, str(me.address))
         self.bundles = Bundles(
             reactor,
             self._pool,
@@ -118,8 +118,10 @@ class WorkerNode(NodeCommands):
             schedulers,
             lambda: self.state.leader.url,
             operators.install_timeout,
+            worker,
         )
-        self.versions = Versions(reactor, operators, self.bundles, OwnApp(settings, app, self._moment) if app else None)
+        own = OwnApp(settings, app, self._moment, worker) if app else None
+        self.versions = Versions(reactor, operators, self.bundles, own)
         self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))

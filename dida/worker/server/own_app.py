@@ -52,9 +52,12 @@ class Generation:
 
 
 class OwnApp:
-    """`moment` is as in `Operators`."""
+    """`moment` is as in `Operators`, and `worker` as in `CodeSource`."""
 
-    def __init__(self, settings: RunnerSettings, origin: AppOrigin, moment: Callable[[], object]) -> None:
+    def __init__(
+        self, settings: RunnerSettings, origin: AppOrigin, moment: Callable[[], object], worker: tuple[str, str]
+    ) -> None:
+        self._worker = worker
         self._settings = settings
         self._reactor: Any = settings.reactor
         self._origin = origin
@@ -106,7 +109,7 @@ class OwnApp:
 
     def _new_generation(self) -> Generation:
         directory, app = self._origin.directory, self._origin.app
-        source = CodeSource(directory, app, search_path=search_path(app))
+        source = CodeSource(directory, app, search_path=search_path(app), worker=self._worker)
         read = partial(app_files, Path(directory), replace(app, requirements=""))  # only deployments install them
         runners = Runners(self._settings, source, directory, read)
         runners.explain = partial(located, config=self._origin.config)

@@ -1,0 +1,104 @@
+"""Treats each step as Django treats a request: it begins with working connections and an empty query log.
+
+Django's connections belong to threads, so every thread that a step's queries may run in is looked after: its own, the
+one for `sync_to_async`, and those of the event loop's default executor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any, TypeVar
+from weakref import WeakSet
+
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from django.db import close_old_connections, connections, reset_queries
+
+T = TypeVar("T")
+
+_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+"""Those that have got an `_Executor`."""
+
+
+def enable_health_checks() -> None:
+    """Have a connection tested before a step reuses it, whatever the settings say. Call it after the imports."""
+    for connection in connections.all(initialized_only=True):  # what the imports have opened
+        connection.close()
+    for alias, settings in connections.settings.items():
+        settings["CONN_HEALTH_CHECKS"] = True
+        if settings["OPTIONS"].get("pool") and hasattr(connections[alias], "close_pool"):
+            connections[alias].close_pool()
+            if connections[alias].vendor == "postgresql" and not _has_own_check(settings["OPTIONS"]["pool"]):
+                _check_all_after_a_failure(connections[alias].pool)
+
+
+def _has_own_check(options: object) -> bool:
+    return isinstance(options, dict) and bool(options.get("check"))
+
+
+def _check_all_after_a_failure(pool: Any) -> None:
+    """psycopg's pool doubles its pause after each dead connection, so ten of them would outlast a step's timeout."""
+
+    def check(connection: Any) -> None:
+        try:
+            pool.check_connection(connection)
+        except Exception:
+            pool.check()
+            raise
+
+    pool._check = check  # Django 5.2 does not let OPTIONS set it
+
+
+def in_thread() -> Iterator[None]:
+    """The middleware for a step that has its thread to itself."""
+    close_old_connections()
+    try:
+        yield
+    finally:
+        reset_queries()
+        for connection in connections.all(initialized_only=True):
+            if connection.in_atomic_block:  # later steps would run in a transaction that nobody commits
+                connection.close()
+                del connections[connection.alias]
+        close_old_connections()
+
+
+def on_reactor() -> Iterator[None]:
+    """The middleware for steps that share a thread. One of the others may be in a transaction."""
+
+    def close_idle() -> None:
+        reset_queries()
+        for connection in connections.all(initialized_only=True):
+            if not connection.in_atomic_block:
+                connection.close_if_unusable_or_obsolete()
+
+    close_idle()
+    try:
+        yield
+    finally:
+        close_idle()
+
+
+async def on_loop() -> AsyncIterator[None]:
+    """The middleware for asyncio. As under ASGI, `sync_to_async` gets a thread for this step alone."""
+    if (loop := asyncio.get_running_loop()) not in _loops:
+        _loops.add(loop)
+        loop.set_default_executor(_Executor(thread_name_prefix="asyncio"))
+    async with ThreadSensitiveContext():
+        try:
+            yield
+        finally:
+            await sync_to_async(connections.close_all)()
+
+
+class _Executor(ThreadPoolExecutor):
+    """Runs `asyncio.to_thread`, and `sync_to_async` with `thread_sensitive=False`."""
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        def call() -> T:
+            with contextmanager(in_thread)():
+                return fn(*args, **kwargs)
+
+        return super().submit(call)

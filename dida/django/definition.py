@@ -1,0 +1,113 @@
+"""A Django task as an operator."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any, cast
+
+from asgiref.sync import sync_to_async
+from django.utils import timezone
+
+from dida.chains.texts import output_of
+from dida.django import api
+from dida.django.arguments import Parameters, TaskCall, enqueued_call
+from dida.django.backend import Backend
+from dida.django.registry import given_name, operator_name
+from dida.django.results import local_time, new_result, note_class, update, worker_ids
+from dida.errors import InvalidValue, UserError, shown
+from dida.flows.definition import FlowDefinition
+from dida.functions.context import BaseContext
+from dida.functions.definition import Definition, Stop
+from dida.functions.encoding import codec
+from dida.functions.signature import Bound, Signature, signature_of
+
+
+class TaskDefinition(Definition):
+    """It takes the place, and the options, of a `@dida.operator` beneath `@task`. `worker` is this worker's id."""
+
+    def __init__(self, task: Any, worker: str) -> None:
+        super().__init__(task.func, {"name": operator_name(task)})
+        self.task = task
+        self.replaces: Definition | None = getattr(task.func, "__dida__", None)
+        self.options |= self.replaces.options if self.replaces else {}
+        self._worker = worker
+
+    def _signature(self, legacy: bool) -> Signature:
+        if isinstance(self.replaces, FlowDefinition):
+            raise UserError(f"{self.name} is both a task and a flow: remove @task, and submit it with dida.connect")
+        if self.replaces and (self.options.get("atomic") or "ctx" in signature_of(self.function).parameters):
+            raise UserError(f"the task {self.name} cannot use ctx or atomic: remove @task, or use takes_context=True")
+        return cast(Signature, _TaskSignature(self.task, self.name, self._worker))
+
+
+class _TaskSignature:
+    """What `FunctionOperator` needs of a `Signature`. It sends Django's signals around each attempt."""
+
+    has_context = True
+
+    def __init__(self, task: Any, name: str, worker: str) -> None:
+        self._task = task
+        self._name = name
+        self._worker = worker
+        self._parameters = Parameters(task, name)
+        self.text, self.schema, self.result = self._parameters.text, self._parameters.schema, codec(Any)
+
+    def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
+        call = None if form else enqueued_call(text)
+        if call and call.django_task != self._task.module_path and not given_name(self._task):
+            meant, path = shown(call.django_task), self._task.module_path
+            raise InvalidValue(f"the call means the task {meant}, but {self._name} is {path}: rename one")
+        return Bound({"call": call or self._parameters.read(text, form)})
+
+    def call(self, values: Mapping[str, TaskCall], context: BaseContext) -> Any:
+        call, now = values["call"], timezone.now()
+        result = new_result(self._task, call, context.run, worker_ids(self._worker, context.attempt))
+        enqueued_at = call.enqueued_at or local_time(context.started_at)
+        update(result, status=api.Status.RUNNING, enqueued_at=enqueued_at, started_at=now, last_attempted_at=now)
+        args = [api.TaskContext(task_result=result)] * self._task.takes_context + call.args
+        run = self._run_async if inspect.iscoroutinefunction(self._task.func) else self._run
+        return run(result, args, call.kwargs)
+
+    def _run(self, result: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        _started(result)
+        try:
+            value = self._checked(self._task.func(*args, **kwargs))
+        except BaseException as problem:
+            _finished(result, None, problem)
+            raise
+        _finished(result, value, None)
+        return value
+
+    async def _run_async(self, result: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        await sync_to_async(_started)(result)
+        try:
+            value = self._checked(await self._task.func(*args, **kwargs))
+        except BaseException as problem:
+            await sync_to_async(_finished)(result, None, problem)
+            raise
+        await sync_to_async(_finished)(result, value, None)
+        return value
+
+    def _checked(self, returned: Any) -> Any:
+        """Return the value as JSON has it. One that a run cannot keep fails here, before `task_finished` is sent."""
+        value = api.normalize_json(returned)
+        try:
+            output_of(self.result.encode(value, "result"))
+        except InvalidValue as problem:
+            raise ValueError(str(problem)) from None
+        return value
+
+
+def _started(result: Any) -> None:
+    api.signals.task_started.send_robust(Backend, task_result=result)
+
+
+def _finished(result: Any, value: Any, problem: BaseException | None) -> None:
+    """Call it inside the `except` block: Django's receiver logs the current exception."""
+    if problem is None or isinstance(problem, Stop):
+        update(result, status=api.Status.SUCCESSFUL, _return_value=value if problem is None else problem.value)
+    else:
+        update(result, status=api.Status.FAILED, errors=[note_class(problem)])
+    update(result, finished_at=timezone.now())
+    api.signals.task_finished.send_robust(Backend, task_result=result)

@@ -1,0 +1,107 @@
+"""Django's `TaskResult` for a run."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import fields
+from datetime import datetime, timedelta
+from traceback import format_exception
+from typing import Any
+
+from django.conf import settings
+from django.utils import timezone
+
+from dida.django import api
+from dida.django.arguments import TaskCall
+from dida.functions.context import EPOCH
+from dida.functions.encoding import codec
+
+UNKNOWN_WORKER = "unknown"
+"""In `worker_ids`, for an attempt before the last one."""
+NOTE = "exception class: "
+"""Begins the last line of a task's traceback. A run keeps only the bare name of its exception otherwise."""
+_NOTED = re.compile(rf"\n{NOTE}(\S+)\Z")
+
+
+def new_result(task: Any, call: TaskCall, id: str, workers: list[str]) -> Any:
+    """Return the result of a call that has not started."""
+    used = object.__new__(type(task))  # `using` would refuse a queue that has since left the settings
+    for each in fields(task):
+        is_given = call.django_task and each.name in ("backend", "queue_name", "priority", "run_after")
+        object.__setattr__(used, each.name, getattr(call if is_given else task, each.name))
+    return api.TaskResult(
+        task=used,
+        id=id,
+        status=api.Status.READY,
+        enqueued_at=call.enqueued_at,
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=call.args,
+        kwargs=call.kwargs,
+        backend=used.backend,
+        errors=[],
+        worker_ids=workers,
+    )
+
+
+def update(result: Any, **members: Any) -> None:
+    """Change a result, which is frozen to everybody but its backend."""
+    for name, value in members.items():
+        object.__setattr__(result, name, value)
+
+
+def worker_ids(last: str, attempts: int) -> list[str]:
+    """Return a worker for each attempt. Django counts the attempts by them."""
+    return [UNKNOWN_WORKER] * (attempts - 1) + [last or UNKNOWN_WORKER]
+
+
+def local_time(moment: datetime) -> datetime:
+    """Return an aware time as `timezone.now` would have."""
+    return moment if settings.USE_TZ else timezone.make_naive(moment)
+
+
+def _time(seconds: float) -> datetime:
+    return local_time(EPOCH + timedelta(seconds=seconds))
+
+
+def result_of(task: Any, call: TaskCall, run: Mapping[str, Any]) -> Any:
+    """Return the result for the status of a run of one step."""
+    result = new_result(task, call, run["run"], [])
+    update(result, enqueued_at=call.enqueued_at or _time(run["start"]))
+    began = run.get("began", 0.0 if run.get("durable") else run["start"])
+    is_running = "current" in run and not run.get("waiting_for")
+    if began and (is_running or run["state"] in ("done", "failed")):
+        step = run["steps"][0] if run["steps"] else run.get("current", run)
+        update(result, status=api.Status.RUNNING, worker_ids=worker_ids(step.get("worker", ""), step.get("attempt", 1)))
+        update(result, started_at=_time(began), last_attempted_at=_time(began))
+        if not is_running:
+            update(result, finished_at=_time(began + run["ms"] / 1000))
+    if run["state"] == "done":
+        update(result, status=api.Status.SUCCESSFUL, _return_value=codec(Any).decode(run["output"], "result"))
+    elif run["state"] == "failed":
+        update(result, status=api.Status.FAILED, errors=[_error_in(run)])
+    return result
+
+
+def note_class(problem: BaseException) -> Any:
+    """Return the `TaskError` for an exception, and note its class where the run's traceback will keep it."""
+    path = f"{type(problem).__module__}.{type(problem).__qualname__}"
+    error = api.TaskError(exception_class_path=path, traceback="".join(format_exception(problem)))
+    with suppress(AttributeError):  # it is a frozen dataclass
+        problem.add_note(NOTE + path)
+    return error
+
+
+def _error_in(run: Mapping[str, Any]) -> Any:
+    """A run that timed out, was cancelled or lost its process has a reason, but no exception."""
+    trace = run.get("traceback", "")
+    if noted := _NOTED.search(trace):
+        return api.TaskError(exception_class_path=noted[1], traceback=f"{trace[: noted.start()]}\n")
+    if trace.startswith("  + Exception Group Traceback"):  # its notes come before its members
+        return api.TaskError(exception_class_path="builtins.ExceptionGroup", traceback=f"{trace}\n")
+    return api.TaskError(
+        exception_class_path="dida.RunFailed", traceback=f"{trace}\ndida.RunFailed: {run['reason']}\n".lstrip()
+    )

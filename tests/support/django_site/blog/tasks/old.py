@@ -1,0 +1,6 @@
+from mysite.tasks_api import task
+
+
+@task
+def clean_up():
+    return "blog"

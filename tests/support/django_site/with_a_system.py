@@ -1,0 +1,294 @@
+"""The Tasks API as a web process sees it. tests/system/test_django.py runs these against the system at DIDA_URL."""
+
+import asyncio
+import json
+import os
+import socket
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+from blog.tasks import old
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
+from django.utils import timezone
+from mysite.tasks_api import default_task_backend, exceptions, signals, task
+from shop import models, tasks
+
+import dida
+from tools.harness.nodes import until
+
+
+@task
+def only_here():
+    """The workers do not import this module."""
+
+
+@pytest.fixture(scope="module")
+def d():
+    with dida.connect(os.environ["DIDA_URL"]) as client:
+        yield client
+
+
+def finished(result):
+    until("the task has ended", lambda: result.refresh() or result.is_finished)
+    return result
+
+
+def value(result):
+    assert not finished(result).errors, result.errors[0].traceback
+    return result.return_value
+
+
+def configured(queues=("default",), **options):
+    return override_settings(
+        TASKS={"default": {"BACKEND": "dida.django.Backend", "QUEUES": queues, "OPTIONS": options}}
+    )
+
+
+@pytest.mark.parametrize("echo", [tasks.echo, tasks.echo_later], ids=["def", "async"])
+def test_a_result_from_beginning_to_end(d, echo):
+    result = echo.enqueue(1, ("é", b"b"), two=3)
+    assert (result.status, result.attempts, result.started_at, result.task) == ("READY", 0, None, echo)
+    enqueued_at = result.enqueued_at
+    assert value(result) == [[1, ["é", "b"]], {"two": 3}]
+    assert (result.status, result.worker_ids, result.backend) == ("SUCCESSFUL", ["w1"], "default")
+    assert enqueued_at == result.enqueued_at <= result.started_at <= result.last_attempted_at <= result.finished_at
+    assert result.finished_at < timezone.now() + timedelta(seconds=0.01)
+    assert echo.get_result(result.id) == default_task_backend.get_result(result.id) == result
+    assert (d.find(result.id).status()["durable"], d.runs(operator=echo.name).runs[0].run) == (True, result.id)
+    assert value(tasks.signals_of.enqueue(result.id)) == [["RUNNING"], ["SUCCESSFUL"]]
+
+
+@pytest.mark.parametrize("given", [None, "", "1.10", '"a"', "null", 1.0, 2**70, True, [], {"django_task": "os.system"}])
+def test_values_arrive_as_they_are(given):
+    assert repr(value(tasks.same.enqueue(given))) == repr(given)
+
+
+def test_arguments_that_json_lacks_are_refused():
+    with pytest.raises(TypeError, match="Unsupported type"):
+        tasks.same.enqueue(timezone.now())
+    with pytest.raises(dida.InvalidValue, match=r"shop\.tasks\.same"):
+        tasks.same.enqueue(float("nan"))
+
+
+def test_the_async_methods_and_the_signal():
+    heard = []
+
+    def receiver(sender, task_result, **members):
+        heard.append((sender.__name__, task_result.id))
+
+    async def view():
+        results = await asyncio.gather(*(tasks.same.aenqueue(number) for number in range(20)))
+        await results[0].arefresh()
+        return [await tasks.same.aget_result(each.id) for each in results]
+
+    signals.task_enqueued.connect(receiver)
+    results = [*asyncio.run(view()), tasks.same.enqueue(20)]
+    assert list(map(value, results)) == list(range(21))
+    assert sorted(heard) == sorted(("Backend", each.id) for each in results)
+
+
+@pytest.mark.parametrize(
+    ("how", "kind", "end"),
+    [
+        ("own", tasks.OutOfStockError, "OutOfStockError: no tea\nexception class: os.system\n"),
+        ("exit", SystemExit, "SystemExit: 3\n"),
+        ("model", models.Order.DoesNotExist, "Order.DoesNotExist\n"),
+        ("result", TypeError, "Unsupported type: <class 'object'>\n"),
+        ("group", ExceptionGroup, "---\n"),
+        ("long", ValueError, "xxx\n"),
+    ],
+)
+def test_an_exception(how, kind, end):
+    result = finished(tasks.fail.enqueue(how))
+    (error,) = result.errors
+    assert (result.status, result.worker_ids) == ("FAILED", ["w1"])
+    assert error.exception_class_path == f"{kind.__module__}.{kind.__qualname__}"
+    assert "Traceback" in error.traceback and error.traceback.endswith(end)
+    assert result.enqueued_at <= result.started_at <= result.finished_at
+    assert value(tasks.signals_of.enqueue(result.id)) == [["RUNNING"], ["FAILED", error.exception_class_path]]
+
+
+def test_an_exception_of_an_async_task_is_logged_with_its_traceback(d):
+    result = finished(tasks.fail_later.enqueue())
+    assert result.errors[0].exception_class is tasks.OutOfStockError
+    assert "OutOfStockError: no tea" in d.find(result.id).status()["printed"]
+
+
+def test_the_options_of_an_operator_beneath_the_task(d):
+    assert value(result := tasks.flaky.enqueue(2)) == result.attempts == 2
+    failed = finished(tasks.flaky.enqueue(9))
+    assert (failed.attempts, failed.errors[0].traceback[-3:]) == (3, " 3\n")
+    assert d.runs(operator="stubborn").runs[0].run == failed.id
+    (error,) = finished(tasks.slow.enqueue()).errors
+    assert error.exception_class is dida.RunFailed and "did not return within 0.2 s" in error.traceback
+    assert value(tasks.isolated.enqueue()) is True
+
+
+def test_the_context():
+    result = tasks.about.using(priority=7).enqueue(5)
+    assert value(result) == [result.id, 1, "RUNNING", [5], 7, ["w1"]]
+
+
+def test_a_running_task(tmp_path):
+    result = tasks.hold.enqueue(str(tmp_path / "gate"))
+    until("it runs", lambda: result.refresh() or result.status == "RUNNING")
+    assert (result.attempts, result.finished_at, started := result.started_at) == (1, None, result.last_attempted_at)
+    (tmp_path / "gate").touch()
+    assert finished(result).started_at == started is not None
+
+
+def test_priorities_in_a_queue_whose_limits_stay(d):
+    d.set_queue("ordered", concurrency=1)
+    d.pause_queue("ordered")
+    results = [tasks.arrive.using(queue_name="ordered", priority=each).enqueue(each) for each in (0, -100, 100, 5)]
+    d.resume_queue("ordered")
+    assert value(results[1]) == [100, 5, 0, -100]
+    assert {each.name: each.concurrency for each in d.queues()}["ordered"] == 1
+
+
+def test_run_after_and_cancelling(d):
+    soon, late = (timezone.now() + timedelta(seconds=each) for each in (0.5, 3600))
+    results = [tasks.same.using(run_after=each).enqueue(1) for each in (soon, late, soon - timedelta(days=1))]
+    assert finished(results[0]).started_at >= soon and value(results[2]) == 1
+    assert tasks.same.get_result(results[1].id) == results[1]
+    d.find(results[1].id).cancel()
+    assert (finished(results[1]).status, results[1].attempts) == ("FAILED", 0)
+    assert "cancelled" in results[1].errors[0].traceback
+
+
+def test_times_without_time_zones():
+    with override_settings(USE_TZ=False):
+        result = finished(tasks.same.using(run_after=timezone.now()).enqueue(1))
+        assert timedelta(0) <= result.finished_at - result.enqueued_at < timedelta(minutes=5)
+
+
+def test_results_that_do_not_exist(d):
+    result = tasks.same.enqueue(1)
+    for id in (
+        "r9-nothing",
+        "",
+        "x" * 999,
+        "a\nb",
+        123,
+        None,
+        result.id.partition("-")[0],
+        d.submit("count_orders").id,
+    ):
+        with pytest.raises(exceptions.TaskResultDoesNotExist):
+            default_task_backend.get_result(id)
+    with pytest.raises(exceptions.TaskResultMismatch):
+        tasks.echo.get_result(result.id)
+
+
+def test_tasks_have_their_own_names_and_two_apps_may_share_one(d):
+    listed = {each.operator: each for each in d.operators()}
+    assert listed["greet"].signature.startswith("(name: str, times: int = 1, ")
+    assert (listed["greet"].file, listed["blog_tasks_old_clean_up"].file) == ("shop/tasks.py", "blog/tasks/old.py")
+    assert [value(each.clean_up.enqueue()) for each in (tasks, old)] == ["shop", "blog"]
+    assert old.clean_up.get_result(d.submit("blog_tasks_old_clean_up").id).task == old.clean_up
+    with pytest.raises(dida.errors.NoSuchOperator, match=r"clean_up is called \w+_clean_up or \w+_clean_up"):
+        d.call("clean_up")
+    assert value(models.beside_the_models.enqueue()) == "shop.models"
+
+
+def test_only_declared_tasks_can_be_called(d):
+    with pytest.raises(dida.errors.NoSuchOperator, match=r"with_a_system\.only_here: .*tasks\.py.*\[app\] modules"):
+        only_here.enqueue()
+    with pytest.raises(dida.errors.NoSuchOperator):
+        d.call("query")
+    for path in ("this.s", "shop.tasks.echo"):
+        run = d.run(json.dumps({"args": [1], "kwargs": {}, "django_task": path}), ["same"])
+        assert f"the call means the task '{path}', but same is shop.tasks.same" in run.outcome().reason
+        assert not run.status().get("printed")  # as `import this` would have
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        default_task_backend.get_result(d.runs(operator="same").runs[1].run)
+    assert "this" not in sys.modules
+
+
+def test_tasks_without_django(d):
+    assert d.run("42", ["greet"]).result().output == "Hello 42"
+    assert d.run({"name": "Ada", "times": 2}, ["greet"]).result().output == d.call("welcome", "Ada")
+    assert [d.call("echo", 1, 2), d.call("echo", [1]), d.call("echo", a=1)] == [
+        [[1, 2], {}],
+        [[[1]], {}],
+        [[], {"a": 1}],
+    ]
+    failed = d.run({"name": "Ada", "times": "x"}, ["greet"]).outcome()
+    assert "invalid input for times" in tasks.greet.get_result(failed.id).errors[0].traceback
+    d.set_schedule("often", "Eve", ["greet"], every=1)
+    result = tasks.greet.get_result(until("it has run", lambda: d.runs(app="often").runs)[0].run)
+    d.delete_schedule("often")
+    assert (value(result), result.args) == ("Hello Eve", ["Eve"])
+
+
+def test_enqueueing_from_a_task_but_not_from_a_flow(d):
+    for nested in (tasks.nested, tasks.nested_later, tasks.nested_blocking):
+        assert value(tasks.same.get_result(value(nested.enqueue(7)))) == 7
+    with pytest.raises(dida.RunFailed, match=r'await flow.call\("same"'):
+        d.call("enqueues")
+
+
+def test_async_tasks_do_not_share_a_thread():
+    assert [value(each) for each in [tasks.meet.enqueue() for _ in range(3)]] == [None] * 3
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_threads_and_forked_children(tmp_path):
+    def work(first):
+        with ThreadPoolExecutor(4) as threads:
+            return [each.id for each in threads.map(tasks.same.enqueue, range(first, first + 10))]
+
+    ids, children = work(0), []
+    for first in (10, 20):
+        if not (pid := os.fork()):
+            try:
+                (tmp_path / str(first)).write_text(" ".join(work(first)))
+            finally:
+                os._exit(0)
+        children.append(pid)
+    later = work(30)
+    for pid, first in zip(children, (10, 20), strict=True):
+        os.waitpid(pid, 0)
+        ids += (tmp_path / str(first)).read_text().split()
+    assert [value(tasks.same.get_result(id)) for id in ids + later] == list(range(40))
+
+
+@pytest.mark.parametrize("listens", [False, True], ids=["refused", "silent"])
+def test_a_system_that_is_down(listens, monkeypatch):
+    waits, settimeout = [], socket.socket.settimeout
+    monkeypatch.setattr(
+        socket.socket, "settimeout", lambda it, seconds: waits.append(seconds) or settimeout(it, seconds)
+    )
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        if listens:
+            server.listen()
+        with configured(URL=f"127.0.0.1:{(port := server.getsockname()[1])}", TIMEOUT=0.2):
+            with pytest.raises(dida.errors.Unavailable, match=rf"cannot enqueue shop.tasks.same: .*:{port}.*dida up"):
+                tasks.same.enqueue(1)
+            with pytest.raises(dida.errors.Unavailable, match="cannot get the result of 'r1'"):
+                asyncio.run(tasks.same.aget_result("r1"))
+    assert 0 < max(waits) <= 0.2
+
+
+@pytest.mark.parametrize(
+    ("settings", "text"),
+    [
+        ({"timout": 1}, "OPTIONS: unknown setting 'timout': did you mean timeout?"),
+        ({"timeout": 0}, "OPTIONS: invalid timeout: expected float > 0"),
+        ({"url": "redis://x"}, "invalid URL 'redis://x'"),
+        ({"queues": ["default", "high priority"]}, "QUEUES: invalid name 'high priority'"),
+    ],
+)
+def test_the_system_checks(settings, text):
+    assert not checks.run_checks()
+    with configured(**settings):
+        (error,) = checks.run_checks()
+        assert error.msg.startswith(f"TASKS['default'] {text}")
+        if "queues" not in settings:
+            with pytest.raises(ImproperlyConfigured, match="TASKS"):
+                tasks.same.enqueue(1)

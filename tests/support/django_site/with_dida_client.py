@@ -1,0 +1,31 @@
+"""`dida_client` in a test that has set Django up and runs in a transaction, as under pytest-django."""
+
+import pytest
+from django.db import connection, transaction
+from shop import tasks
+from shop.models import Order
+
+
+@pytest.fixture(autouse=True)
+def _rolled_back():
+    with transaction.atomic():
+        before, opened = Order.objects.count(), connection.connection
+        yield
+        assert connection.connection is opened
+        transaction.set_rollback(True)
+    assert Order.objects.count() == before
+
+
+def test_steps_share_the_transaction_of_the_test(dida_client):
+    Order.objects.all().delete()
+    assert [dida_client.call("add_order", "tea"), dida_client.call("add_order_later", "jam")] == [1, 2]
+    assert dida_client.call(tasks.count_orders) == Order.objects.count() == 2
+
+
+def test_tasks_are_enqueued_on_the_fixture(dida_client):
+    for nested in (tasks.nested, tasks.nested_later):
+        result = nested.get_result(nested.using(queue_name="mail").enqueue(7).id)
+        assert tasks.same.get_result(result.return_value).return_value == 7
+    failed = tasks.flaky.get_result(tasks.flaky.enqueue(9).id)
+    assert (failed.attempts, failed.errors[0].exception_class) == (3, tasks.OutOfStockError)
+    assert "await same.aenqueue()" in dida_client.submit("nested_blocking", 1).outcome().reason
