@@ -63,7 +63,7 @@ class _Call:
 
     ends: float
     problem: DidaError | None = None
-    """The last error of a node or a connection."""
+    """Why a node could not serve it, or else the first error of a connection."""
     uncertain: bool = False
     """True if a run may have been stored although no reply said so."""
 
@@ -87,14 +87,13 @@ class _TimedDriver(Driver):
             reply = await super()._reply(msgspec.structs.replace(step, timeout=call.left(step.timeout)))
             if isinstance(reply, Error):
                 problem = DidaError(reply.code, *reply.words)
+                call.problem = problem if isinstance(problem, Unavailable) else call.problem
             return reply
         except DidaError as caught:
-            problem = caught
+            problem, call.problem = caught, call.problem or caught
             raise
         finally:
-            if problem is not None:
-                call.problem = problem
-                call.uncertain |= isinstance(step.request, Run) and may_have_begun(problem)
+            call.uncertain |= problem is not None and isinstance(step.request, Run) and may_have_begun(problem)
 
     async def pause(self, seconds: float) -> None:
         await super().pause(_call.get().left(seconds))

@@ -314,6 +314,8 @@ def definition_of(function: object) -> Definition:
     """Return the definition of a decorated function. Raises UserError for anything else."""
     found = getattr(function, "__dida__", None)
     if not isinstance(found, Definition):
+        if hasattr(function, "aenqueue") and (task := getattr(function, "name", None)):
+            raise UserError(f'{task} is a Django task: give its name, "{task}", or call its enqueue method')
         name = getattr(function, "__name__", repr(function))
         raise UserError(f"{name} is not an operator: decorate the function with @dida.operator")
     return found

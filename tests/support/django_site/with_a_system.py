@@ -217,6 +217,8 @@ def test_tasks_without_django(d):
         [[[1]], {}],
         [[], {"a": 1}],
     ]
+    with pytest.raises(dida.DidaError, match='greet is a Django task: give its name, "greet"'):
+        d.call(tasks.greet, "Ada")
     failed = d.run({"name": "Ada", "times": "x"}, ["greet"]).outcome()
     assert "invalid input for times" in tasks.greet.get_result(failed.id).errors[0].traceback
     d.set_schedule("often", "Eve", ["greet"], every=1)
