@@ -265,6 +265,14 @@ class Place:
     """Runs, components and timestamps of the documents to those of here."""
     forking: bool = True
     """Whether the nodes that a puppetmaster starts are forked, which is faster."""
+    variables: dict[str, str] = field(factory=dict)
+    """Changes to the environment of its commands."""
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """That of its commands."""
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+        return environment({"PATH": path, **self.variables})
 
     def here(self, text: str) -> str:
         """The text with the ports of this place."""
@@ -282,11 +290,10 @@ class Place:
 
     def shell(self, script: str, seconds: float = 120.0) -> str:
         """What shell commands print; they must end well."""
-        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
         process = subprocess.Popen(
             ["bash", "-eu", "-c", FORKING * self.forking + self.here(script)],
             cwd=self.folder,
-            env={**environment(), "PATH": path},
+            env=self.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -430,33 +437,19 @@ def test_the_baseline(place: Place) -> None:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(
-    "pages",
-    [
-        [(README, "## Use it")],
-        [
-            (FIRST_RUN, "# The first run"),
-            (FROM_PYTHON, "## Call your functions"),
-            (FIRST_OPERATOR, "# The first operator"),
-        ],
-    ],
-    ids=["readme", "tutorials"],
-)
-def test_getting_started(place, pages):
-    """The README and the tutorials work in the order printed."""
+def test_getting_started(place):
+    """The README works as printed, and the first Python client works in its project."""
     # Any node's address is enough for a client, and the gateway's port can be chosen.
     gateway = place.ports["2000"] = free_port()
-    place = evolve(place, forking=pages[0][0] != README)  # one system starts exactly as a user's does
+    place = evolve(place, forking=False)  # one system starts exactly as a user's does
     inside = evolve(place, folder=place.folder / "hello")
-    first, *rest = (block for page in pages for block in blocks(*page))
+    commands, down = blocks(README, "## Use it")[0].text.rstrip().rsplit("\n", 1)
     try:
-        output = place.shell(first.text.replace("dida up", f"dida up --ports 21000 --http {gateway}"))
-        assert rest or "Hello Eve, visit 1\nHello Eve, visit 2\n" in output
-        for block in rest:
-            if block.language == "sh":
-                inside.shell(block.text)
-            else:
-                inside.run(block)
+        output = place.shell(commands.replace("dida up", f"dida up --ports 21000 --http {gateway}"))
+        assert "Hello Eve, visit 1\nHello Eve, visit 2\n" in output
+        for block in blocks(FROM_PYTHON, "## Call your functions"):
+            inside.run(block)
+        inside.shell(down)
     finally:
         if (inside.folder / ".dida" / "system.json").exists():
             inside.shell("dida down")

@@ -2,59 +2,22 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
-import subprocess
-import sys
-import sysconfig
 from pathlib import Path
 
 import pytest
 
+from tests.support.installed import install, run
 from tools.harness.nodes import ROOT, TWISTD, free_port, on_free_ports
 
 pytestmark = pytest.mark.system
 
 COMMANDS = ["dida-pcs", "dida-scheduler", "dida-storage", "dida-worker", "puppetmaster"]
-SHIPPED = ["dida", "operators", "pmscripts", "twisted", "setup.py", "pyproject.toml", "MANIFEST.in"]
-TEXTS = ["LICENSE", "README.md", "CONTRIBUTING.md"]
-
-
-def run(*words: str | Path, cwd: Path, typed: str | None = None) -> str:
-    """What a command prints; it must end well."""
-    clean = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
-    done = subprocess.run(words, cwd=cwd, env=clean, input=typed, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of an environment that has DIDA from its source distribution, and no source tree in sight.
-
-    What DIDA needs is lent from the environment that runs the tests.
-    """
-    folder = tmp_path_factory.mktemp("installed")
-    source, sdist, fresh = folder / "source", folder / "sdist", folder / "env"
-    source.mkdir()
-    for name in SHIPPED + [text for text in TEXTS if (ROOT / text).exists()]:
-        path = ROOT / name
-        if path.is_dir():
-            shutil.copytree(path, source / name, ignore=shutil.ignore_patterns("__pycache__", "dropin.cache"))
-        else:
-            shutil.copy(path, source)
-    run(sys.executable, "setup.py", "-q", "sdist", "-d", sdist, cwd=source)
-    run(sys.executable, "-m", "venv", "--without-pip", fresh, cwd=folder)
-    python = fresh / "bin" / "python"
-    quietly = ("-qq", "--disable-pip-version-check", "--no-deps", "--no-index", "--no-build-isolation")
-    wheels = folder / "wheels"
-    run(sys.executable, "-m", "pip", "wheel", *quietly, "-w", wheels, *sdist.iterdir(), cwd=folder)
-    run(sys.executable, "-m", "pip", "--python", python, "install", *quietly, *wheels.iterdir(), cwd=folder)
-    lent = Path(sysconfig.get_paths()["purelib"])
-    packages = next(fresh.glob("lib/python*/site-packages"))
-    (packages / "lent.pth").write_text(f"{lent}\n")
-    return fresh
+    return install(tmp_path_factory.mktemp("installed"))
 
 
 def files(folder: Path) -> set[Path]:
