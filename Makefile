@@ -67,7 +67,7 @@ endif
 	    $(if $(KEEP),,"make demo KEEP=1" "the same$(comma) and a page that shows it") \
 	    "$(BIN)/twistd -n puppetmaster" "a console of your own: try help" \
 	    "less pmscripts/demo" "what was played" \
-	    "less docs/tutorial/first-run.md" "start your own project"
+	    "less docs/tutorial/web-shop.md" "start your own project"
 
 test: $(if $(TESTS),$(READY),check)
 	@$(pytest) -m "not long" $(TESTS)

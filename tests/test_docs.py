@@ -198,8 +198,6 @@ def test_links_lead_somewhere(document: Path) -> None:
 
 
 CONSOLE = DOCS / "reference" / "console.md"
-FIRST_RUN = DOCS / "tutorial" / "first-run.md"
-FIRST_OPERATOR = DOCS / "tutorial" / "first-operator.md"
 SCRIPTS = DOCS / "tutorial" / "puppetmaster.md"
 BY_HAND = DOCS / "howto" / "start-by-hand.md"
 FROM_PYTHON = DOCS / "howto" / "use-from-python.md"

@@ -1,4 +1,4 @@
-"""The tutorial and the examples of flows work as printed. They share one project, to start one system."""
+"""The examples of flows work as printed. They share one project, to start one system."""
 
 import runpy
 import shutil
@@ -15,7 +15,6 @@ from tools.harness.secured import SECURED
 pytestmark = [pytest.mark.skipif(SECURED, reason="the examples run without TLS")]
 
 EXAMPLES = [ROOT / "examples" / name for name in ("checkout", "files", "sync")]
-CODE, COMMANDS, TEST, _ = blocks(ROOT / "docs/tutorial/first-flow.md", "# The first flow")
 
 
 @pytest.fixture(scope="module")
@@ -24,8 +23,6 @@ def place(tmp_path_factory):
     for example in EXAMPLES:
         shutil.copytree(example, folder, dirs_exist_ok=True)
     (folder / "dida.toml").write_text("".join(file.read_text() for each in EXAMPLES for file in each.glob("dida.toml")))
-    made.run(CODE)
-    made.run(TEST)
     with runpy.run_path(folder / "payment_server.py")["PaymentServer"]() as bank, ExitStack() as stack:
         variables = f"PAYMENTS_URL={bank.url}"
         if find_spec("distributed"):
@@ -53,10 +50,5 @@ def test_the_sync_is_nightly_and_limited(place):
     assert "03:00" in listed and "5/s" in listed
 
 
-def test_the_tutorial_and_the_readme(place):
-    assert blocks(ROOT / "README.md", "## Flows")[0].text in CODE.text
-    place.run(COMMANDS)
-
-
 def test_their_own_tests(place):
-    assert "5 passed" in place.shell("python -m pytest")
+    assert "4 passed" in place.shell("python -m pytest")

@@ -83,7 +83,7 @@ def test_an_example_runs_reloads_deploys_and_rolls_back(example, installed, tmp_
             reader.follow(evolve(block, text=text))
 
         def output():
-            return place.shell(f"dida run 1 {example.task}").strip()
+            return place.shell(f"dida run 1 {example.task}").splitlines()[-1]  # after any warning
 
         tasks, (old, new) = tmp_path / example.package / "tasks.py", example.outputs
         tasks.write_text((original := tasks.read_text()).replace(*example.edit))
