@@ -54,6 +54,11 @@ class Catalog:
         """Of the same workers, the newest rules for flows that each one knows."""
         self.engines: dict[str, Collection[str]] = {}
         """Of the workers that can execute deployed code."""
+        self.labels: dict[str, Collection[str]] = {}
+        """Of the workers."""
+        self._needed: dict[str, str] = {}
+        """The label of each operator that needs one. It outlasts the workers that have listed it."""
+        self.label_changes = 0
         self.with_runners: set[str] = set()
         """The workers that can execute a deployed application."""
         self.loading: set[str] = set()
@@ -66,14 +71,14 @@ class Catalog:
 
     def of(self, code: str) -> Catalog | BundleCatalog:
         """Return the catalog for runs that are pinned to that deployment."""
-        return (self.bundles.get(code) or BundleCatalog(code, None, self.engines, self.with_runners)) if code else self
+        return (self.bundles.get(code) or BundleCatalog(code, None, self)) if code else self
 
     def on_bundle(self, code: str, manifest: Manifest | None) -> None:
         """Take note of what a deployment has, or that it was dropped."""
         if manifest is None:
             self.bundles.pop(code, None)
         else:
-            self.bundles[code] = BundleCatalog(code, manifest, self.engines, self.with_runners)
+            self.bundles[code] = BundleCatalog(code, manifest, self)
 
     def on_deployed(self, code: str, time: float) -> None:
         """Take note of the current deployment."""
@@ -98,6 +103,23 @@ class Catalog:
                 self._lists[worker] = listed
                 self._summarize()
 
+    def on_labels(self, worker: str, labels: Collection[str], needed: Mapping[str, str]) -> None:
+        """Take note of a worker's labels after its list, and of those that the operators in its code need."""
+        self.labels[worker] = labels
+        listed = self._lists[worker].operators if worker in self._lists else ()
+        now = {name: label for name, label in self._needed.items() if name not in listed} | dict(needed)
+        if now != self._needed and len(now) <= MAX_NAMES:
+            self._needed = now
+            self.label_changes += 1
+
+    def label_of(self, operator: str) -> str:
+        """Return the label that an operator needs, if any."""
+        return self._needed.get(operator, "")
+
+    def with_label(self, label: str, workers: Places) -> Places:
+        """Return the workers that have a label."""
+        return {id: place for id, place in workers.items() if label in self.labels.get(id, ())} if label else workers
+
     def on_unknown(self, worker: str) -> None:
         """Forget a worker's operators."""
         if self._lists.pop(worker, None):
@@ -111,6 +133,8 @@ class Catalog:
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that are not known to lack the operator."""
+        if operator in self._needed:
+            workers = self.with_label(self._needed[operator], workers)
         if operator in self._everywhere:
             return workers
         lists = self._lists
@@ -132,7 +156,7 @@ class Catalog:
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         """Return the workers that have a flow."""
         if code:  # if it lacks the flow, the worker's reply parks the run
-            return list(self.of(code).modern(workers))
+            return list(self.with_label(self.of(code).label_of(name), self.of(code).modern(workers)))
         return [id for id in workers if (known := self._lists.get(id)) and name in known.flows]
 
     def common_semantics(self) -> int:
@@ -145,6 +169,8 @@ class Catalog:
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:
         """Return True if each operator is known to be at one of the workers."""
+        if self._needed and not all(self.with_label(self.label_of(name), workers) for name in operators):
+            return False
         if self._everywhere.issuperset(operators) and not self._lists.keys().isdisjoint(workers):
             return True
         lists = [known.classes for id in workers if (known := self._lists.get(id))]
@@ -160,6 +186,8 @@ class Catalog:
 
     def hint(self, operator: str, workers: Places) -> str:
         """Return a hint what a client may have meant by an operator that all these workers lack."""
+        if (label := self.label_of(operator)) and not self.with_label(label, workers):
+            return label_hint(label)
         for id in workers:
             if (known := self._lists.get(id)) and (reason := known.unable.get(operator) or known.unable.get(APP)):
                 return reason
@@ -169,24 +197,27 @@ class Catalog:
 
 @define
 class BundleCatalog:
-    """The operators of one deployment, with the queries of `Catalog`. Workers differ only in their engines."""
+    """The operators of one deployment, with the queries of `Catalog`. Workers differ in engines and labels."""
 
     code: str
     manifest: Manifest | None
     """None if this scheduler has not loaded it; then it may have any operator."""
-    _engines: Mapping[str, Collection[str]]
-    _with_runners: Collection[str] = ()
+    _workers: Catalog
+
+    def label_of(self, operator: str) -> str:
+        """Return the label that an operator needs, if any."""
+        return self.manifest.labels.get(operator, "") if self.manifest else ""
 
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute this code."""
-        able = self._with_runners if self.manifest and self.manifest.app else self._engines
+        able = self._workers.with_runners if self.manifest and self.manifest.app else self._workers.engines
         return {id: place for id, place in workers.items() if id in able}
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that can execute the operator."""
-        found, workers = self.manifest, self.modern(workers)
+        found, workers = self.manifest, self._workers.with_label(self.label_of(operator), self.modern(workers))
         if found and operator in found.engines:
-            return {id: place for id, place in workers.items() if found.engines[operator] in self._engines[id]}
+            return {id: place for id, place in workers.items() if found.engines[operator] in self._workers.engines[id]}
         return workers if found is None or operator in found.operators or operator in found.classes else {}
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:
@@ -202,6 +233,8 @@ class BundleCatalog:
     def hint(self, operator: str, workers: Places) -> str:
         """Return what to do about a missing operator."""
         found = self.manifest or Manifest()
+        if (label := self.label_of(operator)) and not self._workers.with_label(label, workers):
+            return label_hint(label)
         if engine := found.engines.get(operator):
             return f"it needs the engine {engine}: start a worker with --engine {engine}=ADDRESS"
         return found.hints.get(operator) or meant(operator, found.operators, self.code)
@@ -214,6 +247,11 @@ class BundleCatalog:
             able = list(self.able(name, workers))
             rows.append({"operator": name, **about, "workers": able, **found.details.get(name, {})})
         return rows
+
+
+def label_hint(label: str) -> str:
+    """Return what to do about an operator whose label no worker has."""
+    return f"it needs a worker with the label {label}: start one with --label {label}"
 
 
 def meant(name: str, names: Collection[str], code: str = "") -> str:

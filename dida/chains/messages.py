@@ -442,6 +442,7 @@ class CancelStep(Request, frozen=True):
 
 class ReportTo(Request, frozen=True):
     usage: ClassVar[str] = "report URL"
+    only_from: ClassVar[str] = "scheduler"
     about: ClassVar[str] = "from a scheduler that has connected: report its runs; {life: the end of their ids}"
     url: str
     life: str = ""

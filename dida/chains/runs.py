@@ -19,7 +19,7 @@ from dida.chains.messages import Execute
 from dida.chains.records import Assignment, Meta, steps, versions_after
 from dida.chains.run_ids import computed
 from dida.chains.run_index import MAX_BYTES, MAX_LOOKED, RunIndex
-from dida.chains.run_record import DOUBT, GRACE, Carried, RunRecord
+from dida.chains.run_record import DOUBT, FOREVER, GRACE, Carried, RunRecord
 from dida.chains.scheduling import LeastActive
 from dida.errors import SUPERSEDED, DidaError, Unavailable
 from dida.metrics import LONG_BOUNDS, Durations
@@ -88,6 +88,16 @@ class Runs(RunIndex):
             self._turn(run)
         else:
             self.anew(run)
+
+    def withdraw(self, run: RunRecord) -> None:
+        """Let a durable run's step wait for a worker again, like one that an earlier leader has launched."""
+        if not run.waits and (step := run.current) is not None:
+            self.policy.on_confirm(step.worker)
+            run.chain[step.position] = Assignment(step.operator, step.position, "", "", 0)
+            run.waits, run.sealed, run.unsent, run.queued = True, False, "", None
+            run.ends = FOREVER if run.flexible else run.ends
+            self.doubts.pop(run.id, None)
+            self._turn(run)
 
     def eligible(self, run: RunRecord, workers: Places) -> Places:
         """Return the workers whose release understands the run's requests."""

@@ -24,7 +24,7 @@ from dida.functions.signature import Input, Signature, encode_untyped
 from dida.functions.state import AsyncState, awaitable, finish
 from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
-from dida.records import is_class_name
+from dida.records import is_class_name, label_problem
 from dida.wire.runs import CallInfo
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -61,6 +61,7 @@ class Options(TypedDict, total=False):
     max_backoff: float
     isolation: Literal["thread", "process"]
     pass_env: Sequence[str]
+    on: str
     engine: Literal["dask", "ray"]
     cores: float
     memory: float | str
@@ -83,6 +84,7 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
     :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
     :param isolation: ``"process"`` runs each attempt in its own process, which gets the secrets in ``pass_env``.
+    :param on: a label, such as ``"gpu"``. The step runs only on workers that were started with that ``--label``.
     :param engine: ``"dask"`` or ``"ray"`` runs it on that cluster, on a worker that has the ``cores``, ``memory``,
         ``gpus`` and ``resources`` asked for (see `Needs`).
     :param loop: ``"twisted"`` runs an ``async def`` on the reactor instead of asyncio.
@@ -127,6 +129,9 @@ class Definition:
         self.name: str = self.options.pop("name", function.__name__)
         if not is_class_name(self.name):
             raise TypeError(f"invalid operator name {self.name!r}: use letters, digits and underscores")
+        self.label: str = self.options.get("on") or ""
+        if (label := self.options.pop("on", None)) is not None and (problem := label_problem(label)):
+            raise TypeError(f"{self.name} has an {problem}")
         given = self.options.get("retry_on", BaseException)
         kinds = self.options["retry_on"] = tuple(given) if isinstance(given, list | tuple | set) else (given,)
         if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):

@@ -83,16 +83,23 @@ class Children:
     def resume(self, workers: Places) -> Iterator[RunRecord]:
         """Yield waiting children that must be sent now, or have failed. Call it once all workers have reported."""
         runs, now = self._runs, self._ledger.around.now()
-        for run in [run for run in runs.children.values() if run.waits]:
+        for run in [run for run in runs.children.values() if run.waits or run.unsent]:
             name = run.chain[0].operator
             job = self.job_of(run)
+            if job and runs.catalog.of(run.code).label_of(name) and self._awaits_label(run, job, workers):
+                run.started = now
+                continue
+            if not run.waits:
+                continue
             if job and runs.catalog.is_flow(name, run.code):  # no worker had said so when it was launched
                 runs.abandon(run, now)
                 self._ledger.jobs.launch(job)
             elif runs.can_begin(run, workers):
                 runs.begin_again(run, workers, now)
                 yield run
-            elif not runs.catalog.of(run.code).missing([name], workers):
+            elif not runs.catalog.of(run.code).missing([name], workers) or (
+                not run.code and runs.catalog.loading & workers.keys()
+            ):
                 run.started = now
             elif now >= run.started + (
                 UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
@@ -100,6 +107,16 @@ class Children:
                 hint = runs.catalog.of(run.code).hint(name, workers)
                 runs.on_failed(run.id, f"no worker has the operator {name}: {hint}", now)
                 yield run
+
+    def _awaits_label(self, run: RunRecord, job: Job, workers: Places) -> bool:
+        """Return True while a child must wait. It has no slot while no worker has its label."""
+        backlog, catalog = self._ledger.jobs.backlogs[job.queue], self._runs.catalog
+        if not catalog.with_label(catalog.of(run.code).label_of(run.chain[0].operator), workers):
+            self._runs.withdraw(run)
+            backlog.release(job)
+        elif run.waits and not backlog.regain(job):
+            backlog.resuming[job] = None
+        return job not in backlog.running and run.waits
 
     def close(self) -> None:
         """Leave all children to the next leader."""

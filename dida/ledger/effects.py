@@ -25,6 +25,8 @@ class Surroundings:
     max_backlog: int = 1_000_000
     keep: int = 100_000
     """The most outcomes that are kept."""
+    labelled_threads: Callable[[str], int] = lambda label: 0
+    """The same as `room`, of the workers that have a label."""
     splittable: bool = False
     """True if a partition could split the storage into two working halves. A standby then never takes over."""
 

@@ -153,7 +153,7 @@ class Families(Jobs):
 
     def purge(self, backlog: Backlog) -> int:
         """Cancel the queued runs of a queue, except compensations, and return their number."""
-        jobs = list(islice((job for job in backlog.queued if not self._is_immune(job)), MAX_PURGED))
+        jobs = list(islice((job for job in backlog.queued if not (job.began or self._is_immune(job))), MAX_PURGED))
         for job in jobs:
             self.cancel(job)
         return len(jobs)

@@ -126,6 +126,7 @@ class Flows(Families):
             super().launch(job, inherited)
             return
         if not job.flow:
+            self.labels.on_end(job)
             self._start(job)
         self._timers.update(self._timers_of(job))
         self.review(job)

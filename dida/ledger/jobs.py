@@ -11,6 +11,7 @@ from sortedcontainers import SortedSet
 from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
 from dida.ledger.effects import Changed, Interrupt, Launch, Release, Surroundings
+from dida.ledger.labels import LabelledSteps
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.retention import Retention
 from dida.ledger.rows import CANCELLED, DEFAULT_QUEUE, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Failure, Job, Queue
@@ -46,6 +47,9 @@ class Jobs:
         self.parked: set[Job] = set()
         self.unsaved: Counter[Job] = Counter()
         """Jobs whose end is not committed yet."""
+        self.labels = LabelledSteps(around, lambda: self.code)
+        self._labels_seen = ("", 0)
+        """The deployment and the version of the catalog by which runs were set aside for labels."""
         self.retention = Retention(table, around.keep)
         queues = {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}
         self.backlogs = {name: Backlog(queue, around.now()) for name, queue in queues.items()}
@@ -120,16 +124,16 @@ class Jobs:
             if not self._timers or self._timers[0][0] > wall:
                 break
             self._fire(*self._timers.pop(0))
+        seen, self._labels_seen = self._labels_seen, (self.code, self.around.catalog.label_changes)
         for backlog in self.backlogs.values():
-            while backlog.returning and backlog.regain(job := next(iter(backlog.returning))):
-                del backlog.returning[job]
-                self._enter(job, RUNNING)
-                self.launch(job)
+            if backlog.awaits_labels and seen != self._labels_seen:
+                backlog.reorder()
+            self._continue_started(backlog)
         free = MAX_RUNNING - sum(len(backlog.running) for backlog in self.backlogs.values())
         for backlog in sorted(self.backlogs.values(), key=lambda backlog: len(backlog.running)):
-            for job in islice(backlog.take(room, now), max(0, free)):
+            for job in islice(backlog.take(room, now, self.labels), max(0, free)):
                 free -= 1
-                job.began, job.code = wall, self.code if job.code is None else job.code
+                job.began, job.code = job.began or wall, self.code if job.code is None else job.code
                 self._enter(job, RUNNING)
                 self.launch(job)
         for job in self.retention.expire(wall, self.crowded):
@@ -137,11 +141,25 @@ class Jobs:
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
         return min([self._timers[0][0] - wall if self._timers else NEVER, *waits])
 
+    def _continue_started(self, backlog: Backlog) -> None:
+        while backlog.resuming and backlog.regain(job := next(iter(backlog.resuming))):
+            del backlog.resuming[job]
+        while backlog.returning:
+            if self.labels.lacking(job := next(iter(backlog.returning))):
+                backlog.offer(job)
+            elif backlog.regain(job):
+                self._enter(job, RUNNING)
+                self.launch(job)
+            else:
+                break
+            backlog.returning.pop(job, None)
+
     def _fire(self, time: float, id: str) -> None:
         self.backlogs[self.all[id].queue].offer(self.all[id])
 
     def launch(self, job: Job, inherited: bool = False) -> None:
         """Have the job's current step executed."""
+        self.labels.on_launch(job)
         self.table.effects.append(Launch(job, job.child, inherited))
         if job.cancelling:
             self._interrupt(job)
@@ -169,16 +187,18 @@ class Jobs:
             self.table.effects.append(Release(job.child))
         job.steps, job.epoch, job.updates = (*job.steps, step), 0, 0
         job.defaults, job.attempts = "", (0, 0)
+        self.labels.on_end(job)
         if stop or len(job.steps) == len(job.operators):
             self._end(job, DONE)
         elif job.cancelling:
             self._end(job, CANCELLED)
-        elif self.backlogs[job.queue].regain(job):
+        elif not self.labels.lacking(job) and self.backlogs[job.queue].regain(job):
             self.table.put(job)
             self.launch(job)
         else:
             job.phase = QUEUED  # not announced with `_enter`, which would count it as another run
             self.table.put(job)
+            self.backlogs[job.queue].release(job)
             self.backlogs[job.queue].returning[job] = None
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
@@ -197,6 +217,7 @@ class Jobs:
         if phase == CANCELLED:
             job.failure = Failure(f"cancelled, at {job.operator} at position {len(job.steps)}")
         job.ended, job.cancelling = self.around.wall(), False
+        self.labels.on_end(job)
         self.open -= 1
         self.scheduled[job.schedule] -= 1
         self.unsaved[job] += 1

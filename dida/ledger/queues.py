@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
+from dida.ledger.labels import LabelledSteps
 from dida.ledger.rows import Job, Queue
 
 NEVER = float("inf")
@@ -35,6 +36,10 @@ class Backlog:
         """Those that hold their key."""
         self.returning: dict[Job, None] = {}
         """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
+        self.resuming: dict[Job, None] = {}
+        """Running ones that gave up their slot while no worker had their label, and need it back."""
+        self._for_label: dict[str, list[_Entry]] = {}
+        """Queued ones that wait for a worker with that label. They hold their key, so that none overtakes them."""
         self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
         self._ready: list[_Entry] = []
         self._blocked: dict[tuple[bool, str], list[_Entry]] = {}
@@ -52,12 +57,16 @@ class Backlog:
     def reorder(self) -> None:
         """Look at all queued runs afresh, after a change of the settings."""
         self._blocked.clear()
+        self._for_label.clear()
         self._cancelled = 0
         self._ready = sorted((-job.priority, job.number, ticket, job) for job, ticket in self.queued.items() if ticket)
 
     def hold(self, job: Job) -> None:
         """Count a run as started."""
         self.running.add(job)
+        self._hold_keys(job)
+
+    def _hold_keys(self, job: Job) -> None:
         self.started.add(job)
         for key in _keys(job):
             self._holders.setdefault(key, {})[job] = None
@@ -73,6 +82,7 @@ class Backlog:
         """Note that a run neither holds a slot nor waits for one."""
         self._cancelled += bool(self.queued.pop(job, 0))
         self.returning.pop(job, None)
+        self.resuming.pop(job, None)
         self.running.discard(job)
 
     def remove(self, job: Job) -> None:
@@ -97,7 +107,7 @@ class Backlog:
         return len(self._holders.get(key, ())) >= (1 if key[0] else self.settings.per_key or NEVER)
 
     def _blocker(self, job: Job) -> tuple[bool, str] | None:
-        return next(filter(self._is_full, _keys(job)), None)
+        return None if job in self.started else next(filter(self._is_full, _keys(job)), None)
 
     def holders(self, job: Job, among: Iterable[Job]) -> list[Job]:
         """Return those of the runs that hold the key of a job, if that key is at its limit."""
@@ -137,12 +147,34 @@ class Backlog:
         if self._last_start >= since - CATCH_UP:
             self._last_start += seconds
 
-    def take(self, room: int, now: float) -> Iterator[Job]:
+    @property
+    def awaits_labels(self) -> bool:
+        """True if runs are set aside for a label."""
+        return bool(self._for_label)
+
+    def _wake(self, labels: LabelledSteps) -> None:
+        """Let as many runs compete again as there is room for with their label."""
+        for label, entries in list(self._for_label.items()):
+            free = labels.free(label)
+            while entries and free > 0:
+                _, _, ticket, job = entry = heappop(entries)
+                free -= self.queued.get(job) == ticket
+                heappush(self._ready, entry)
+            if not entries:
+                del self._for_label[label]
+
+    def take(self, room: int, now: float, labels: LabelledSteps) -> Iterator[Job]:
         """Yield the runs that start now. `room` is the concurrency of a queue that has none."""
+        if self._for_label:
+            self._wake(labels)
         while not self.wait(room, now):
             _, _, ticket, job = entry = heappop(self._ready)
             if self.queued.get(job) == ticket:  # else it was cancelled
-                if (blocker := self._blocker(job)) is None:
+                if (blocker := self._blocker(job)) is None and (label := labels.lacking(job)):
+                    self._hold_keys(job)
+                    heappush(self._for_label.setdefault(label, []), entry)
+                    continue
+                if blocker is None:
                     del self.queued[job]
                     self.hold(job)
                     self.reserve(now)
@@ -153,11 +185,13 @@ class Backlog:
                 if not self._is_full(key):
                     self._unblock(key)
 
-    def obstacle(self, job: Job, room: int) -> str:
+    def obstacle(self, job: Job, room: int, labels: LabelledSteps) -> str:
         """Return what a queued run is waiting for."""
         settings = self.settings
         if settings.paused:
             return f"queue {settings.id}, which is paused"
+        if label := labels.lacking(job):
+            return labels.obstacle(label)
         if not room:
             return "a worker"
         if key := self._blocker(job):

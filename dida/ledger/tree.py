@@ -46,6 +46,8 @@ def _awaited(flows: Flows, job: Job, it: Issued) -> str:
         child, name = flows.all.get(it.run), it.name[:SHOWN]
         if child and child.phase == QUEUED and (own := flows.backlogs[child.queue].holders(child, flows.lineage(job))):
             name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
+        elif child and (label := flows.labels.label_of(child)) and not flows.around.labelled_threads(label):
+            name += f" (which needs a worker with the label {label})"
         return name
     return (f"signal {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
 

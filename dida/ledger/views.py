@@ -113,9 +113,10 @@ class Views:
                 return f"a free slot in queue {job.queue}"
             if not backlog.queued[job]:
                 return f"its delay, until {calendar.shown(job.not_before)}"
-            return backlog.obstacle(job, self._ledger.around.room())
+            return backlog.obstacle(job, self._ledger.around.room(), self._ledger.jobs.labels)
         if job.phase == COMPENSATING or (job.flow and job.phase not in ENDED):
             return waiting_for(self._ledger.jobs, job)
         if child is not None and (child.waits or child.unsent):
-            return f"a worker that has {child.chain[0].operator}"
+            label = self._ledger.jobs.labels.label_of(job)
+            return f"a worker with the label {label}" if label else f"a worker that has {child.chain[0].operator}"
         return "a free thread" if child is not None and child.queued is not None else ""

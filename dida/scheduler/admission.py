@@ -7,7 +7,7 @@ known to have an operator, the workers are asked for it, and the request is refu
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -144,8 +144,14 @@ class Admission:
         self._check_code()
         return self._runs.catalog.of(self._runs.catalog.current)
 
+    def _needed_now(self, request: Run) -> Sequence[str]:
+        """Return the operators that some worker must have. A durable run can wait for a label."""
+        if not (request.durable or self._runs.catalog.has_flow(request.operator, self._runs.catalog.current)):
+            return request.operator
+        return [name for name in request.operator if not self._catalog.label_of(name)]
+
     def _has_operators(self, request: Run) -> bool:
-        found = self._catalog.all_found(request.operator, self._workers.reachable)
+        found = self._catalog.all_found(self._needed_now(request), self._workers.reachable)
         return found and not self._runs.catalog.were_broken(request.operator)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
@@ -161,7 +167,7 @@ class Admission:
             if self._now() + IMPORT_POLL + self._workers.timing.ask_timeout >= ends:
                 raise Unavailable("the workers are still importing the application: try again")
             await deferLater(self._reactor, IMPORT_POLL)
-        name = self._catalog.missing(request.operator, self._workers.reachable)
+        name = self._catalog.missing(self._needed_now(request), self._workers.reachable)
         if name is not None:
             hint = self._catalog.hint(name, self._workers.reachable)
             raise DidaError(errors.NO_SUCH_OPERATOR, name, hint)

@@ -189,9 +189,13 @@ class Deploying:
             raise _refused(refusals)
         if not manifests:
             raise Unavailable(f"no worker can check the code: {'; '.join(warnings) or 'start one first'}")
-        details = {name: detail for each in manifests for name, detail in each.details.items()}
+        merged: dict[str, Any] = {  # workers with other labels have imported other modules
+            field: {name: value for each in manifests for name, value in getattr(each, field).items()}
+            for field in ("operators", "engines", "labels", "details")
+        }
+        flows = tuple(dict.fromkeys(name for each in manifests for name in each.flows))
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
-        return replace(manifests[0], details=details, warnings=()), warnings
+        return replace(manifests[0], **merged, flows=flows, warnings=()), warnings
 
     async def _let_standbys_notice(self) -> None:
         """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""

@@ -134,7 +134,7 @@ class SchedulerNode(ClientVerbs):
         self._watching = Watching(runs, self._now)
         self._dispatch = Dispatch(reactor, runs, self.workers, self._request, self._tell)
         self._journals = Journals(self.storage_client)
-        around = Surroundings(self._now, time_of_day, self._room, runs.catalog, max_backlog, 10 * runs.keep)
+        around = Surroundings(self._now, time_of_day, self._room, runs.catalog, max_backlog, 10 * runs.keep, self._room)
         self.election = Election(reactor, me, self.storage_client, around, failover)
         self.election.was_deployed = lambda: any(run.code for run in runs.newest_first())
         self.durable = Durable(
@@ -382,8 +382,9 @@ class SchedulerNode(ClientVerbs):
         now: float = self._reactor.seconds()
         return now
 
-    def _room(self) -> int:
-        return sum(self.runs.catalog.threads.get(id, 0) for id in self.workers.reachable)
+    def _room(self, label: str = "") -> int:
+        catalog = self.runs.catalog
+        return sum(catalog.threads.get(id, 0) for id in catalog.with_label(label, self.workers.reachable))
 
     @property
     def _notes(self) -> list[str]:

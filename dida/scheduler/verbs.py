@@ -217,7 +217,10 @@ class ClientVerbs(NodeCommands, ABC):
         loads = self.runs.policy.loads
         unknown = self.election.active and self.election.state.ledger is None
         more = {"deployments": True} if unknown or self.runs.catalog.current else {}  # the client should ask for them
-        return ok(workers=[worker.shown(loads[worker.id]) for worker in self.workers], **more)
+        labels = self.runs.catalog.labels
+        return ok(
+            workers=[worker.shown(loads[worker.id], labels.get(worker.id, ())) for worker in self.workers], **more
+        )
 
 
 def _goes_on(failure: Failure, started: Reply) -> Any:

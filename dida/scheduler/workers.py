@@ -8,7 +8,7 @@ The module is a little long because the state of a link and what the scheduler m
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Protocol, cast
 
 from attrs import frozen
@@ -113,7 +113,7 @@ class Worker(LinkListener):
         """Return True if it may get operators."""
         return self.there and not self.leaving
 
-    def shown(self, load: Load) -> dict[str, object]:
+    def shown(self, load: Load, labels: Collection[str] = ()) -> dict[str, object]:
         """Return its entry in the reply to `workers`."""
         return {
             "id": self.id,
@@ -123,6 +123,7 @@ class Worker(LinkListener):
             "reachable": self.reachable,
             "leaving": self.leaving,
             "executing": load.executing,
+            **({"labels": labels} if labels else {}),
         }
 
 
@@ -379,6 +380,7 @@ class Workers:
                     },
                     found.get("flows", ()),
                 )
+                self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))
             else:
                 self._catalog.on_unknown(worker.id)
 
@@ -408,6 +410,7 @@ class Workers:
         del self._all[worker.id]
         self._policy.on_gone(worker.id)
         self._catalog.semantics.pop(worker.id, None)
+        self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
         self._catalog.with_runners.discard(worker.id)
@@ -427,6 +430,7 @@ class Workers:
         self._catalog.on_unknown(worker.id)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
+        self._catalog.labels.pop(worker.id, None)
         self._catalog.with_runners.discard(worker.id)
         self._ask_for_operators(worker)
         asked = worker.link.ask(self._report, self.timing.report_timeout)

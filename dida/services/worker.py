@@ -12,6 +12,7 @@ from dida.addresses import Address, NodeAddress
 from dida.client.project import Project, app_config, load, resolved
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
+from dida.records import label_problem
 from dida.services import engines
 from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import (
@@ -110,6 +111,7 @@ class Options(NodeOptions):
         super().__init__()
         self.schedulers: list[Address] = []
         self.engines: dict[str, str] = {}
+        self.labels: list[str] = []
         self.modules: list[str] = []
         self.roots: list[str] = []
         self.app: AppOrigin | None = None
@@ -125,6 +127,12 @@ class Options(NodeOptions):
     def opt_scheduler(self, text: str) -> None:
         """URL of a scheduler to register at; repeatable"""
         self.schedulers.append(Address.parse(text))
+
+    def opt_label(self, text: str) -> None:
+        """a label, such as gpu, for the operators that ask for it with on=; repeatable"""
+        if problem := label_problem(text):
+            raise usage.UsageError(f"--label: {problem}")
+        self.labels.append(text)
 
     def opt_engine(self, text: str) -> None:
         """engine for operators that name it, as dask=tcp://HOST:8786; repeatable (also DIDA_ENGINES, with commas)"""
@@ -150,9 +158,8 @@ class Options(NodeOptions):
 
     def _app(self) -> AppOrigin | None:
         """Return the application that the options name, or else that of the working directory. Raises UserError."""
-        app = App(
-            tuple(self.modules), tuple(self.roots), *(self[name] or "" for name in ("setup", "django", "env-file"))
-        )
+        setup, django, env_file = (self[name] or "" for name in ("setup", "django", "env-file"))
+        app = App(tuple(self.modules), tuple(self.roots), setup, django, env_file)
         if (self["operators"] is not None) + (self["app"] is not None) + (app != App()) > 1:
             raise UserError("give only one of --operators, --app and --modules")
         if app != App():
@@ -179,6 +186,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         bounds=Bounds(options["operator-memory"] or half_of_memory(), sandbox),
         engines=engines.connected(reactor, me, options.engines),
         tracer_provider=node_provider(me.id, reactor),
+        labels=options.labels,
         install_timeout=float(options["install-timeout"]),
     )
     node = WorkerNode(

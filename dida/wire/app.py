@@ -6,6 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from dida.records import label_problem
+
 APP_FILE = ".dida-app.json"
 """Its name in a bundle. No other hidden file is shipped, so a plain folder never has it."""
 APP = "[app]"
@@ -27,6 +29,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """The settings module of a Django project."""
     env_file: str = ""
     requirements: str = ""
+    labels: dict[str, tuple[_Text, ...]] = {}
+    """The modules that only the workers with a label import."""
 
     def problem(self) -> tuple[str, str] | None:
         """Return a setting that is invalid, and what to do about it."""
@@ -37,7 +41,16 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
             return "django", f"{self.django!r} is not a module name: name the settings, such as mysite.settings"
         if self.setup and not (self.setup.count(":") == 1 and all(map(_is_dotted, self.setup.split(":")))):
             return "setup", f"{self.setup!r} is not a function: write MODULE:FUNCTION, such as shop.boot:setup"
-        if not (self.modules or self.django):
+        listed = [name for names in self.labels.values() for name in names]
+        for label, names in self.labels.items():
+            if problem := label_problem(label):
+                return "labels", problem
+            for name in names:
+                if not _is_dotted(name):
+                    return "labels", f"{name!r} is not a module name: write it as in an import, such as shop.gpu"
+                if sum(f"{name}.".startswith(f"{other}.") for other in listed) > 1:
+                    return "labels", f"{name} is listed twice, or within another module: give it one label"
+        if not (self.modules or self.django or listed):
             return "modules", 'name the modules that have your operators, as in modules = ["shop.tasks"]'
         return None
 

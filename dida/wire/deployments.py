@@ -35,6 +35,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """Other classes, which may be operators."""
     flows: tuple[str, ...] = ()
     engines: dict[str, str] = {}
+    labels: dict[str, str] = {}
+    """The label that a worker must have."""
     hints: dict[str, str] = {}
     details: dict[str, dict[str, Any]] = {}
     files: int = 0
@@ -101,6 +103,7 @@ class Build(Request, frozen=True):
 
 class Inspect(Request, frozen=True):
     usage: ClassVar[str] = "inspect VERSION URL"
+    only_from: ClassVar[str] = "scheduler"
     about: ClassVar[str] = "from the scheduler at URL: download a bundle, import it, and list its operators"
     permission: ClassVar[Permission] = Permission.NODE
     version: CodeVersion

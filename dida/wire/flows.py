@@ -102,6 +102,7 @@ class Turn(Request, frozen=True):
     """The reply is `no` if the worker has not got the session at that point; the leader then begins another one."""
 
     usage: ClassVar[str] = "turn RUN FLOW"
+    only_from: ClassVar[str] = "scheduler"
     about: ClassVar[str] = "from the leader: give {events} to a flow; ok {commands, more}"
     permission: ClassVar[Permission] = Permission.NODE
     run: Name

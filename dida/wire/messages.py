@@ -140,6 +140,8 @@ class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_
     """True if the reply depends on who is at the other end of the connection."""
     speaks_for: ClassVar[str] = ""
     """The field with the id of the node that sends it, which must be that of its certificate."""
+    only_from: ClassVar[str] = ""
+    """The one kind of node whose certificate allows it, besides those that allow everything."""
     strict: ClassVar[bool] = False
     """True if unknown members are refused, because ignoring a misspelt one could lose data."""
     held: ClassVar[bool] = False
@@ -435,6 +437,7 @@ class LedgerCommit(Commit, frozen=True):
     usage: ClassVar[str] = "ledger-commit"
     about: ClassVar[str] = "from a scheduler: commit, in the ledger's namespace"
     permission: ClassVar[Permission] = Permission.NODE
+    only_from: ClassVar[str] = "scheduler"
     max_keys: ClassVar[int] = 5000
 
 
@@ -520,6 +523,7 @@ class SchedulerAt(Request, frozen=True):
     """Sent every few seconds, to storage nodes, too; a scheduler that stops sending it is forgotten."""
 
     usage: ClassVar[str] = "scheduler ID URL"
+    only_from: ClassVar[str] = "scheduler"
     speaks_for: ClassVar[str] = "id"
     about: ClassVar[str] = "from a scheduler that uses this node: its address"
     id: Name

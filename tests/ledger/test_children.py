@@ -27,3 +27,16 @@ def test_a_run_whose_operator_is_missing_says_so_and_shields_the_backlog():
     stored.advance(1)
     (failed,) = children.resume(WORKERS)
     assert failed.reason.startswith("no worker has the operator gone: the workers have other")
+
+
+def test_a_step_does_not_fail_while_a_worker_is_importing_its_application():
+    stored, runs = StoredLedger(), Runs(LeastActive(), "test")
+    runs.catalog.on_list("w1", [])
+    runs.catalog.threads["w1"] = 1
+    runs.catalog.loading.add("w1")
+    children = Children(stored.ledger, runs)
+    stored.submit()
+    stored.advance()
+    children.launch(next(each for each in stored.effects if isinstance(each, Launch)), WORKERS)
+    stored.advance(200)
+    assert not list(children.resume(WORKERS))

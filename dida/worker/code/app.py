@@ -6,7 +6,7 @@ import inspect
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import reduce
 from importlib import import_module
 from types import FunctionType, ModuleType
@@ -20,6 +20,7 @@ from dida.functions.middleware import Middleware, with_middleware
 from dida.records import is_class_name
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest
+from dida.worker.code.labelled import Unimported, label_of_module, scan
 from dida.worker.code.loading import (
     MAX_HINTS,
     AmbiguousOperator,
@@ -46,6 +47,7 @@ class AppCode:
     """An application whose import roots, `app.path` within `directory`, are on `sys.path`.
 
     `worker` is as in `CodeSource`. `testing`: this process is a test's, which may have set Django up in its own way.
+    `labels` are the worker's. With None, a module of `[app.labels]` is imported when one of its operators is needed.
     """
 
     def __init__(
@@ -55,6 +57,7 @@ class AppCode:
         deployed: bool = False,
         worker: tuple[str, str] = ("", ""),
         testing: bool = False,
+        labels: Collection[str] | None = None,
     ) -> None:
         self.path = directory
         self.app = app
@@ -66,6 +69,9 @@ class AppCode:
         self._deployed = deployed
         self._worker = worker
         self._testing = testing
+        self._labels = labels
+        self._skipped = {label for label in app.labels if label not in (labels or ())}
+        self._unimported: dict[str, Unimported] = {}
         self._django: Framework | None = None
         self._targets: dict[str, Definition | type[Any]] = {}
         self._kinds: dict[str, type[Any]] = {}
@@ -84,9 +90,37 @@ class AppCode:
                 self._guarded("setup", self._set_up)
             modules = self._set_up_django() if self.app.django else []
             modules += (each for name in self.app.modules for each in self._import("modules", name))
+            modules += (
+                each for names in self.app.labels.values() for it in names for each in self._import("labels", it)
+            )
         finally:
             registered.reset(token)
         self._collect(found, [*modules, *imported])
+        for label in sorted(self._skipped):
+            self._scan(label)
+
+    def _scan(self, label: str) -> None:
+        try:
+            found = list(scan(self.app, label, self._places))
+        except BrokenFile as problem:
+            raise BrokenFile(str(problem).replace(os.path.join(self.path, ""), "")) from None
+        for name, it in found:
+            other = self._unimported[name].path if name in self._unimported else self.files.get(name, it.path)
+            if self._shown(other) != self._shown(it.path):
+                raise AmbiguousOperator(
+                    f"{name} is defined in {self._shown(other)} and in {self._shown(it.path)}: rename one"
+                )
+            if name not in self.files:
+                self._unimported[name] = it
+
+    def _import_late(self, label: str) -> None:
+        self._skipped.discard(label)
+        modules = [each for name in self.app.labels[label] for each in self._import("labels", name)]
+        found = [each for module in modules for it in vars(module).items() for each in self._declared(module, *it)]
+        for each in found:
+            if isinstance(each, Definition | type):
+                self._add(each.name if isinstance(each, Definition) else each.__name__, each)
+        self._unimported = {name: it for name, it in self._unimported.items() if it.label != label}
 
     def _set_up(self) -> None:
         module, _, name = self.app.setup.partition(":")
@@ -106,7 +140,9 @@ class AppCode:
         return [each for name in self._guarded("django", django.set_up) for each in self._import("django", name)]
 
     def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
-        """Import a module, and the submodules of a package."""
+        """Import a module, and the submodules of a package, unless they are for other workers."""
+        if label_of_module(self.app, name) in self._skipped:
+            return
         module = self._guarded(setting, lambda: import_module(name))
         yield module
         for each in submodules(module):
@@ -180,9 +216,13 @@ class AppCode:
             return []
 
     def _add(self, name: str, target: Definition | type[Any]) -> None:
-        if (other := self._targets.get(name)) is not None:
+        if (other := self._targets.get(name, target)) is not target:
             first, second = (f"{file} line {line}" for file, line in map(self._where, (other, target)))
             raise AmbiguousOperator(f"{name} is defined in {first} and in {second}: rename one")
+        own = target.label if isinstance(target, Definition) else ""
+        if own and (label := self._label_of_module(target)) not in ("", own):
+            text = f'{name} has on="{own}", but its module is for workers with the label {label}'
+            raise NoOperator("{} line {}: {}: remove one".format(*self._where(target), text))
         self._targets[name], self.files[name] = target, self._where(target, with_line=False)[0]
 
     def _where(self, target: Definition | type[Any], with_line: bool = True) -> tuple[str, int]:
@@ -205,6 +245,10 @@ class AppCode:
     def find(self, name: str) -> type[Any]:
         """Return an operator's class. Raises LoadingError."""
         if name not in self._kinds:
+            if (later := self._unimported.get(name)) is not None:
+                if self._labels is not None:
+                    raise NoSuchOperator(f"{name} needs a worker with the label {later.label}")
+                self._import_late(later.label)
             if (target := self._targets.get(name)) is None:
                 modules = ", ".join(self.app.modules) or "the installed apps"
                 raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
@@ -240,8 +284,18 @@ class AppCode:
     def manifest(self) -> Manifest:
         """Return the names of the operators."""
         engines = {name: engine for name in self.files if (engine := self._engine_of(name))}
-        flows = tuple(filter(self.is_flow, self.files))
-        return Manifest(operators=self.files, flows=flows, engines=engines, hints=self.hints, app=True)
+        flows = (*filter(self.is_flow, self.files), *(name for name, it in self._unimported.items() if it.flow))
+        labels = {name: label for name in self.files if (label := self._label_of(name))}
+        labels |= {name: it.label for name, it in self._unimported.items()}
+        files = self.files | {name: self._shown(it.path) for name, it in self._unimported.items()}
+        return Manifest(operators=files, flows=flows, engines=engines, labels=labels, hints=self.hints, app=True)
+
+    def _label_of(self, name: str) -> str:
+        target = self._targets[name]
+        return (isinstance(target, Definition) and target.label) or self._label_of_module(target)
+
+    def _label_of_module(self, target: Definition | type[Any]) -> str:
+        return label_of_module(self.app, (target.function if isinstance(target, Definition) else target).__module__)
 
     def _engine_of(self, name: str) -> str:
         target = self._targets[name]

@@ -266,6 +266,11 @@ class OperatorFolder:
         named = {name: names.engine_of(name, self._files[file]) for name, file in operators.items()}
         return {name: engine for name, engine in named.items() if engine}
 
+    def labels(self, operators: Mapping[str, str]) -> dict[str, str]:
+        """Return those of the operators that name a label in their text, each with the label."""
+        named = {name: self._files[file].classes[name].label for name, file in operators.items()}
+        return {name: label for name, label in named.items() if label}
+
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""
         if self.shipped:  # with its data files

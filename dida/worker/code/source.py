@@ -35,6 +35,8 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
     """Entries for `sys.path` that the worker has."""
     worker: tuple[str, str] = ("", "")
     """The id and the address of the worker that runs the code, if one does."""
+    labels: tuple[str, ...] | None = None
+    """That worker's labels."""
 
     def open(self) -> Code:
         """Make the code importable, and import an application. Raises LoadingError."""
@@ -45,7 +47,7 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
             return OperatorFolder(self.directory, self.shipped)
         sys.path += [each for each in self.search_path if each not in sys.path]
         add_roots(self.directory, self.app)
-        code = AppCode(self.directory, self.app, bool(self.deployment), self.worker)
+        code = AppCode(self.directory, self.app, bool(self.deployment), self.worker, labels=self.labels)
         code.load()
         return code
 

@@ -66,6 +66,7 @@ class Class:
     lines: tuple[int, ...] = ()
     """Of a function: the lines of all definitions that have its operator name."""
     flow: bool = False
+    label: str = ""
 
 
 @frozen
@@ -184,6 +185,7 @@ class Outline:
                     options.get("engine", ""),
                     (*lines.get(name, ()), node.lineno),
                     options["@"] == "dida.flow",
+                    options.get("on", ""),
                 )
             else:
                 continue

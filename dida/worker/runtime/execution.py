@@ -6,7 +6,7 @@ also ask for a process of its own, or for an engine.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import Context
 from functools import partial
 from random import Random
@@ -62,11 +62,11 @@ if TYPE_CHECKING:
     from dida.worker.runtime.engines import EngineSteps
 
 
-class EngineLacking(StepFailed):
-    """This worker lacks the engine that the operator's class names."""
+class WrongWorker(StepFailed):
+    """This worker lacks the engine or the label that the operator names."""
 
-    def __init__(self, engine: str) -> None:
-        self.lack = engine_option(engine)
+    def __init__(self, lack: str) -> None:
+        self.lack = lack
         super().__init__(f"was not executed: the worker lacks {self.lack}")
 
 
@@ -93,10 +93,12 @@ class Operators:
         engines: EngineSteps | None = None,
         tracer_provider: Any = None,
         install_timeout: float = INSTALL_TIMEOUT,
+        labels: Sequence[str] = (),
     ) -> None:
         """`known_values` limits what travels with a run, `bounds` what operators in separate processes may take."""
         self._bounds = bounds or Bounds()
         self.engines = engines
+        self.labels = tuple(dict.fromkeys(labels))
         self._tracer_provider = tracer_provider
         self.known_values = known_values
         self.folder = folder
@@ -132,7 +134,7 @@ class Operators:
     def runner_settings(self) -> RunnerSettings:
         """What runners share with this process."""
         return RunnerSettings(
-            self._reactor, self.threads, self.loading, self.log, self.timeout, tuple(self.engine_names)
+            self._reactor, self.threads, self.loading, self.log, self.timeout, tuple(self.engine_names), self.labels
         )
 
     def start(self) -> None:
@@ -153,7 +155,7 @@ class Operators:
         """Return the names of the operators in the worker's own folder."""
         engines = self.engine_names
         found: OperatorNames | TimedOut = await self.loading.run(
-            lambda: names_in_folder(self.folder, engines, detail), self.timeout, self.timeout
+            lambda: names_in_folder(self.folder, engines, detail, self.labels), self.timeout, self.timeout
         )
         if isinstance(found, TimedOut):
             raise DidaError("timed-out", "reading the operators folder takes too long")
@@ -183,6 +185,9 @@ class Operators:
             kind, policy = known.kind, known.policy
             if request.apart and not policy.asynchronous and policy.isolation != "process":
                 policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
+        label = policy.label or (runners.manifest.labels.get(name, "") if runners and runners.manifest else "")
+        if label and label not in self.labels:
+            raise WrongWorker(f"the label {label}: start a worker with --label {label}")
         budget.set_exempt(policy.declared, self._reactor.seconds())
         limit = policy.timeout if budget.exempt else min(policy.timeout, budget.granted)
         if budget.granted <= 0:
@@ -355,7 +360,7 @@ class Operators:
         """Let an engine execute the operator."""
         policy, name = it.policy, it.request.assignment.operator
         if self.engines is None or policy.engine not in self.engines.names:
-            raise EngineLacking(policy.engine)
+            raise WrongWorker(engine_option(policy.engine))
         task = task_of(it.request, policy.module if runners else self.folder.module_of(name), it.storage.deadline)
         read = partial(self._bundle_of, runners) if runners else partial(self.folder.sources, name)
         try:

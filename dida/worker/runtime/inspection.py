@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import Any
@@ -104,7 +104,9 @@ def _encode(message: object) -> bytes:
     return json.dumps(msgspec.to_builtins(message)).encode()
 
 
-def _inspect(folder: OperatorFolder, engines: list[str] | None, check: Check | None) -> Manifest:
+def _inspect(
+    folder: OperatorFolder, engines: list[str] | None, check: Check | None, labels: Collection[str] | None
+) -> Manifest:
     """Only files that may have operators are imported: others may be scripts. Raises _Refused."""
     only = check.file if check else ""
     listed, candidates = folder.operators(only), folder.candidates(only)
@@ -114,11 +116,12 @@ def _inspect(folder: OperatorFolder, engines: list[str] | None, check: Check | N
     for file in files:
         if file.problem:
             raise _Refused(f"{file.name} {file.problem}")
-    needed = folder.engines(candidates)
+    needed, wanted = folder.engines(candidates), folder.labels(candidates)
     mine = {
         name: file
         for name, file in candidates.items()
         if engines is None or name not in needed or needed[name] in engines
+        if labels is None or name not in wanted or wanted[name] in labels
     }
     warnings = [text for name, file in mine.items() for text in _load(folder, name, file, name in listed, check)]
     operators = folder.operators(only)
@@ -135,10 +138,17 @@ def _inspect(folder: OperatorFolder, engines: list[str] | None, check: Check | N
         classes=tuple(sorted(set(folder.defined()) - set(operators))),
         flows=tuple(folder.flows(operators)),
         engines=needed,
+        labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},
         hints=folder.hints(),
         details=details,
         warnings=tuple(warnings),
     )
+
+
+def _label_of(folder: OperatorFolder, name: str) -> str:
+    """Return an imported operator's label, which its text does not show if it is computed."""
+    definition = getattr(folder.known(name), "definition", None)
+    return definition.label if isinstance(definition, Definition) else ""
 
 
 def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
@@ -149,10 +159,11 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
             policy_of(code.find(name), DEFAULT_TIMEOUT)
         except StepFailed as problem:
             raise _Refused(f"{name} in {file} {problem}") from None
-    if not (code.files or check):
+    manifest = code.manifest()
+    if not (manifest.operators or check):
         raise _Refused(f"{APP} modules: they have no operators: mark a function with @dida.operator")
     if check:
-        _check_inputs(code, check, code.files)
+        _check_inputs(code, check, dict(code.files))
     warnings: list[str] = []
     with_flows = {code.files[name] for name in code.files if code.is_flow(name)}
     for root in code.app.path if with_flows else ():
@@ -163,9 +174,9 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
                 for text in direct_calls_in(each, names):
                     raise _Refused(os.path.normpath(os.path.join(root, "x"))[:-1] + text)
                 warnings += mistakes_in(each, names)
-    operators = {name: file for name, file in code.files.items() if only in ("", file)}
+    operators = {name: file for name, file in manifest.operators.items() if only in ("", file)}
     details = {} if check else code.details(code.files)
-    return msgspec.structs.replace(code.manifest(), operators=operators, details=details, warnings=tuple(warnings))
+    return msgspec.structs.replace(manifest, operators=operators, details=details, warnings=tuple(warnings))
 
 
 def _bounded(found: Manifest, directory: str, for_check: bool) -> Manifest:
@@ -236,7 +247,7 @@ def main() -> None:
                 if isinstance(code, AppCode):
                     found = _inspect_app(code, question.check)
                 else:
-                    found = _inspect(code, question.engines, question.check)
+                    found = _inspect(code, question.engines, question.check, question.source.labels)
             found = _bounded(found, code.path, question.check is not None)
         except (_Refused, LoadingError) as problem:
             found = str(problem)

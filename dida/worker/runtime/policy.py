@@ -48,6 +48,8 @@ class ExecutionPolicy:
     """True if a timeout is not retried."""
     module: tuple[str, ...] = ()
     """Its module within an operators folder, if a runner has found it there."""
+    label: str = ""
+    """The label that its worker must have."""
 
     @property
     def declared(self) -> bool:
@@ -104,6 +106,7 @@ def policy_of(kind: type[Any], timeout: float, module: tuple[str, ...] = ()) -> 
         max(0.0, kind.max_backoff) if issubclass(kind, FunctionOperator) else None,
         is_final(kind, TimeoutError()),
         module,
+        kind.definition.label if issubclass(kind, FunctionOperator) else "",
     )
 
 

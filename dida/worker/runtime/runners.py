@@ -82,6 +82,7 @@ class RunnerSettings:
     timeout: float
     """--operator-timeout, in seconds."""
     engines: tuple[str, ...]
+    labels: tuple[str, ...] = ()
 
 
 class Runners:

@@ -166,7 +166,8 @@ class Bundles:
                     _written, code, await self._fetch(code, url, ends), self._own_folder, self._install_timeout
                 )
                 source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
-                version.runners, version.admitted = Runners(self._settings, replace(source, worker=self._worker)), True
+                source = replace(source, worker=self._worker, labels=self._settings.labels)
+                version.runners, version.admitted = Runners(self._settings, source), True
                 self.tidy()
             return version.runners
         finally:
@@ -231,6 +232,9 @@ class Bundles:
         parts = []
         for index in range(MAX_PARTS):
             reply = expect_ok(await self._pool.ask(source.host, source.port, Download(code, index), HOP_TIMEOUT))
+            if tls.mine() is not None and (kind := self._pool.kind_at(source.host, source.port)) != "scheduler":
+                refusal = Forbidden if kind else Unavailable  # else any worker could have others run its code
+                raise refusal(f"a worker takes code only from a scheduler, and {source} has not shown that it is one")
             parts.append(b64decode(reply.words[0]))
             if len(parts) >= reply.object["parts"]:
                 break

@@ -34,7 +34,7 @@ from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire.messages import Error, Reply
-from dida.worker.runtime.execution import EngineLacking, Operators
+from dida.worker.runtime.execution import Operators, WrongWorker
 from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.reports import ReportQueue
@@ -181,7 +181,7 @@ class StepTask:
             else:
                 outcome = await driver.operators.execute(*step)
         except StepFailed as problem:
-            if problem.lack and not isinstance(problem, EngineLacking | CodeLacking):
+            if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
             elif problem.trace and self in driver.tasks:
                 _log.warn(

@@ -294,7 +294,7 @@ class WorkerNode(NodeCommands):
     async def _list(self, request: ListOperators) -> Ok:
         self.bundles.tidy()
         try:
-            names = await self.versions.names(request.detail, bool(request.code))
+            names = await self.versions.names(request)
         except FolderMissing:
             if not request.code:
                 raise
@@ -306,6 +306,8 @@ class WorkerNode(NodeCommands):
             "details": names.details,
             "flows": names.flows,
             "loading": names.loading,
+            "on": names.labels,
+            "labels": self.operators.labels,
         }
         edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
@@ -361,6 +363,8 @@ class WorkerNode(NodeCommands):
             waiting=self.operators.threads.waiting,
             stuck_threads=self.operators.threads.stuck,
             **({"runners": runners} if runners else {}),
+            **({"labels": self.operators.labels} if self.operators.labels else {}),
+            **({"app_problem": problem} if (problem := self.versions.app and self.versions.app.problem) else {}),
             reports=self.reports.waiting,
             gossip_delay=round(self.gossip_delay * 1000),
             debug=self.debug,

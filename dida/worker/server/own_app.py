@@ -69,6 +69,7 @@ class OwnApp:
         self._manifest = Manifest()
         """That of the last import that succeeded."""
         self._ready = False
+        self._shadowed = False
         self._old: list[Generation] = []
         self._watch = self._new_watch()
         self._current = self._new_generation()
@@ -93,6 +94,11 @@ class OwnApp:
         return self._ready
 
     @property
+    def problem(self) -> str:
+        """Why it cannot be imported, unless a deployment has taken its place."""
+        return "" if self._shadowed else self._invalid or self._current.runners.problem
+
+    @property
     def newest_edit(self) -> tuple[float, str]:
         """The time and the path of the file that was saved last."""
         return max(
@@ -109,7 +115,9 @@ class OwnApp:
 
     def _new_generation(self) -> Generation:
         directory, app = self._origin.directory, self._origin.app
-        source = CodeSource(directory, app, search_path=search_path(app), worker=self._worker)
+        source = CodeSource(
+            directory, app, search_path=search_path(app), worker=self._worker, labels=self._settings.labels
+        )
         read = partial(app_files, Path(directory), replace(app, requirements=""))  # only deployments install them
         runners = Runners(self._settings, source, directory, read)
         runners.explain = partial(located, config=self._origin.config)
@@ -185,8 +193,9 @@ class OwnApp:
         self._refresh()
         return generation is not self._current
 
-    async def names(self, detail: bool, shadowed: bool) -> OperatorNames:
+    async def names(self, detail: bool, shadowed: bool, from_scheduler: bool) -> OperatorNames:
         """Return the names of the operators. While a deployment has `shadowed` them, that imports nothing."""
+        self._shadowed = shadowed if from_scheduler else self._shadowed
         self._rescan()
         self._refresh()
         self._close_unused()
@@ -203,7 +212,9 @@ class OwnApp:
                 pass  # its problem is listed below
             finally:
                 self.leave(current)
-        names = names_in_manifest(current.runners.manifest or self._manifest, self._settings.engines)
+        names = names_in_manifest(
+            current.runners.manifest or self._manifest, self._settings.engines, self._settings.labels
+        )
         loading = current.runners.loading and current.runners.manifest is None
         if problem := self._invalid or current.runners.problem:
             names.unable[APP] = problem

@@ -14,6 +14,7 @@ from dida.errors import Unavailable
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.wire.flows import Turn
 from dida.wire.messages import No, Ok, Reply
+from dida.wire.runs import ListOperators
 from dida.worker.runtime.execution import Operators
 from dida.worker.runtime.listing import OperatorNames
 from dida.worker.runtime.runners import NotLoaded, Runners
@@ -92,9 +93,11 @@ class Versions:
             members = {"problem": str(problem)}
         return No() if members is None else Ok((), members)
 
-    async def names(self, detail: bool, shadowed: bool) -> OperatorNames:
+    async def names(self, request: ListOperators) -> OperatorNames:
         """Return the worker's own operators."""
-        return await (self._operators.names(detail) if self.app is None else self.app.names(detail, shadowed))
+        if self.app is None:
+            return await self._operators.names(request.detail)
+        return await self.app.names(request.detail, bool(request.code), bool(request.since))
 
     def newest_edit(self) -> tuple[float, str]:
         """Return the time and the path of the worker's own file that was saved last."""

@@ -1,0 +1,121 @@
+"""Durable steps that need a label wait without a slot."""
+
+import random
+
+import pytest
+
+from dida.chains.runs import Runs
+from dida.chains.scheduling import LeastActive
+from dida.ledger.children import Children
+from dida.ledger.effects import Launch
+from dida.ledger.views import Views
+from dida.wire.deployments import Manifest
+from dida.wire.durable import ChangeQueue
+from dida.wire.runs import Cancel
+from tests.support.ledgers import StoredLedger
+
+CPU, GPU = {"w1": ("127.0.0.1", 1)}, {"g1": ("127.0.0.1", 2)}
+
+
+class Labelled(StoredLedger):
+    def __init__(self, gpu_threads=0):
+        self.gpu_threads, self.runs = gpu_threads, Runs(LeastActive(), "test")
+        catalog = self.runs.catalog
+        for id, operators, labels in (("w1", ["cpu"], ()), ("g1", ["cpu", "gpu"], ["gpu"])):
+            self.runs.policy.on_worker(id)
+            catalog.on_list(id, operators)
+            catalog.on_labels(id, labels, {"gpu": "gpu"})
+            catalog.threads[id] = 2
+        super().__init__(room=4, catalog=catalog, labelled_threads=lambda label: self.gpu_threads)
+
+    def waiting_for(self, id):
+        return Views(self.ledger, self.runs).get(id).more.get("waiting_for")
+
+
+def test_a_backlog_for_a_label_holds_up_nothing():
+    stored = Labelled()
+    special = [stored.submit(operators=("gpu",), priority=number) for number in range(10)]
+    plain = stored.submit(operators=("cpu",))
+    assert stored.advance() == [plain]
+    assert stored.waiting_for(special[0]) == "a worker with the label gpu"
+    stored.answer(Cancel(special.pop()))
+    stored.gpu_threads = 2
+    assert stored.advance() == special[:-3:-1]
+    assert stored.waiting_for(special[0]) == "a free thread of a worker with the label gpu"
+    plain = stored.submit(operators=("cpu",))
+    assert stored.advance() == [plain]
+    stored.finish(special[-1])
+    assert stored.advance() == [special[-3]]
+
+
+def test_a_run_that_waits_for_a_label_is_not_overtaken_on_its_key():
+    stored = Labelled()
+    stored.answer(ChangeQueue("set", "q", per_key=1))
+    first, second = (stored.submit(operators=(name,), queue="q", queue_key="k") for name in ("gpu", "cpu"))
+    assert stored.advance() == []
+    stored.gpu_threads = 1
+    assert stored.advance() == [first]
+    stored.finish(first)
+    assert stored.advance() == [second]
+
+
+def test_a_step_whose_worker_is_lost_gives_up_its_slot_and_gets_it_back():
+    stored = Labelled(1)
+    stored.answer(ChangeQueue("set", "q", concurrency=1))
+    special, plain, last = (stored.submit(operators=(name,), queue="q") for name in ("gpu", "cpu", "cpu"))
+    assert stored.advance() == [special]
+    children = Children(stored.ledger, stored.runs)
+    child = children.launch(next(each for each in stored.effects if isinstance(each, Launch)), CPU | GPU)
+    assert child.current.worker == "g1"
+    stored.gpu_threads = 0
+    stored.runs.on_lost(child, CPU, stored.now)
+    assert not list(children.resume(CPU))
+    assert stored.advance(10_000) == [plain]
+    assert not stored.runs.tick(stored.now) and not list(children.resume(CPU))
+    assert stored.waiting_for(special) == "a worker with the label gpu"
+    stored.gpu_threads = 1
+    assert not list(children.resume(CPU | GPU))  # the only slot is taken
+    stored.finish(plain)
+    assert stored.advance() == []
+    assert list(children.resume(CPU | GPU)) == [child] and child.current.worker == "g1"
+    stored.finish(special)
+    assert stored.advance() == [last]
+
+
+def test_a_deployment_without_the_label_frees_the_runs():
+    stored = Labelled()
+    run = stored.submit(operators=("gpu",))
+    assert stored.advance() == []
+    stored.runs.catalog.on_bundle("v2", Manifest({"gpu": "gpu.py"}))
+    stored.jobs.code = "v2"
+    assert stored.advance() == [run]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_all_runs_end_and_no_limit_is_exceeded(seed):
+    rng, stored, ids = random.Random(seed), Labelled(), []
+    stored.answer(ChangeQueue("set", "q", concurrency=3, per_key=1))
+
+    def running():
+        return [job for job in stored.jobs.all.values() if job.phase == "running"]
+
+    for turn in range(400):
+        if turn < 100:
+            chain, queue = rng.choices(["cpu", "gpu"], k=rng.randint(1, 3)), rng.choice(["q", None])
+            ids.append(stored.submit(operators=tuple(chain), queue=queue, queue_key=rng.choice("ab") if queue else ""))
+            stored.gpu_threads = rng.choice([0, 2])
+        else:
+            stored.gpu_threads = 2
+        if running():
+            stored.finish(rng.choice(running()).id)
+        stored.advance(1)
+        if rng.random() < 0.05:
+            stored.fail_over()
+            stored.advance()
+        assert sum(job.operator == "gpu" for job in running()) <= 2
+        keys = [job.queue_key for job in running() if job.queue == "q"]
+        assert len(keys) == len(set(keys))
+    assert {stored.jobs.all[id].phase for id in ids} == {"done"}
+    for key in "ab":
+        began = [job.began for job in stored.jobs.all.values() if job.queue_key == key]
+        assert began == sorted(began)
