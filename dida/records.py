@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from keyword import iskeyword
 
 from msgspec import Struct
@@ -69,3 +70,10 @@ class Page(Struct, frozen=True):
 
     records: dict[str, list[tuple[Version, str]]]
     next: str | None
+
+
+def label_problem(label: object) -> str:
+    """Return what is wrong with a worker's label; empty if nothing is."""
+    if isinstance(label, str) and re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", label):
+        return ""
+    return f"invalid label {label!r}: use one word of letters, digits and . _ -, such as gpu"

@@ -192,17 +192,37 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
         (folder / FIRST).rename(path_of(folder, ALIGNMENT))
         sync_folder(folder)
         shutil.copyfile(file, folder / FILE)
-        checkpoint = Checkpoint(folder, Config(), NOBODY, 0.0)
-        component = f"{replica}:{token_hex(8)}"
-        member = Member(component, replica, id, NOWHERE, made.name)
-        ghost = checkpoint.recovery.ghost
-        ghost.component, ghost.complete, ghost.promised = component, True, (1, component)
-        ghost.view = View(1, component, (member,), lineage=token_hex(8))
-        checkpoint.save_rest(ALIGNMENT)
-        checkpoint.close()
-        sync_folder(folder)
+        _begin_alone(made, id, replica)
     made.close()
     return Saved(id, replica, records, ledger=ledger)
+
+
+def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
+    """Write a checkpoint in which the node is the only member of a new group."""
+    checkpoint = Checkpoint(made.path, Config(), NOBODY, 0.0)
+    component = f"{replica}:{token_hex(8)}"
+    member = Member(component, replica, id, NOWHERE, made.name)
+    ghost = checkpoint.recovery.ghost
+    ghost.component, ghost.complete, ghost.promised = component, True, (1, component)
+    ghost.view = View(1, component, (member,), lineage=token_hex(8))
+    checkpoint.save_rest(ALIGNMENT)
+    checkpoint.close()
+    sync_folder(made.path)
+
+
+def create(folder: Path, id: str, replica: int, cluster: str) -> None:
+    """Make the data folder of a node that begins an empty group alone. Unlike `--begin`, that can happen only once."""
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with _explained(folder), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
+        made = DataFolder(f"{between}/new", "storage", id, replica=replica, cluster=cluster)
+        checkpoint = Checkpoint(made.path, Config(), NOBODY, 0.0)
+        checkpoint.save_rest(0)
+        checkpoint.close()
+        (made.path / FIRST).rename(path_of(made.path, ALIGNMENT))
+        _begin_alone(made, id, replica)
+        made.close()
+        made.path.rename(folder)
+        sync_folder(folder.parent)
 
 
 def show(folder: Path) -> dict[str, Any]:
@@ -222,6 +242,15 @@ def show(folder: Path) -> dict[str, Any]:
     if noted is not None:
         found["older"] = _older(ghost)
     return found
+
+
+def freshness(folder: Path) -> tuple[bool, tuple[int, int]]:
+    """Return a key by which the stopped node of a group that has the newest records sorts last."""
+    if _identity(folder).get("shard", "1 of 1") != "1 of 1":
+        raise UserError(f"{folder} has only a part of the records (replication-factor), and each server needs them all")
+    with _explained(folder):
+        ghost, _ = recover(folder, Config(), NOBODY, 0.0)
+    return not _older(ghost), ghost.view.rank[:2] if ghost.view is not None else (0, 0)
 
 
 def force(folder: Path) -> tuple[Saved, Path]:

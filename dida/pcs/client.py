@@ -49,6 +49,15 @@ class NodeTable:
     nodes: list[NodeEntry]
 
 
+def stop_error(entry: NodeEntry, lines: list[str]) -> str:
+    """Describe how a stopped node failed, with the last error in its `lines`; empty if it exited cleanly."""
+    if not _FAILED_EXIT.match(entry.ended):
+        return ""
+    errors = _LOGGED_ERROR.findall("\n".join(lines))
+    reason = f": {''.join(errors[-1])}" if errors else ""
+    return f"{entry.role} {entry.id} did not stop cleanly ({entry.ended}){reason}; see {entry.log}"
+
+
 class PcsListener(Protocol):
     """Hears what happens at a PCS whose table is watched."""
 
@@ -96,9 +105,7 @@ class Pcs:
         entry = next((entry for entry in table.nodes if entry.id == id), None)
         if entry is None or not _FAILED_EXIT.match(entry.ended):
             return ""
-        errors = _LOGGED_ERROR.findall("\n".join((await self.ask(Output(id))).object["lines"]))
-        reason = f": {''.join(errors[-1])}" if errors else ""
-        return f"{entry.role} {id} did not stop cleanly ({entry.ended}){reason}; see {entry.log}"
+        return stop_error(entry, (await self.ask(Output(id))).object["lines"])
 
     async def tell(self, id: str, request: Request) -> Ok:
         """Return a node's `ok` to a request."""

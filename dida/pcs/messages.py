@@ -9,10 +9,17 @@ from msgspec import Meta
 
 from dida.permissions import Permission
 from dida.versions import MAX_REPLICA
+from dida.wire.cluster import CLUSTER
 from dida.wire.messages import NODE, Counter, Milliseconds, Name, Request, Seconds, vocabulary
 
 STOP_DEADLINE = 40.0
 """Time-out for `stop`, in seconds: nodes finish their current work first."""
+END_DEADLINE = 10.0
+"""Time-out for a PCS to end a node that has no such work, in seconds."""
+STOP_ORDER = ((("worker", "http"), END_DEADLINE), (("scheduler",), END_DEADLINE), (("storage",), STOP_DEADLINE))
+"""The roles that are stopped together, each with its time-out."""
+HURRIED = 1.0
+"""Time for a worker to finish its current work when nobody waits for it any more, in seconds."""
 ROLES = ("storage", "worker", "scheduler", "http")
 """The roles of the nodes that a PCS starts."""
 
@@ -47,6 +54,12 @@ class NodeEntry:
     """The replica number of a storage node."""
     restarts: int = 0
     """Restarts after failures."""
+    failures: int = 0
+    """Failures in a row, each soon after a start."""
+    last_failure: str = ""
+    """How it has ended the last time that it failed, with its last error."""
+    restarting: bool = False
+    """Whether it has ended and will be restarted."""
 
 
 @frozen
@@ -79,6 +92,8 @@ class Start(Request, frozen=True):
     """The node ends when no `own` of this owner is open any more; empty: it goes on."""
     fresh: bool = False
     """The node begins with an empty data folder: the one that is there gets another name."""
+    options: Members | None = None
+    """Further options of the node, in place of --node-option. They hold for later nodes of its role, too."""
     permission: ClassVar[Permission] = Permission.ADMIN
 
 
@@ -108,6 +123,8 @@ class Stop(Request, frozen=True):
     id: Name | None = None
     within: Seconds | None = None
     """Seconds until a second signal ends the node at once; None: its `--drain` holds."""
+    forget: bool = False
+    """The node is not needed any more, so it does not count as dead."""
     deadline: Seconds = STOP_DEADLINE
     permission: ClassVar[Permission] = Permission.ADMIN
 
@@ -158,5 +175,5 @@ class Tell(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.ADMIN
 
 
-PCS = vocabulary(*NODE, Start, Nodes, WatchNodes, CrashNode, Stop, Pause, Resume, Own, Know, Output, Tell)
+PCS = vocabulary(*NODE, Start, Nodes, WatchNodes, CrashNode, Stop, Pause, Resume, Own, Know, Output, Tell, *CLUSTER)
 """The verbs of a PCS; `crash` takes a node's id here."""

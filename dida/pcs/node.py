@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
 from dida.addresses import Address, NodeAddress, StorageAddress
@@ -29,8 +29,9 @@ from dida.pcs.messages import (
     WatchNodes,
 )
 from dida.pcs.table import Processes
-from dida.protocols.lines import Answer, NodeCommands, ok
+from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.wire import grammar
+from dida.wire.cluster import CLUSTER, Authority, JoinCluster, RemoveMember, Renew, ShowRoster
 from dida.wire.messages import (
     Crash,
     Debug,
@@ -49,6 +50,9 @@ from dida.wire.messages import (
 from dida.wire.runs import ListOperators, ListRuns, ListWorkers
 from dida.wire.whole import whole
 
+if TYPE_CHECKING:
+    from dida.pcs.cluster import ClusterPort
+
 RELAYED = vocabulary(
     *(Ping, Status, System, Slow, WorkerDebug, ListRecords, Read, Home, Versions, ListOperators, ListRuns, ListWorkers)
 )
@@ -60,8 +64,18 @@ class PcsNode(NodeCommands):
 
     vocabulary: Mapping[str, type[Request]] = PCS
 
-    def __init__(self, id: str, table: Processes, serves: str = "", url: Address | None = None) -> None:
+    def __init__(
+        self,
+        id: str,
+        table: Processes,
+        serves: str = "",
+        url: Address | None = None,
+        cluster: ClusterPort | None = None,
+    ) -> None:
         """`url` is its address."""
+        self._cluster = cluster
+        if cluster is None:
+            self.vocabulary = {verb: kind for verb, kind in PCS.items() if kind not in CLUSTER}
         self.id = id
         self.url = url
         self.table = table
@@ -78,6 +92,14 @@ class PcsNode(NodeCommands):
 
     def cmd_status(self, request: Status) -> Answer:
         entries = self.table.entries()
+        troubles = {
+            "failed": grammar.unstructure(
+                [each for each in entries if each.state == "ended" or (each.failures and each.state != "ready")]
+            ),
+            "retired": list(self.table.retired),
+            "data_loss": self.table.data_loss.reports,
+            "data_losses": self.table.data_loss.count,
+        }
         return ok(
             id=self.id,
             role="pcs",
@@ -86,6 +108,8 @@ class PcsNode(NodeCommands):
             alive=[entry.id for entry in entries if entry.state != "ended"],
             dead=[entry.id for entry in entries if entry.state == "ended"],
             restarts=sum(entry.restarts for entry in entries),
+            **{name: value for name, value in troubles.items() if value},
+            **(self._cluster.status() if self._cluster is not None else {}),
             serves=self.serves if self._owners or not self._was_owned else "",
             logs=self.table.logs,
             operators=self.table.operators,
@@ -98,8 +122,11 @@ class PcsNode(NodeCommands):
         nodes: list[NodeEntry | Elsewhere] = [entry for entry in self.table.entries() if entry.state != "ended"]
         nodes += self.table.elsewhere
         known = [(node.role, node.replica, node.id, Address.parse(node.url)) for node in nodes]
+        for role, id, address in self._cluster.other_nodes() if self._cluster is not None else ():
+            known.append((role, int(id[1:]) if role == "storage" else 0, id, address))
         others = dict.fromkeys(Address.parse(node.pcs) for node in self.table.elsewhere)
         pcs = [NodeAddress(self.id, self.url)] if self.url is not None else []
+        pcs += [NodeAddress(id, url) for role, _, id, url in known if role == "pcs"]
         return whole(
             [StorageAddress(replica, id, url) for role, replica, id, url in known if role == "storage"],
             [NodeAddress(id, url) for role, _, id, url in known if role == "scheduler"],
@@ -130,7 +157,30 @@ class PcsNode(NodeCommands):
         return _when_done(self.table.crash(request.id))
 
     def cmd_stop(self, request: Stop) -> Answer:
+        if request.forget and (id := request.id) is not None:
+            alive = any(entry.id == id and entry.state != "ended" for entry in self.table.entries())
+            stopped = self.table.stop(id, request.within) if alive else succeed(None)
+            return _when_done(stopped.addCallback(lambda _: self.table.forget(id)))
         return _when_done(self.table.stop(request.id, request.within))
+
+    @property
+    def _membership(self) -> ClusterPort:
+        assert self._cluster is not None, "only then it has these verbs"
+        return self._cluster
+
+    def cmd_authority(self, request: Authority) -> Answer:
+        return self._membership.authority()
+
+    def cmd_remove(self, request: RemoveMember) -> Answer:
+        return self._membership.remove(request.name)
+
+    def peer_request(self, request: Request, connection: LineServer) -> Answer:
+        if isinstance(request, JoinCluster | Renew):
+            host = str(getattr(cast(Any, connection.transport).getPeer(), "host", ""))
+            return Deferred.fromCoroutine(self._membership.enrol(request, host))
+        if isinstance(request, ShowRoster):
+            return self._membership.roster(request.digest, connection.visit)
+        return self._membership.leave(connection.visit)
 
     def cmd_pause(self, request: Pause) -> Answer:
         self.table.pause(request.id)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from attrs import evolve
@@ -27,6 +28,13 @@ SILENCE = 1.0
 """Time after which a starting node is probed though it has printed nothing, in seconds."""
 PROBE_TIMEOUT = 2.0
 """Time-out for one probe, in seconds."""
+STEADY = 60.0
+"""Uptime after which a failure counts as the first one again, in seconds."""
+IN_ORDER = ("exit status 0", "signal SIGTERM", "signal SIGINT")
+"""Ends that are not failures: the node was shut down."""
+SHUT_DOWN = "Server Shut Down"
+"""What twistd logs last when a node ends in order."""
+MAX_ERROR = 300
 
 _log = Logger()
 
@@ -69,8 +77,8 @@ class NodeProcess:
         """When it was started, or taken over."""
         self.again: IDelayedCall | None = None
         """Its restart, once it has failed."""
-        self.failures = 0
-        """Failures in a row, each soon after a start."""
+        self.status: Mapping[str, Any] = {}
+        """Its reply to `status` when it became ready."""
         self.start_time = ""
         self.address = Address.parse(entry.url)
         self.link = link_to(reactor, entry.role, self.address)
@@ -118,8 +126,7 @@ class NodeProcess:
             return
         self._process = process
         self._talks.callback(None)
-        if self.entry.state == "starting":
-            self._follow()
+        self._follow()
 
     # --- output and readiness -------------------------------------------------------------------
 
@@ -146,6 +153,7 @@ class NodeProcess:
             except DidaError:
                 pass
             await deferLater(self.reactor, PROBE_INTERVAL)
+        self.status = reply.object
         self.set(state="ready")
 
     async def _until_listening(self) -> None:
@@ -210,6 +218,7 @@ class NodeProcess:
             return False
         self.again.cancel()
         self.again = None
+        self.entry = evolve(self.entry, restarting=False)
         return True
 
     def _signal(self, name: str) -> None:
@@ -221,6 +230,15 @@ class NodeProcess:
         self._listener.show(self.entry.id, f"(ended: {how})".encode())
         printed = [line for line in self.output.lines if line.strip()]
         self.entry = evolve(self.entry, state="ended", ended=how, line=printed[-1] if printed else "", paused=False)
+        is_known = bool(re.fullmatch(r"exit status \d+|signal \w+", how))  # only its parent learns how it ended
+        if not self.entry.asked and not (how in IN_ORDER if is_known else SHUT_DOWN in self.entry.line):
+            error = (
+                f": {self.entry.line[-MAX_ERROR:]}" if is_known and how.startswith("exit") and self.entry.line else ""
+            )
+            before = self.entry.failures if self.reactor.seconds() - self.since <= STEADY else 0
+            self.entry = evolve(self.entry, last_failure=how + error, failures=before + 1)
+        else:
+            self.entry = evolve(self.entry, last_failure="", failures=0)
         self._listener.node_ended(self)
         self._listener.node_changed(self)
         self._leave()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from attrs import evolve
 from twisted.logger import Logger
 
 from dida.pcs.node_process import NodeProcess
@@ -13,10 +14,6 @@ FIRST_DELAY = 0.5
 """Delay of the first restart, in seconds; it doubles with each failure in a row."""
 LONGEST_DELAY = 30.0
 """Longest delay of a restart, in seconds."""
-STEADY = 60.0
-"""Uptime after which a failure counts as the first one again, in seconds."""
-IN_ORDER = ("exit status 0", "signal SIGTERM", "signal SIGINT")
-"""Ends that are not failures: the node was shut down."""
 
 _log = Logger()
 
@@ -39,11 +36,10 @@ class Restarts:
     def ended(self, node: NodeProcess) -> None:
         """Plan the restart of a node, unless it was shut down, a client asked for its end, or it has an owner."""
         entry = node.entry
-        if not node.words or entry.asked or entry.owner or entry.ended in IN_ORDER:
+        if not node.words or entry.owner or not entry.last_failure:
             return
-        if self._reactor.seconds() - node.since > STEADY:
-            node.failures = 0
-        delay = min(LONGEST_DELAY, self._first_delay * 2**node.failures)
+        delay = min(LONGEST_DELAY, self._first_delay * 2 ** min(entry.failures - 1, 20))
+        node.entry = evolve(entry, restarting=True)
         node.again = self._reactor.callLater(delay, self._start, node)
         text = f"{entry.id} has ended ({entry.ended}): it restarts in {delay:g} s"
         _log.info("{text}", text=text)
@@ -55,5 +51,5 @@ class Restarts:
             self._restart(node)
         except OSError as problem:
             _log.error("cannot restart {id}: {problem}", id=node.entry.id, problem=problem.strerror)
-            node.failures += 1
+            node.entry = evolve(node.entry, failures=node.entry.failures + 1)
             self.ended(node)

@@ -15,6 +15,7 @@ from twisted.logger import Logger
 
 from dida.addresses import Address, StorageAddress
 from dida.errors import NO_SUCH_NODE, BadRequest, DidaError, Unavailable
+from dida.pcs.data_loss import DataLoss
 from dida.pcs.gateway_link import link_to
 from dida.pcs.kept_table import KeptTable
 from dida.pcs.launch import command_line, data_folder, node_arguments, number_of
@@ -105,6 +106,9 @@ class Processes:
         """Whether it has begun and not ended."""
         self._kept = KeptTable(os.path.join(self.logs, kept))
         self._nodes: dict[str, NodeProcess] = {}
+        self.retired: dict[str, None] = {}
+        """The nodes that were stopped because they are not needed any more."""
+        self.data_loss = DataLoss()
         self._number = 1
         self._watchers: list[Deferred[int]] = []
         self._reading = LoopingCall(self._read)
@@ -164,7 +168,11 @@ class Processes:
             self._put_aside(Path(data_folder(self.data, request.id)))
         if request.role == "storage":
             words.append(f"--max-memory={self._share(request)}")
+        if request.options is not None:
+            others = [(role, word) for role, word in self.node_options if role != request.role]
+            self.node_options = [*others, *((request.role, word) for word in request.options)]
         words += [word for role, word in self.node_options if role == request.role]
+        self.retired.pop(request.id, None)
         for old in [node for node in self._nodes.values() if not node.alive][: -MAX_ENDED or None]:
             del self._nodes[old.entry.id]
         url = f"http://{Address.parse(request.url)}"
@@ -269,6 +277,13 @@ class Processes:
             node.give_up()
         return DeferredList([node.end(within) for node in self._nodes.values()]).addCallback(lambda results: None)
 
+    def forget(self, id: str) -> None:
+        """Remove a node that has ended from the table."""
+        if not self._node(id).alive:
+            self._nodes.pop(id).give_up()
+            self.retired = dict.fromkeys([*self.retired, id][-MAX_ENDED:])
+            self._changed()
+
     def _end(self, node: NodeProcess) -> Deferred[None]:
         """End a node; without delay if it is a worker whose owner is gone."""
         node.give_up()
@@ -308,6 +323,8 @@ class Processes:
 
     def node_changed(self, node: NodeProcess) -> None:
         if self._nodes.get(node.entry.id) is node:
+            if node.entry.state == "ready" and (loss := self.data_loss.on_ready(node.status)):
+                _log.error("{loss}", loss=loss)
             self._changed()
 
     def _changed(self) -> None:
@@ -326,9 +343,10 @@ class Processes:
     def _restart(self, failed: NodeProcess) -> None:
         """Start a node that has failed again, as an entry with the same id; raise OSError if that fails."""
         restarts = failed.entry.restarts + 1
-        entry = evolve(failed.entry, state="starting", ended="", line="", paused=False, pid=0, restarts=restarts)
+        entry = evolve(
+            failed.entry, state="starting", ended="", line="", paused=False, pid=0, restarts=restarts, restarting=False
+        )
         node = self._process(entry, failed.words)
-        node.failures = failed.failures + 1
         node.start(self.command_line(*node.words, output=entry.log))
         self._nodes.pop(entry.id, None)
         self._enter(node)

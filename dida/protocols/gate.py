@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from dida.errors import FORBIDDEN
-from dida.permissions import NOTHING, Permission, granted
+from dida.permissions import EVERYTHING, NOTHING, Permission, granted
 from dida.protocols import tls
 from dida.protocols.clock import utc
 from dida.wire.messages import Error, Ok, Reply, Request, verb_of
@@ -40,6 +40,11 @@ class Caller(NamedTuple):
     name: str = ""
     """That of its token; empty if it has shown none."""
     token: str = ""
+
+
+def is_revoked(key: str) -> bool:
+    """Return True for the hash of a key whose machine has been removed from the cluster."""
+    return (mine := tls.mine()) is not None and key in (mine.revoked or ())
 
 
 def gate_of(clock: IReactorTime) -> Gate | None:
@@ -84,11 +89,8 @@ class Gate:
 
     def identity(self, transport: Any) -> Identity | None:
         """Return who the certificate of the other side is of; None if there is none of this cluster."""
-        from dida.security.authority import identity_of
-
-        found = transport.getPeerCertificate() if tls.is_secured(transport) else None
-        identity = identity_of(found.to_cryptography()) if found is not None else None
-        return identity if identity is not None and identity.cluster == self.cluster else None
+        identity, key = tls.peer_of(transport)
+        return identity if identity is not None and identity.cluster == self.cluster and not is_revoked(key) else None
 
     def permissions(self, token: str) -> frozenset[Permission] | None:
         """Return what a token allows now; None if nothing."""
@@ -102,6 +104,8 @@ class Visit:
         self.granted = NOTHING
         self.identity: Identity | None = None
         """Of its certificate, if it has shown one."""
+        self.key = ""
+        """The hash of that certificate's key."""
         self._gate = gate
         self._connection = connection
         self._host = host
@@ -123,8 +127,16 @@ class Visit:
     def look(self) -> None:
         """See whether there is a certificate, now that both sides have shaken hands."""
         self.identity = self._gate.identity(self._connection.transport)
+        self.key = tls.peer_of(self._connection.transport)[1]
         if self.identity is not None:
-            self._grant(self.identity.permissions)
+            self._grant(EVERYTHING if self._is_own_machine(self.identity) else self.identity.permissions)
+
+    def _is_own_machine(self, identity: Identity) -> bool:
+        """A worker machine administers its own nodes, which have its key, and no others."""
+        from dida.security.authority import key_hash
+
+        mine = tls.mine()
+        return identity.kind == "machine" and mine is not None and key_hash(mine.certificate.public_key()) == self.key
 
     def _grant(self, permissions: frozenset[Permission]) -> None:
         self.granted = permissions
@@ -150,6 +162,10 @@ class Visit:
         self._grant(permissions)
         return Ok()
 
+    @property
+    def _kind(self) -> str:
+        return self.identity.kind if self.identity is not None else ""
+
     def refusal(self, request: Request) -> Error | None:
         """Return why a request is not carried out; None if it may be."""
         kind = type(request)
@@ -157,11 +173,16 @@ class Visit:
             self._token_seen = self._gate.clock.seconds()
             self.granted = self._gate.permissions(self._token) or NOTHING
         if kind.permission in self.granted:
+            if kind.only_from and Permission.ADMIN not in self.granted and self._kind != kind.only_from:
+                return Error(FORBIDDEN, (f"{verb_of(kind)} is for {kind.only_from}s, not for {self.identity}",))
             mine = self.identity.id if self.identity is not None else ""
             if not kind.speaks_for or getattr(request, kind.speaks_for) == mine:
                 return None
             return Error(FORBIDDEN, (f"the certificate of {mine} cannot act for other nodes",))
         verb, needed = verb_of(kind), kind.permission
+        if is_revoked(self.key):
+            text = "this machine has been removed from the cluster: join again with a new invitation"
+            return Error(FORBIDDEN, (text,), {"removed": True})
         if self.granted != NOTHING:
             return Error(FORBIDDEN, (f"{verb} needs the permission {needed}",))
         how = "a certificate of the cluster" if needed is Permission.NODE else "auth TOKEN, or a certificate"

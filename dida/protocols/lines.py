@@ -182,7 +182,7 @@ class LineServer(Protocol):
         self._shaken = True
         if self.visit is not None:
             self.visit.look()
-            if Permission.RUNNER in self.visit.granted:  # a certificate is not revoked, as tokens are
+            if Permission.RUNNER in self.visit.granted:  # revoking a certificate cuts its connections
                 self._fast_reply = self.node.fast_reply
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from dida.protocols.links import LinkListener, ReconnectingClient, Taker
+from dida.protocols.tls import peer_of
 from dida.wire.messages import Reply, Request
 
 MAX_LINKS = 256
@@ -29,6 +30,12 @@ class ConnectionPool(LinkListener):
     def send(self, host: str, port: int, request: Request, timeout: float, take: Taker) -> None:
         """Do the same without a Deferred, as `LineClient.send`."""
         self._link((host, port)).send(request, timeout, take)
+
+    def kind_at(self, host: str, port: int) -> str | None:
+        """Return the kind of node that the certificate at an address names; None without a connection with TLS."""
+        link = self._links.get((host, port))
+        identity = peer_of(link.client.transport)[0] if link is not None and link.client is not None else None
+        return identity.kind if identity is not None else None
 
     def stop(self) -> None:
         """Close all links."""

@@ -14,6 +14,7 @@ from functools import cache
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.endpoints import HostnameEndpoint
@@ -36,6 +37,7 @@ from dida.wire.messages import Auth
 
 if TYPE_CHECKING:
     from dida.security.credentials import Credentials
+    from dida.security.identity import Identity
     from dida.security.tokens import Tokens
 
 INSECURE = "DIDA_INSECURE_NETWORK"
@@ -52,6 +54,8 @@ MAX_HELLO = 4096
 """Bytes of that record."""
 AT_ONCE = 1
 """Connections that are read before that, while others wait."""
+REVOCATION_INTERVAL = 0.5
+"""Seconds between two looks at the revoked keys."""
 HELLO = b"\x16"
 """The first byte of a TLS connection."""
 REFUSAL = b'error tls-required "use dida shell or openssl s_client"\r\n'
@@ -117,6 +121,45 @@ def close(transport: Any) -> None:
         transport.transport.loseConnection()
 
 
+def peer_of(transport: Any) -> tuple[Identity | None, str]:
+    """Return the identity in the other side's certificate and the hash of its key; nothing if it has shown none."""
+    if (found := transport.getPeerCertificate() if is_secured(transport) else None) is None:
+        return None, ""
+    from dida.security.authority import identity_of, key_hash
+
+    certificate = found.to_cryptography()
+    return identity_of(certificate), key_hash(certificate.public_key())
+
+
+class _Revocations:
+    """Cuts the open connections, in both directions, of machines that are removed from the cluster."""
+
+    def __init__(self) -> None:
+        self._keys: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+        self._seen: frozenset[str] | None = None
+
+    def watch(self, reactor: Any, transport: Any) -> None:
+        if (credentials := mine()) is None or (revoked := credentials.revoked) is None:
+            return
+        if (key := peer_of(transport)[1]) and key not in revoked:  # one that was removed before gets told so
+            self._keys[transport] = key
+        if self._seen is None:
+            self._seen = frozenset()
+            self._check(reactor, credentials)
+
+    def _check(self, reactor: Any, credentials: Credentials) -> None:
+        reactor.callLater(REVOCATION_INTERVAL, self._check, reactor, credentials)
+        if (revoked := credentials.revoked or frozenset()) != self._seen:
+            self._seen = revoked
+            for transport in [each for each, key in self._keys.items() if key in revoked]:
+                del self._keys[transport]
+                if transport.connected:
+                    transport.abortConnection()
+
+
+_revocations = _Revocations()
+
+
 # --- the server side ----------------------------------------------------------------------------
 
 
@@ -139,6 +182,7 @@ def _server_side() -> Any:
             super().dataReceived(data)
             if self._handshakeDone:
                 cast(Any, self).dataReceived = super().dataReceived
+                _revocations.watch(cast(Any, self).factory.reactor, self)
                 if hasattr(socket, "TCP_QUICKACK"):
                     cast(Any, self.transport).getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
@@ -329,7 +373,7 @@ class _Secured:
         except UserError as problem:  # its files are just being replaced
             return fail(Unreachable(str(problem)))
         made: Deferred[Any] = Deferred(lambda deferred: connecting.cancel())
-        hands = _Hands(protocolFactory, made, refusals, token() if self._auth else "")
+        hands = _Hands(self._reactor, protocolFactory, made, refusals, token() if self._auth else "")
         inner: Any = Factory.forProtocol(cast(Any, lambda: hands))
         inner.noisy = False
         connecting: Deferred[Any] = self._endpoint.connect(
@@ -352,8 +396,9 @@ class _Context:
 class _Hands(Protocol):
     """Stands for the protocol until it is known who is at the other end, and that one knows who this is."""
 
-    def __init__(self, factory: Any, made: Deferred[Any], refusals: list[str], token: str) -> None:
+    def __init__(self, reactor: Any, factory: Any, made: Deferred[Any], refusals: list[str], token: str) -> None:
         """`token`: what is shown in place of a certificate; empty: nothing."""
+        self._reactor = reactor
         self._factory = factory
         self._made = made
         self._refusals = refusals
@@ -377,6 +422,7 @@ class _Hands(Protocol):
 
     def _hand_over(self) -> None:
         transport: Any = self.transport
+        _revocations.watch(self._reactor, transport)
         protocol = self._factory.buildProtocol(transport.getPeer())
         transport.wrappedProtocol = protocol
         protocol.makeConnection(transport)

@@ -21,7 +21,7 @@ from dida.client.scheduler_client import SchedulerClient
 from dida.console.commands import HttpCommand, NodeCommand, SchedulerCommand, StorageCommand, WorkerCommand
 from dida.errors import DidaError, UserError, plain
 from dida.pcs.client import Pcs
-from dida.pcs.messages import ROLES, STOP_DEADLINE, CrashNode, Elsewhere, Pause, Resume, Start, Stop
+from dida.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
 from dida.puppetmaster.attaching import RunningSystem
 from dida.puppetmaster.local_pcs import LocalPcs
 from dida.puppetmaster.node_calls import CLOSE_TIME, NodeCalls
@@ -30,13 +30,6 @@ from dida.puppetmaster.pcs_directory import PcsDirectory
 from dida.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay
 from dida.wire.messages import Ok, Request, Slow
 from dida.wire.whole import whole
-
-HURRIED = 1.0
-"""Time for a worker to finish its current work when nobody waits for it any more, in seconds."""
-END_DEADLINE = 10.0
-"""Time-out for a PCS to end a node, in seconds."""
-STOP_ORDER = ((("worker", "http"), END_DEADLINE), (("scheduler",), END_DEADLINE), (("storage",), STOP_DEADLINE))
-"""The roles that are stopped together, each with its time-out."""
 
 _log = Logger()
 

@@ -564,6 +564,7 @@ class Replica:
             "dead": self.directory.dead(),
             "view": view.number if view is not None else 0,
             "group": self.shard + 1,
+            "lineage": view.lineage if view is not None else "",
             "replica": self.context.me.replica,
             "component": self.context.incarnation,
             "gossip_delay": round(self.context.config.gossip_delay * 1000),

@@ -1,7 +1,7 @@
 """The authority of a cluster: a folder with `ca.pem` and `ca.key`, and the certificates that it has issued.
 
 `ID.pem` and `ID.key` are what node ID, or a person, presents. The files are PEM, as other tools read them. The key of
-the authority is needed by `dida ca` alone, on no node.
+the authority is needed by `dida ca`, and by the servers of a cluster (`dida.security.registrar`).
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from datetime import datetime, timedelta
+from hashlib import sha256
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
     PrivateFormat,
+    PublicFormat,
     load_pem_private_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -78,14 +80,14 @@ def create(folder: Path, cluster: str, now: datetime) -> Path:
         sync_folder(each.parent)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])
-    builder = _builder(name, name, key, now, AUTHORITY_DAYS).add_extension(
+    builder = _builder(name, name, key.public_key(), now, timedelta(AUTHORITY_DAYS)).add_extension(
         x509.BasicConstraints(True, 0), critical=True
     )
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"dida://{quote(cluster, safe='')}")])
     builder = builder.add_extension(names, critical=False)
     certificate = builder.add_extension(usage, critical=True).sign(key, SHA256())
-    _write_pair(folder, CA, key, certificate)
+    _write_pair(folder, CA, key, certificate.public_bytes(Encoding.PEM))
     return folder / f"{CA}.pem"
 
 
@@ -94,20 +96,29 @@ def issue(folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] 
 
     `hosts`: names and addresses at which others reach a node; none: this machine alone reaches it.
     """
-    authority, authority_key = _authority(folder)
+    _authority(folder)
     if identity.id == CA or not re.fullmatch(r"[^/.][^/]{0,99}", identity.id):
         raise UserError(f"no certificate can have the id {shown(identity.id)}: its files would have that name")
     path = folder / f"{identity.id}.pem"
     if path.exists() and (known := look(path).identity) is not None and known.kind != identity.kind:
         raise UserError(f"{path} belongs to the {known.kind} {known.id}: choose another id")
     key = ec.generate_private_key(ec.SECP256R1())
+    _write_pair(folder, identity.id, key, certify(folder, identity, key.public_key(), now, timedelta(days), hosts))
+    return path
+
+
+def certify(
+    folder: Path, identity: Identity, key: Any, now: datetime, lifetime: timedelta, hosts: Iterable[str]
+) -> bytes:
+    """Return a certificate for a public key, with any intermediates, in PEM."""
+    authority, authority_key = _authority(folder)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.id[:64])])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(str(identity))]
     if identity.is_node:
         names += [_host(host) for host in dict.fromkeys(hosts or LOCAL)]
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if identity.is_node else [])]
     certificate = (
-        _builder(name, authority.subject, key, now, days)
+        _builder(name, authority.subject, key, now, lifetime)
         .add_extension(x509.BasicConstraints(False, None), critical=True)
         .add_extension(RULES, critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -116,8 +127,13 @@ def issue(folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] 
         .sign(authority_key, None if isinstance(authority_key, _EDWARDS) else SHA256())
     )
     issuers = issuers_of(certificate, [authority, *load_all(folder / f"{CA}.pem")])
-    _write_pair(folder, identity.id, key, certificate, *(each for each in issuers if each.issuer != each.subject))
-    return folder / f"{identity.id}.pem"
+    chain = (certificate, *(each for each in issuers if each.issuer != each.subject))
+    return b"".join(each.public_bytes(Encoding.PEM) for each in chain)
+
+
+def key_hash(key: Any) -> str:
+    """Return what identifies a public key."""
+    return sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()[:32]
 
 
 def renew(folder: Path, id: str, now: datetime, days: int = DAYS) -> Path:
@@ -237,17 +253,17 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime, days: int
+    subject: x509.Name, issuer: x509.Name, key: Any, now: datetime, lifetime: timedelta
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
-        .public_key(key.public_key())
+        .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - CLOCKS_DIFFER)
-        .not_valid_after(now + timedelta(days=days))
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .not_valid_after(now + lifetime)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
@@ -272,7 +288,11 @@ def _key_identifier(authority: Any) -> x509.AuthorityKeyIdentifier:
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
 
 
-def _write_pair(folder: Path, name: str, key: ec.EllipticCurvePrivateKey, *chain: x509.Certificate) -> None:
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    write(folder / f"{name}.key", secret, 0o600)
-    write(folder / f"{name}.pem", b"".join(each.public_bytes(Encoding.PEM) for each in chain))
+def secret_of(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a private key in PEM."""
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def _write_pair(folder: Path, name: str, key: ec.EllipticCurvePrivateKey, chain: bytes) -> None:
+    write(folder / f"{name}.key", secret_of(key), 0o600)
+    write(folder / f"{name}.pem", chain)

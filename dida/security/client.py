@@ -7,6 +7,7 @@ certificate in it, as `tls/alice.pem`.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from dida.errors import UserError
-from dida.security.identity import Identity, cluster_in
+from dida.security.identity import NODES, Identity, cluster_in
 
 if TYPE_CHECKING:
     import ssl
@@ -34,9 +35,15 @@ class Access(Struct):
     """Where the context was loaded from."""
     stamp: tuple[object, ...] = ()
     """The state of those files when they were loaded."""
+    kinds: tuple[str, ...] = ()
+    """The kinds of nodes that may answer; empty: all."""
+    before_connecting: Callable[[], None] | None = None
+    """Renews the certificate if that is due."""
 
     def current(self) -> ssl.SSLContext | None:
         """Return the context for a new connection, reloaded if its files have changed."""
+        if self.before_connecting is not None:
+            self.before_connecting()
         if self.files is not None and (stamp := _stamp(self.files)) != self.stamp:
             with suppress(UserError):  # a renewal is under way: the old pair works until both files are replaced
                 self.context, self.stamp = _context(self.files), stamp
@@ -64,13 +71,24 @@ class Access(Struct):
         context.load_verify_locations(cadata=authority)
         return cls(context, cluster=cluster or None)
 
+    @classmethod
+    def trusting_anybody(cls) -> Access:
+        """Return how to ask a server that cannot be verified yet for something that is no secret."""
+        import ssl
+
+        context = _insistent()
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        return cls(context)
+
     def check(self, host: str, certificate: Any) -> None:
         """Raise UserError if the certificate of a server, as `ssl` shows it, is not that of a node of the cluster."""
+        if self.context is not None and not self.context.verify_mode:
+            return
         names = dict.fromkeys(value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI")
         for name in names:
             try:
                 found = Identity.parse(name)
-                if found.is_node and self.cluster in (None, found.cluster):
+                if found.is_node and self.cluster in (None, found.cluster) and found.kind in (self.kinds or NODES):
                     return
             except UserError:
                 continue
@@ -121,3 +139,11 @@ def _context(where: Path) -> ssl.SSLContext:
     except (ssl.SSLError, OSError) as problem:
         raise UserError(f"{where} can't be used: {problem.strerror or problem}") from None
     return context
+
+
+def require_tls() -> None:
+    """Raise UserError unless the packages for making certificates and serving TLS are installed."""
+    from importlib.util import find_spec
+
+    if not all(map(find_spec, ("cryptography", "OpenSSL", "service_identity"))):
+        raise UserError("certificates need more packages: pip install '.[tls]' in DIDA's source directory")

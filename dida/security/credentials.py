@@ -6,7 +6,7 @@ its cluster, at the host that it has called.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from datetime import datetime
 from functools import lru_cache, partial
 from ipaddress import ip_address
@@ -20,7 +20,7 @@ from service_identity import CertificateError, VerificationError
 from service_identity.cryptography import verify_certificate_hostname, verify_certificate_ip_address
 
 from dida.errors import UserError
-from dida.security.authority import CA, cluster_named_by, identity_of, issuers_of, load_all, load_key
+from dida.security.authority import CA, cluster_named_by, identity_of, issuers_of, key_hash, load_all, load_key
 from dida.security.files import Watched
 from dida.security.identity import Identity
 
@@ -38,6 +38,8 @@ class Credentials:
         self._server: SSL.Context | None = None
         self._trusted = Watched(folder / f"{CA}.pem", self._take_authorities)
         self._chain = self._trusted if name is None else Watched(folder / f"{name}.pem", self._take)
+        listed = folder / "revoked"  # only the machines of a cluster have it
+        self._revoked = Watched(listed, lambda text: frozenset(text.decode().split())) if listed.exists() else None
 
     def _take_authorities(self, text: bytes) -> list[x509.Certificate]:
         authorities = load_all(self.folder / f"{CA}.pem")
@@ -68,6 +70,11 @@ class Credentials:
     def problem(self) -> str:
         """Return why the newest certificate or CA bundle is not used; empty if they are."""
         return self._chain.problem or self._trusted.problem
+
+    @property
+    def revoked(self) -> frozenset[str] | None:
+        """The hashes of the keys that are refused; None if keys cannot be revoked here."""
+        return self._revoked.value() if self._revoked is not None else None
 
     @property
     def certificate(self) -> x509.Certificate:
@@ -118,7 +125,7 @@ class Credentials:
     def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
         """Return the context for a connection to `host`; `refuse` gets the reason if the server is wrong."""
         context = self._context(self._chain.value(), self._trusted.value())
-        context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, self._cluster, refuse))
+        context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, self._cluster, self.revoked or (), refuse))
         return context
 
 
@@ -141,6 +148,7 @@ def _trusted(connection: SSL.Connection, found: crypto.X509, error: int, depth: 
 def _is_node_at(
     host: str,
     cluster: str | None,
+    revoked: Container[str],
     refuse: Callable[[str], None],
     connection: SSL.Connection,
     found: crypto.X509,
@@ -152,6 +160,8 @@ def _is_node_at(
         refuse(f"{host} has a certificate that the cluster's authority does not confirm: {_reason(error)}")
         return False
     problem = why_not(found.to_cryptography(), host, cluster) if depth == 0 else ""
+    if revoked and key_hash(found.to_cryptography().public_key()) in revoked:
+        problem = f"{host} has been removed from the cluster"
     if problem:
         refuse(problem)
     return not problem

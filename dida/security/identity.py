@@ -14,6 +14,7 @@ NODES = {
     "worker": granted(Permission.NODE),
     "scheduler": granted(Permission.NODE),
     "http": granted(Permission.NODE),
+    "machine": granted(Permission.NODE),  # the PCS of a cluster's worker machine
     "pcs": EVERYTHING,
     "puppetmaster": EVERYTHING,
 }

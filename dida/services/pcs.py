@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from twisted.internet.error import ReactorNotRunning
@@ -79,6 +80,7 @@ class Options(NodeOptions):
             memory_size,
         ],
         ["serves", None, "", "name of the only puppetmaster that this PCS serves"],
+        ["cluster", None, None, "directory of this machine's membership in a cluster; set by dida up"],
     ]
     optFlags = [
         ["keep", None, "leave nodes running at the end"],
@@ -145,7 +147,15 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     )
     if options["attached"]:
         _attach(reactor)
-    return NodeService(PcsNode(options["id"], processes, options["serves"], options.address), options, reactor)
+    cluster = None
+    if options["cluster"] is not None:
+        from dida.pcs.cluster import ClusterPort  # it needs the packages for TLS
+
+        try:
+            cluster = ClusterPort(reactor, Path(options["cluster"]))
+        except UserError as problem:
+            fail(options.command, str(problem))
+    return NodeService(PcsNode(options["id"], processes, options["serves"], options.address, cluster), options, reactor)
 
 
 def _attach(reactor: Any) -> None:

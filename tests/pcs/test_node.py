@@ -22,7 +22,7 @@ from tests.support.fake_pcs import FakeTable
 from tests.support.fakes import Port, refused, the_reactor, until
 from tools.harness.netcat import object_of
 
-ROW = '"asked":false,"ended":"","id":"w1","line":"","log":"logs/w1.log"'
+ROW = '"asked":false,"ended":"","failures":0,"id":"w1","last_failure":"","line":"","log":"logs/w1.log"'
 
 
 class Server:
@@ -65,14 +65,16 @@ def test_tables(server: Server) -> None:
     assert table.startswith('ok {"number":4,"nodes":[{' + ROW)
     assert server.say("watch 4") == []
     me = f'"id":"pcs","role":"pcs","pid":{os.getpid()}'
-    rest = '"restarts":0,"serves":"","logs":"logs","operators":null'
+    failed = table[table.index('{"asked":true') : table.index("}]") + 1]
+    rest = f'"restarts":0,"failed":[{failed}],"serves":"","logs":"logs","operators":null'
     assert server.say("#1 status") == [f'#1 ok {{{me},"ready":true,"alive":["w1"],"dead":["w2"],{rest}}}']
     assert server.say("status") == [], "an untagged request waits for its turn"
     server.table.change("w1", state="ended", ended="exit status 0")
     server.clock.advance(0)
     watched, status = server.wire.lines()
     assert watched.startswith('ok {"number":5,')
-    assert status == f'ok {{{me},"ready":true,"alive":[],"dead":["w1","w2"],{rest}}}'
+    assert status.startswith(f'ok {{{me},"ready":true,"alive":[],"dead":["w1","w2"],')
+    assert [each["ended"] for each in object_of(status)["failed"]] == ["exit status 0", "signal SIGKILL"]
 
 
 @pytest.mark.parametrize(

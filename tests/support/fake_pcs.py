@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 
 from dida.chains.messages import AddStorage, AddWorker
 from dida.errors import BAD_REQUEST, NO_SUCH_NODE, TIMED_OUT, UNAVAILABLE, BadRequest, DidaError
+from dida.pcs.data_loss import DataLoss
 from dida.pcs.messages import Elsewhere, NodeEntry, Start
 from dida.protocols.lines import Answer, NodeCommands, ok
 from dida.wire.messages import NODE, Error, ListRecords, Ok, Reply, Request, Status, vocabulary
@@ -23,6 +24,8 @@ class FakeTable:
         self.logs = "logs"
         self.operators: str | None = None
         self.data: str | None = None
+        self.retired: list[str] = []
+        self.data_loss = DataLoss()
         self.rows: dict[str, NodeEntry] = {}
         self.started: list[Start] = []
         self.told: list[tuple[str, Request]] = []

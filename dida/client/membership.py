@@ -1,0 +1,166 @@
+"""A machine's own part in membership: joining, renewing its certificates, and copying the roster. All of it blocks."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from functools import partial
+
+import msgspec
+
+from dida.addresses import Address
+from dida.client.sockets import Connection, Connections
+from dida.errors import DidaError, Forbidden, Unavailable, Unreachable, Untrusted, UserError, plain
+from dida.protocols.clock import time_of_day, utc
+from dida.security.client import Access, require_tls
+from dida.security.machine import Machine, MachineFolder
+from dida.wire.cluster import Authority, Enrolment, Ports, Roster, ShowRoster
+from dida.wire.messages import Request, expect_ok
+
+TIMEOUT = 5.0
+"""Seconds for a server's reply."""
+CONNECT_TIMEOUT = 1.5
+RETRY_AFTER = 10.0
+"""Seconds after which a client tries again to renew a certificate that is still valid."""
+
+
+class Removed(Forbidden):
+    """The cluster has revoked this machine's key."""
+
+
+class Introduction(msgspec.Struct, frozen=True):
+    """What a server tells anybody. Only `authority` is verified."""
+
+    authority: str
+    servers: tuple[str, ...]
+    ports: Ports
+    workers: int
+    """The number that a machine runs unless it says otherwise."""
+
+
+def introduction_of(server: Address, token: str) -> Introduction:
+    """Return what a server says of its cluster, if that is the one of the token. Nothing secret is sent."""
+    from cryptography import x509
+
+    from dida.security.invitations import Invitation, fingerprint
+
+    pinned = Invitation.parse(token).authority
+    try:
+        with closing(Connection(server, Access.trusting_anybody())) as connection:
+            reply = expect_ok(connection.ask(Authority(), TIMEOUT))
+        (authority,) = x509.load_pem_x509_certificates(reply.words[0].encode())
+        said = msgspec.convert({**reply.object, "authority": reply.words[0]}, Introduction)
+    except DidaError as problem:
+        if isinstance(problem, Unreachable) and "cannot connect" in str(problem):
+            raise Unreachable(f"{plain(problem)}: check the name, that dida up runs there, and any firewall") from None
+        raise Unavailable(
+            f"{server} is not the port of a cluster's server: use the line that dida invite prints"
+        ) from None
+    except (ValueError, LookupError):
+        raise Unavailable(
+            f"{server} is not the port of a cluster's server: use the line that dida invite prints"
+        ) from None
+    if fingerprint(authority) != pinned:
+        raise Untrusted(f"{server} is not a server of the cluster that made this token, so the token was not sent")
+    return said
+
+
+def join(folder: MachineFolder, server: Address, token: str, name: str, workers: int, authority: str) -> Machine:
+    """Join a cluster with a new key. `authority` is from `introduction_of`. Raises DidaError."""
+    from dida.security.authority import key_hash
+    from dida.security.files import write
+    from dida.security.registrar import join_request, make_key
+
+    key = make_key(folder.path)
+    try:
+        enrolment = msgspec.convert(_ask(server, authority, join_request(key, token.strip(), name, workers)), Enrolment)
+    except Untrusted as problem:
+        raise Untrusted(f"{plain(problem)}; the token was not sent") from None
+    assert enrolment.settings is not None
+    write(folder.path / "ca.pem", authority.encode())
+    machine = Machine(name, enrolment.role, enrolment.settings, key_hash(key.public_key()))
+    folder.store(machine, enrolment, workers, time_of_day())
+    return folder.machine
+
+
+def _ask(server: Address, authority: str, request: Request) -> object:
+    """Ask a server's PCS without showing a certificate, which may have expired."""
+    access = Access.by(authority, "")
+    access.kinds = ("pcs",)
+    with closing(Connection(server, access, CONNECT_TIMEOUT)) as connection:
+        return expect_ok(connection.ask(request, TIMEOUT)).object
+
+
+def renew(folder: MachineFolder, workers: int | None = None) -> None:
+    """Get new certificates, for so many workers or as many as before. Raises Removed, and other DidaErrors."""
+    require_tls()
+    from dida.security.registrar import Registrar, renew_request
+
+    machine = folder.machine
+    request = renew_request(folder, workers := machine.workers if workers is None else workers)
+    problem: DidaError = Unavailable("the cluster has no servers")
+    for _, server in machine.settings.on_servers("pcs"):
+        try:
+            if machine.role == "server":
+                enrolment = Registrar(folder).renew(request, utc())
+            else:
+                enrolment = msgspec.convert(_ask(server, (folder.path / "ca.pem").read_text(), request), Enrolment)
+        except DidaError as caught:
+            if caught.object.get("removed"):
+                folder.change(removed=True)
+                raise Removed(*caught.words) from None
+            problem = caught
+        else:
+            folder.store(machine, enrolment, workers, time_of_day())
+            return
+    raise Unavailable(f"no server can renew this machine's certificates: {plain(problem)}")
+
+
+def renewing(access: Access) -> Access:
+    """Let a client's certificate renew itself whenever it connects, if `dida join` has made it."""
+    if access.files is not None and access.files.is_file() and os.path.isfile(access.files.with_name("machine.json")):
+        access.before_connecting = partial(_renew_if_due, MachineFolder(access.files.parent), [0.0])
+    return access
+
+
+def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
+    if (now := time_of_day()) < not_before[0]:
+        return
+    machine = folder.machine
+    not_before[0] = machine.renew_at
+    if now >= machine.renew_at:
+        not_before[0] = min(now + RETRY_AFTER, machine.expires)
+        try:
+            renew(folder)
+        except (DidaError, OSError) as problem:
+            if isinstance(problem, Removed) or now >= machine.expires:
+                raise (
+                    problem
+                    if isinstance(problem, DidaError)
+                    else UserError(f"cannot renew in {folder.path}: {problem}")
+                ) from None
+
+
+class RosterSync:
+    """Copies the roster from one server."""
+
+    def __init__(self, folder: MachineFolder, server: Address) -> None:
+        self._folder = folder
+        self._server = server
+        self._digest = ""
+        access = Access.given(folder.certificate(folder.machine.own_id))
+        access.kinds, access.token = ("pcs",), None
+        self._connections = Connections(access)
+
+    def pull(self) -> None:
+        """Merge what the server knows into this machine's copy. Raises Removed, and other DidaErrors."""
+        try:
+            reply = expect_ok(self._connections.ask(self._server, ShowRoster(self._digest), TIMEOUT))
+        except DidaError as problem:
+            if problem.object.get("removed"):
+                raise Removed(*problem.words) from None
+            raise
+        if reply.object:
+            theirs = msgspec.convert(reply.object, Roster)
+            self._folder.update_roster(lambda roster: roster.merged(theirs))
+        self._digest = reply.words[0]

@@ -1,0 +1,129 @@
+"""The verbs of a PCS that belongs to a cluster. On a server they admit, renew and remove machines."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from twisted.logger import Logger
+
+from dida.addresses import Address
+from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
+from dida.pcs.processes import listens
+from dida.protocols.clock import utc
+from dida.protocols.gate import Visit
+from dida.protocols.lines import ok
+from dida.security.machine import MachineFolder, encoded
+from dida.security.registrar import Registrar
+from dida.wire.cluster import Enrolment, JoinCluster, Renew, Roster
+from dida.wire.messages import Ok
+
+MAX_FAILURES = 10
+"""Failed attempts to join or renew that one address may make in a row."""
+FORGIVEN_AFTER = 3.0
+"""Seconds after which it may make one more."""
+MAX_ADDRESSES = 10_000
+PRESENT_FOR = 30.0
+"""Seconds for which a worker machine counts as present after it has asked for the roster."""
+
+_log = Logger()
+
+
+class ClusterPort:
+    """Its methods raise DidaError."""
+
+    def __init__(self, reactor: Any, folder: Path) -> None:
+        self._reactor = reactor
+        self._folder = MachineFolder(folder)
+        self._machine = self._folder.machine
+        self._registrar = Registrar(self._folder) if self._machine.role == "server" else None
+        self._failures: OrderedDict[str, float] = OrderedDict()
+        """By address, the time at which all its failures will be forgiven."""
+        self._present: dict[str, float] = {}
+
+    @property
+    def _server(self) -> Registrar:
+        if self._registrar is None:
+            raise BadRequest(f"this machine is not a server: ask one of {', '.join(self._machine.settings.servers)}")
+        return self._registrar
+
+    def status(self) -> dict[str, object]:
+        """Return the members that it adds to the PCS's status."""
+        joined = {each.name for each in self._folder.roster().active().values() if each.role == "server"}
+        servers = self._machine.settings.servers
+        return {"machine": self._machine.name, "servers": servers, "absent": [it for it in servers if it not in joined]}
+
+    def other_nodes(self) -> list[tuple[str, str, Address]]:
+        """Return the role, id and address of the other servers' nodes, and of the present worker machines' PCSs."""
+        settings, active, now = self._machine.settings, self._folder.roster().active(), self._reactor.seconds()
+        self._present = {key: time for key, time in self._present.items() if key in active and now < time + PRESENT_FOR}
+        members = (
+            it for key, it in active.items() if it.role == "server" or (it.role == "worker" and key in self._present)
+        )
+        return [
+            node for it in members if it.name != self._machine.name for node in settings.nodes_of(it.name, it.role, 0)
+        ]
+
+    def authority(self) -> Ok:
+        """Answer `authority`."""
+        settings = self._folder.machine.settings
+        certificate = (self._folder.path / "ca.pem").read_text()
+        return ok(
+            certificate,
+            servers=settings.servers,
+            ports=msgspec.to_builtins(settings.ports),
+            workers=settings.defaults["worker-nodes"],
+        )
+
+    async def enrol(self, request: JoinCluster | Renew, host: str) -> Ok:
+        """Answer `join` or `renew` from that address."""
+        server, now = self._server, self._reactor.seconds()
+        debt = max(0.0, self._failures.get(host, now) - now)
+        if debt > (MAX_FAILURES - 1) * FORGIVEN_AFTER:
+            raise Unavailable(f"too many failed attempts from {host}: wait {FORGIVEN_AFTER:g} s")
+        try:
+            enrolment = server.renew(request, utc()) if isinstance(request, Renew) else await self._join(request)
+        except DidaError as problem:
+            self._failures.pop(host, None)
+            self._failures[host] = now + debt + FORGIVEN_AFTER
+            if len(self._failures) > MAX_ADDRESSES:
+                self._failures.popitem(last=False)
+            _log.warn("refused {host}: {why}", host=host, why=" ".join(problem.words))
+            raise
+        return Ok((), msgspec.to_builtins(enrolment))
+
+    async def _join(self, request: JoinCluster) -> Enrolment:
+        _, replaced = self._server.check(request, utc())
+        if replaced and await listens(self._reactor, Address(replaced.name, self._machine.settings.ports.pcs), 1.5):
+            raise BadRequest(f"the {replaced.role} {replaced.name} is running: give another --host, or stop it first")
+        enrolment = self._server.admit(request, utc())
+        _log.info("{name} has joined as a {role}", name=request.name, role=enrolment.role)
+        return enrolment
+
+    def roster(self, digest: str, visit: Visit | None) -> Ok:
+        """Answer `roster`."""
+        if visit is not None and visit.key:
+            self._present[visit.key] = self._reactor.seconds()
+        text = encoded(self._folder.roster())
+        return Ok((own := sha256(text).hexdigest()[:32],), {} if own == digest else msgspec.json.decode(text))
+
+    def remove(self, name: str) -> Ok:
+        """Answer `remove`."""
+        if name == self._machine.name:
+            raise BadRequest(f"{name} cannot remove itself: run dida leave there, or ask another server")
+        if not (removed := self._server.remove(name)):
+            names = sorted({each.name for each in self._folder.roster().active().values()})
+            raise BadRequest(f"there is no member {name}: the members are {', '.join(names[:20])}")
+        _log.info("{name} was removed", name=name)
+        return ok(roles=sorted({each.role for each in removed}))
+
+    def leave(self, visit: Visit | None) -> Ok:
+        """Answer `leave`."""
+        self._server  # noqa: B018 - it raises on a worker machine
+        if visit is None or visit.key not in self._folder.roster().members:
+            raise Forbidden("leave needs the certificate of a member")
+        self._folder.update_roster(lambda roster: roster.merged(Roster(removed={visit.key: False})))
+        return ok()

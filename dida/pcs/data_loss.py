@@ -1,0 +1,34 @@
+"""Notices that a storage group has come back without its records."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+
+class DataLoss:
+    """A group gets a new lineage only when it begins afresh, which one without disks does when all its nodes die."""
+
+    def __init__(self) -> None:
+        self._lineages: dict[int, str] = {}
+        self._reports: dict[int, str] = {}
+        self.count = 0
+
+    @property
+    def reports(self) -> list[str]:
+        """A sentence for each group that has lost its records."""
+        return list(self._reports.values())
+
+    def on_ready(self, status: Mapping[str, Any]) -> str:
+        """Take the status of a node that has become ready. Return the report if it shows a new loss."""
+        if not status.get("lineage") or "disk" in status:
+            return ""
+        before, self._lineages[status["group"]] = self._lineages.get(status["group"]), status["lineage"]
+        if before in (None, status["lineage"]):
+            return ""
+        self.count += 1
+        self._reports[status["group"]] = report = (
+            f"data loss: all storage nodes of {status['id']}'s group were down, and they keep records in memory only"
+            " (set data in dida.toml, then run dida down and dida up)"
+        )
+        return report

@@ -1,0 +1,178 @@
+"""A server's part in membership: it admits machines that have an invitation, renews certificates, and revokes keys.
+
+It depends only on its own files, so it works while the storage does not.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_public_key
+
+from dida.errors import BadRequest, Forbidden, UserError, shown
+from dida.security import authority
+from dida.security.files import write
+from dida.security.identity import Identity
+from dida.security.invitations import Invitation, has_signed, invite, sign
+from dida.security.machine import KEY, Machine, MachineFolder
+from dida.wire.cluster import (
+    MAX_MEMBERS,
+    WITH_NODES,
+    ClusterSettings,
+    Enrolment,
+    JoinCluster,
+    Member,
+    Renew,
+    Role,
+    Roster,
+    is_host_name,
+)
+
+CLUSTER = "dida"
+REMOVED = "has been removed from the cluster: join again with a new invitation"
+_JOIN, _RENEW = b"dida join", b"dida renew"
+
+
+def make_key(folder: Path) -> Any:
+    """Return the machine's private key, which is made if there is none yet."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not (folder / KEY).exists():
+        write(folder / KEY, authority.secret_of(ec.generate_private_key(ec.SECP256R1())), 0o600)
+    return authority.load_key(folder / KEY)
+
+
+def join_request(key: Any, token: str, name: str, workers: int) -> JoinCluster:
+    """Return the request with which the holder of a key joins."""
+    public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    signature = sign(key, _JOIN, token.encode(), name.encode())
+    return JoinCluster(token=token, name=name, key=public, workers=workers, signature=signature)
+
+
+def renew_request(folder: MachineFolder, workers: int) -> Renew:
+    """Return the request by which a machine proves its key. It may be replayed, since certificates are no secret."""
+    certificate = folder.certificate(folder.machine.own_id).read_text()
+    signature = sign(authority.load_key(folder.path / KEY), _RENEW, certificate.encode(), bytes([workers]))
+    return Renew(certificate=certificate, workers=workers, signature=signature)
+
+
+def found(folder: MachineFolder, name: str, settings: ClusterSettings, workers: int, now: datetime) -> None:
+    """Make a new authority, and this machine the first server of its cluster."""
+    key = make_key(folder.path).public_key()
+    for stale in folder.path.iterdir():  # of an attempt that was interrupted
+        if stale.name != KEY:
+            stale.unlink()
+    authority.create(folder.path, CLUSTER, now)
+    machine = Machine(name, "server", settings, authority.key_hash(key))
+    roster = Roster({machine.key: Member(name, "server", now.timestamp())})
+    certificates = _certificates(folder.path, settings, name, "server", workers, key, now)
+    folder.store(machine, Enrolment("server", certificates, settings.lifetime, roster=roster), workers, now.timestamp())
+
+
+class Registrar:
+    """Its methods raise DidaError."""
+
+    def __init__(self, folder: MachineFolder) -> None:
+        self._folder = folder
+        self._authority = authority.load(folder.path / "ca.pem")
+
+    def invite(self, role: Role, expires: datetime) -> str:
+        """Return a new token."""
+        return invite(self._authority, authority.load_key(self._folder.path / "ca.key"), role, expires.timestamp())
+
+    def check(self, request: JoinCluster, now: datetime) -> tuple[Invitation, Member | None]:
+        """Return a request's invitation if it may join, and the machine with nodes that it would replace."""
+        invitation, name, roster = Invitation.parse(request.token), request.name, self._folder.roster()
+        if not invitation.is_from(self._authority):
+            raise Forbidden("the token is not from this cluster, or was changed: get a new one with dida invite")
+        if now.timestamp() > invitation.expires:
+            raise Forbidden("the token has expired: get a new one with dida invite")
+        key = _public_key(request.key)
+        if not has_signed(key, request.signature, _JOIN, request.token.encode(), name.encode()):
+            raise Forbidden("the request is not signed with its key")
+        if roster.is_spent(invitation.id):
+            raise Forbidden("the token was used by a machine that has been removed: get a new one with dida invite")
+        servers = self._folder.machine.settings.servers
+        if not is_host_name(name) or name in ("ca", "machine"):
+            raise BadRequest(f"invalid name {shown(name)}: give --host a host name or an IP address")
+        if invitation.role == "server" and name not in servers:
+            raise BadRequest(
+                f"{name} is not one of the servers ({', '.join(servers)}): give --host, or join as a worker"
+            )
+        if invitation.role == "worker" and name in servers:
+            raise Forbidden(f"{name} is a server, but the token is for a worker: use dida invite --role server")
+        own = roster.members.get(hashed := authority.key_hash(key))
+        if hashed in roster.revoked() or (own and (own.name, own.role) != (name, invitation.role)):
+            raise BadRequest("this key has joined before: join from an empty directory")
+        if len(roster.members) >= MAX_MEMBERS:
+            raise BadRequest(f"this cluster has admitted {MAX_MEMBERS} keys, which is the limit")
+        rivals = (it for other, it in roster.active().items() if other != hashed and it.role in WITH_NODES)
+        return invitation, next((it for it in rivals if it.name == name and invitation.role in WITH_NODES), None)
+
+    def admit(self, request: JoinCluster, now: datetime) -> Enrolment:
+        """Add a machine to the roster, and return what it needs. That revokes the key of one that it replaces."""
+        role, key = (invitation := self.check(request, now)[0]).role, _public_key(request.key)
+
+        def add(roster: Roster) -> Roster:
+            earlier = (it.joined + 1 for it in roster.members.values() if it.name == request.name)
+            member = Member(request.name, role, max([now.timestamp(), *earlier]), invitation.id)
+            return roster.merged(Roster({authority.key_hash(key): member}))
+
+        settings = self._folder.machine.settings
+        certificates = _certificates(self._folder.path, settings, request.name, role, request.workers, key, now)
+        roster = self._folder.update_roster(add)
+        secret = (self._folder.path / "ca.key").read_text() if role == "server" else ""
+        return Enrolment(
+            role, certificates, settings.lifetime, settings, roster if role in WITH_NODES else Roster(), secret
+        )
+
+    def renew(self, request: Renew, now: datetime) -> Enrolment:
+        """Return new certificates for the holder of one that this authority has issued, at any time."""
+        try:
+            old = x509.load_pem_x509_certificate(request.certificate.encode())
+            old.verify_directly_issued_by(self._authority)
+        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+            raise Forbidden("the certificate is not from this cluster") from None
+        key, roster = old.public_key(), self._folder.roster()
+        if not has_signed(key, request.signature, _RENEW, request.certificate.encode(), bytes([request.workers])):
+            raise Forbidden("the request is not signed with the certificate's key")
+        if (hashed := authority.key_hash(key)) in roster.revoked():
+            raise Forbidden(f"this machine {REMOVED}", object={"removed": True})
+        if (member := roster.members.get(hashed)) is None:
+            raise UserError("this server does not know that key yet: ask another one")
+        settings = self._folder.machine.settings
+        certificates = _certificates(self._folder.path, settings, member.name, member.role, request.workers, key, now)
+        return Enrolment(member.role, certificates, settings.lifetime)
+
+    def remove(self, name: str) -> list[Member]:
+        """Revoke all keys of that name, and return their members."""
+        keys = {key: it for key, it in self._folder.roster().members.items() if it.name == name}
+        self._folder.update_roster(lambda roster: roster.merged(Roster(removed=dict.fromkeys(keys, True))))
+        return list(keys.values())
+
+
+def _public_key(text: str) -> Any:
+    with suppress(ValueError, UnsupportedAlgorithm):
+        key = load_pem_public_key(text.encode())
+        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
+            return key
+    raise BadRequest("the key must be a public P-256 key in PEM")
+
+
+def _certificates(
+    folder: Path, settings: ClusterSettings, name: str, role: Role, workers: int, key: Any, now: datetime
+) -> dict[str, str]:
+    kinds: dict[str, str] = {name: role}
+    if role in WITH_NODES:
+        kinds = {id: kind for kind, id, _ in settings.nodes_of(name, role, workers)}
+        kinds |= {f"{name}-admin": "admin"} if role == "server" else {f"{name}-pcs": "machine"}
+    lifetime, hosts = timedelta(seconds=settings.lifetime), (name, *authority.LOCAL * (role == "server"))
+    return {
+        id: authority.certify(folder, Identity(CLUSTER, kind, id), key, now, lifetime, hosts).decode()
+        for id, kind in kinds.items()
+    }

@@ -1,0 +1,180 @@
+"""The verbs by which machines join a cluster and stay in it, and the roster that the servers keep of them."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, ClassVar, Literal
+
+from msgspec import Meta, Struct
+
+from dida.addresses import Address
+from dida.permissions import Permission
+from dida.wire.messages import Request
+
+Role = Literal["server", "worker", "admin", "runner", "viewer"]
+ROLES: tuple[Role, ...] = ("server", "worker", "admin", "runner", "viewer")
+WITH_NODES = ("server", "worker")
+"""The roles of machines that run nodes. The others are clients."""
+MAX_MEMBERS = 3000
+"""The most keys that a roster has ever admitted. It must fit on a line."""
+_NAME = re.compile(r"[a-z0-9]([a-z0-9._-]{0,78}[a-z0-9])?|[0-9a-f]*:[0-9a-f:]+")
+
+WorkerCount = Annotated[int, Meta(ge=0, le=99)]
+_Short = Annotated[str, Meta(max_length=400)]
+
+
+def is_host_name(name: str) -> bool:
+    """Return True for a lower-case host name or an IP address, short enough to be part of a node's id."""
+    return _NAME.fullmatch(name) is not None
+
+
+class Ports(Struct, frozen=True):
+    """The ports that every machine of a cluster uses. Its workers have consecutive ones."""
+
+    storage: int = 5001
+    scheduler: int = 2000
+    http: int = 8080
+    pcs: int = 10_000
+    workers: int = 4001
+
+
+class ClusterSettings(Struct, frozen=True):
+    """What the first server decides, and a machine gets when it joins."""
+
+    servers: tuple[str, ...]
+    ports: Ports
+    lifetime: float
+    """Of certificates, in seconds."""
+    defaults: dict[str, Any] = {}
+    """Settings of `dida.toml`, for machines whose own file lacks them."""
+
+    def nodes_of(self, name: str, role: Role, workers: int) -> list[tuple[str, str, Address]]:
+        """Return the role, id and address of each node of a machine, with its PCS first."""
+        nodes = [("pcs", f"{name}-pcs", self.ports.pcs)]
+        if role == "server":
+            number = self.servers.index(name) + 1
+            nodes += [("storage", f"s{number}", self.ports.storage), ("scheduler", f"sc{number}", self.ports.scheduler)]
+            nodes.append(("http", f"g{number}", self.ports.http))
+        nodes += [("worker", f"{name}-w{each + 1}", self.ports.workers + each) for each in range(workers)]
+        return [(kind, id, Address(name, port)) for kind, id, port in nodes]
+
+    def on_servers(self, role: str) -> list[tuple[str, Address]]:
+        """Return the id and address of every server's node of one role."""
+        nodes = (node for name in self.servers for node in self.nodes_of(name, "server", 0))
+        return [(id, address) for kind, id, address in nodes if kind == role]
+
+
+class Member(Struct, frozen=True, array_like=True):
+    """One key that has joined."""
+
+    name: str
+    role: Role
+    joined: float
+    """In seconds since 1970."""
+    invitation: str = ""
+
+
+class Roster(Struct, frozen=True):
+    """Who belongs to a cluster, by the hash of their key. It only grows, so copies merge in any order."""
+
+    members: dict[str, Member] = {}
+    removed: dict[str, bool] = {}
+    """With True if an admin has removed the key, and False if it has left."""
+    tokens: dict[str, bool] = {}
+    """The lines of the file of access tokens, with False for those that were revoked."""
+
+    def merged(self, other: Roster) -> Roster:
+        """Return what the two know together."""
+        removed = {
+            key: self.removed.get(key, False) or other.removed.get(key, False) for key in self.removed | other.removed
+        }
+        tokens = other.tokens | {line: valid and other.tokens.get(line, True) for line, valid in self.tokens.items()}
+        members = dict(other.members)
+        for key, member in self.members.items():
+            members[key] = min(member, members.get(key, member), key=lambda each: (each.joined, each.invitation))
+        return Roster(members, removed, tokens)
+
+    def active(self) -> dict[str, Member]:
+        """Return the members that count. Of the machines with nodes, only the newest of each name does."""
+        with_nodes = sorted((it.joined, key, it.name) for key, it in self.members.items() if it.role in WITH_NODES)
+        newest = set({name: key for _, key, name in with_nodes}.values())
+        kept = ((key, it) for key, it in self.members.items() if key not in self.removed)
+        return {key: it for key, it in kept if it.role not in WITH_NODES or key in newest}
+
+    def revoked(self) -> list[str]:
+        """Return the keys that every node refuses."""
+        return sorted((self.members | self.removed).keys() - self.active().keys())
+
+    def is_spent(self, invitation: str) -> bool:
+        """Return True for an invitation that a removed or replaced machine knows."""
+        keys = (key for key in self.revoked() if self.removed.get(key, self.members[key].role == "server"))
+        return any(key in self.members and self.members[key].invitation == invitation for key in keys)
+
+
+class Enrolment(Struct, frozen=True):
+    """The reply to `join` and `renew`."""
+
+    role: Role
+    certificates: dict[str, str]
+    """In PEM, by id. All are for the machine's one key."""
+    lifetime: float
+    settings: ClusterSettings | None = None
+    roster: Roster = Roster()
+    authority_key: str = ""
+    """For a server that joins."""
+
+
+class Authority(Request, frozen=True):
+    usage: ClassVar[str] = "authority"
+    about: ClassVar[str] = "the certificate of the cluster's authority, and its {servers, ports, workers}"
+    permission: ClassVar[Permission] = Permission.NONE
+
+
+class JoinCluster(Request, frozen=True, kw_only=True):
+    usage: ClassVar[str] = "join"
+    about: ClassVar[str] = "from dida join: certificates for {token, name, key, workers, signature}"
+    permission: ClassVar[Permission] = Permission.NONE
+    of_connection: ClassVar[bool] = True
+    token: _Short
+    name: _Short
+    key: _Short
+    """The machine's public key, in PEM."""
+    workers: WorkerCount = 0
+    signature: _Short
+
+
+class Renew(Request, frozen=True, kw_only=True):
+    usage: ClassVar[str] = "renew"
+    about: ClassVar[str] = (
+        "new certificates for the holder of {certificate, workers, signature}, which may have expired"
+    )
+    permission: ClassVar[Permission] = Permission.NONE
+    of_connection: ClassVar[bool] = True
+    certificate: Annotated[str, Meta(max_length=2000)]
+    workers: WorkerCount = 0
+    signature: _Short
+
+
+class ShowRoster(Request, frozen=True):
+    usage: ClassVar[str] = "roster [DIGEST]"
+    about: ClassVar[str] = "from a machine: ok DIGEST, with the cluster's members unless it has that DIGEST"
+    permission: ClassVar[Permission] = Permission.NODE
+    of_connection: ClassVar[bool] = True
+    digest: _Short = ""
+
+
+class RemoveMember(Request, frozen=True):
+    usage: ClassVar[str] = "remove NAME"
+    about: ClassVar[str] = "revoke the keys of a machine or a client"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    name: _Short
+
+
+class LeaveCluster(Request, frozen=True):
+    usage: ClassVar[str] = "leave"
+    about: ClassVar[str] = "revoke the key of whoever sends it"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    of_connection: ClassVar[bool] = True
+
+
+CLUSTER = (Authority, JoinCluster, Renew, ShowRoster, RemoveMember, LeaveCluster)
