@@ -22,7 +22,7 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-SCENARIOS := smoke torture partition hosts chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
+SCENARIOS := smoke torture partition hosts cluster chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
@@ -95,6 +95,7 @@ chaos:
 	$(say) "torture" "crash, pause and add storage nodes for a minute, then check the history"
 	$(say) "partition" "split the network between five storage nodes (needs root)"
 	$(say) "hosts" "isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)"
+	$(say) "cluster" "kill the machines of a cluster under load, with certificates of a minute (needs root; 15 minutes)"
 	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
 	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
 	$(say) "failover" "5,000 durable runs, queue limits and a schedule while schedulers and all nodes fail"
@@ -166,6 +167,9 @@ secured: $(READY)
 
 hosts: $(READY)
 	@$(BIN)/pytest tests/system/test_hosts.py -rs
+
+cluster: $(READY)
+	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_cluster_hosts.py -rs --timeout 1800
 
 ENGINE ?= dask
 engine: $(READY)

@@ -24,6 +24,8 @@ CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
 TIME_OF_DAY = {
     "dida.cli.runs",
+    "dida.cli.upkeep",  # certificates are due for renewal at a time of day
+    "dida.client.membership",
     "dida.scheduler.node",
     "dida.scheduler.admission",
     "dida.services.storage",
@@ -34,7 +36,9 @@ TIME_OF_DAY = {
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
 DATES = {
+    "dida.cli.cluster",
     "dida.cli.deploy",
+    "dida.security.registrar",
     "dida.django.arguments",
     "dida.django.results",
     "dida.functions.comparison",

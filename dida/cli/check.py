@@ -46,7 +46,12 @@ def _check_project(file: Path) -> None:
     from dida.services.stock import stock_folder
 
     project = load(file, Project)
-    node_options(project, str(file))
+    if project.cluster is not None:
+        from dida.cli.founding import settings_of
+        from dida.cli.settings import for_cluster
+
+        settings_of(for_cluster(project, {}, str(file)), str(file))
+    node_options(project, str(file), standby=project.cluster is not None)
     declared = Declared(project)
     for warning in declared.warnings:
         warn(f"warning: {file}: {warning}")

@@ -1,4 +1,4 @@
-"""The user's profile, and the node options in `dida.toml`."""
+"""The node options in `dida.toml`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from importlib import import_module
 from typing import Any
 
 import msgspec
-from msgspec import Struct
 
-from dida.client.project import NonEmpty, Project, known_settings
+from dida.client.project import Project, known_settings
 from dida.errors import UserError
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}
@@ -18,20 +17,16 @@ MANAGED = {"id", "url", "replica", "storage", "worker", "pcs", "project", "wait"
 """Node options that `dida up` sets itself."""
 
 
-class Profile(Struct, frozen=True):
-    """The settings in `~/.config/dida/profile.toml`."""
-
-    url: NonEmpty | None = None
-
-
-def node_options(project: Project, file: str) -> list[str]:
+def node_options(project: Project, file: str, standby: bool = False) -> list[str]:
     """Return the project's node options as `ROLE.NAME[=VALUE]`, validated by each node's own option parser."""
-    if project.scheduler_nodes > 1:
+    if standby or project.scheduler_nodes > 1:
         for table, name, needed in (("storage", "membership", "majority"), ("scheduler", "failover", True)):
             settings = {name: needed, **getattr(project, table)}
             if settings[name] != needed:
                 text = f"a standby needs {name} = {msgspec.json.encode(needed).decode()}"
-                raise UserError(f"{file} [{table}]: {text}: remove this setting, or use one scheduler")
+                raise UserError(
+                    f"{file} [{table}]: {text}: remove this setting{', or use one scheduler' * (not standby)}"
+                )
             project = msgspec.structs.replace(project, **{table: settings})
     return [
         f"{role}.{option}"

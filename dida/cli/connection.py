@@ -12,15 +12,17 @@ import click
 
 from dida.cli.output import FORMS, warn
 from dida.cli.state import FOLDER, read_state, running_pid
-from dida.client.project import CONFIG, load
+from dida.client.locate import PROFILE, certificate_for, of_cluster, of_profile, preferred, project_root
+from dida.client.project import CONFIG, Project, load
 from dida.errors import DidaError, TimedOut, Unavailable
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
 
+__all__ = ["DEFAULT", "PROFILE", "asks", "system", "urls_of", "with_form", "with_url"]
+
 F = TypeVar("F", bound=Callable[..., Any])
 
-PROFILE = Path("~/.config/dida/profile.toml")
 DEFAULT = "localhost:2000"
 IDENTIFY_TIMEOUT = 2.0
 """Seconds for a node to say which project it belongs to."""
@@ -36,29 +38,33 @@ def asks(command: F) -> F:
 
 def urls_of(given: str | None) -> list[str]:
     """Return the URLs to ask, one after the other: the one that was given, or else those of the system nearby."""
+    root, profile = project_root(Path.cwd()), PROFILE.expanduser()
     if given:
+        _use(certificate_for([given], root, profile))
         return [given]
-    here = Path.cwd()
-    root = next((each for each in (here, *here.parents) if (each / FOLDER).is_dir() or (each / CONFIG).is_file()), None)
+    if (cluster := of_cluster(root)) is not None:
+        _use(cluster.tls)
+        return cluster.urls
     if root is not None and (state := read_state(root / FOLDER)) is not None:
-        if state.tls:
-            os.environ.setdefault("DIDA_TLS", state.tls)
+        _use(state.tls)
         if running_pid(root / FOLDER) is not None:
             own = _identify(state.urls, state.project, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
         elif not (own := _identify(state.urls, str(root), IDENTIFY_TIMEOUT)):
             raise Unavailable(f"the system of {root} is not running: start it with dida up, or give --url")
         return sorted(state.urls, key=lambda url: url not in own)
-    profile = PROFILE.expanduser()
-    if profile.is_file():
-        from dida.cli.config import Profile
-
-        if url := load(profile, Profile).url:
-            if root is not None:
-                warn(f"this project has no running system: using {url} from {PROFILE}")
-            return [url]
+    if (saved := of_profile(profile)) is not None:
+        if root is not None and load(root / CONFIG, Project).cluster is None:
+            warn(f"this project has no running system: using {saved.urls[0]} from {PROFILE}")
+        _use(saved.tls)
+        return saved.urls
     if root is not None:
         _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT, guessed=True)
     return [DEFAULT]
+
+
+def _use(certificate: str) -> None:
+    if certificate:
+        os.environ["DIDA_TLS"] = preferred(certificate)
 
 
 def _identify(urls: list[str], project: str, timeout: float, guessed: bool = False) -> list[str]:
@@ -92,8 +98,8 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
     return found
 
 
-def system(url: str | None, **options: Any) -> Client:
-    """Connect to the system for one command. `options`: those of `dida.connect`."""
-    from dida.client.sync import connect
+def system(url: str | None, search: bool = True, **options: Any) -> Client:
+    """Connect to the system for one command. Without `search` it asks no node yet. `options`: those of `connect`."""
+    from dida.client.sync import connect, unconnected
 
-    return connect(*urls_of(url), **options)
+    return connect(*urls_of(url), **options) if search else unconnected(urls_of(url), **options)

@@ -50,14 +50,17 @@ def down(wait: float) -> None:
         raise UserError("no system is running in this directory: start one with dida up")
     state = None
     try:
-        if (state := read_state(folder)) is not None:
+        state = read_state(folder)
+        if state is not None and state.fixed.get("[cluster]"):  # the runs go on elsewhere
+            _wait_for_runs(wait) if wait else None
+        elif state is not None:
             _report(_wait_for_runs(wait), state.memory_only)
     except DidaError as problem:
         if wait:
             raise Unavailable(f"cannot wait for runs ({plain(problem)}): leave out --wait to stop anyway") from None
         if state is not None:
             warn(f"cannot tell which runs are interrupted: {plain(problem)}")
-    _stop(folder)
+    stop_system(folder)
     click.echo("stopped")
     if state is not None and state.memory_only:
         warn(DISCARDED)
@@ -116,7 +119,8 @@ def _report(runs: list[RunInfo], memory_only: bool | None) -> None:
         click.echo(f"  and {len(runs) - MAX_LISTED} more")
 
 
-def _stop(folder: Path) -> None:
+def stop_system(folder: Path) -> None:
+    """End the `dida up` that holds a directory, and wait for that."""
     signalled, give_up = False, monotonic() + STOP_TIMEOUT
     while (pid := running_pid(folder)) is not None:
         if monotonic() > give_up:

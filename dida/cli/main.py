@@ -24,6 +24,9 @@ COMMANDS = {
     "local": ("up", "play"),
     "check": ("check",),
     "down": ("down",),
+    "restart": ("restart",),
+    "service": ("service",),
+    "cluster": ("invite", "join", "remove", "leave"),
     "deploy": ("deploy",),
     "runs": ("run", "map", "runs", "show", "cancel", "signal"),
     "retry": ("retry",),
@@ -36,10 +39,11 @@ COMMANDS = {
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 SECTIONS = {
-    "Project": ("start", "local", "check", "down", "deploy"),
+    "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
     "Runs": ("runs", "retry", "queues"),
     "Records": ("records",),
     "Nodes": ("nodes",),
+    "Cluster": ("cluster",),
     "Administration": ("data", "protect"),
 }
 """The headings of `--help`, and the modules whose commands they list."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,8 @@ import click
 
 from dida.cli.connection import asks, system, with_url
 from dida.cli.output import as_table, emit, page
-from dida.errors import NO_SUCH_NODE, DidaError
+from dida.client.health import Health, health_of
+from dida.errors import NO_SUCH_NODE, UNAVAILABLE, DidaError, Unavailable, exit_status
 from dida.text import escape_controls
 
 if TYPE_CHECKING:
@@ -39,13 +41,30 @@ def _table(nodes: Sequence[dict[str, Any]], page: Page) -> list[str]:
     return status_lines(states, page.width, page.paint, groups)
 
 
+def _verdict(health: Health, page: Page) -> str:
+    from dida.console.style import BAD, GOOD, ODD
+
+    tone = {"healthy": GOOD, "degraded": ODD, "down": BAD}[health.verdict]
+    return page.paint(tone, escape_controls(str(health)))
+
+
 @click.command()
+@click.option("--check", is_flag=True, help="exit with status 1 if the system is degraded, and 3 if it is down")
 @asks
-def status(url: str | None, form: str) -> None:
-    """Show each node's state and counters (verb: status)."""
-    with system(url) as d:
-        nodes = d.status()
-    emit(form, {"nodes": nodes}, lambda page: _table(nodes, page), [node["id"] for node in nodes], "nodes")
+def status(check: bool, url: str | None, form: str) -> None:
+    """Show the system's health, and each node's state (verb: status)."""
+    try:
+        with system(url, search=False) as d:
+            nodes = d.status()
+    except Unavailable:
+        if form == "table":
+            click.echo(_verdict(health_of([]), page()))
+        raise
+    health = health_of(nodes)
+    found = {"verdict": health.verdict, "reasons": health.reasons, "nodes": nodes}
+    emit(form, found, lambda page: [_verdict(health, page), *_table(nodes, page)], [it["id"] for it in nodes], "nodes")
+    if check and health.verdict != "healthy":
+        sys.exit(1 if health.verdict == "degraded" else exit_status(UNAVAILABLE))
 
 
 @click.command()
@@ -61,7 +80,12 @@ def top(url: str | None) -> None:
             nodes, runs = d.status(), d.runs(ListRuns(limit=15))["runs"]
             shown = page()
             click.clear()
-            for line in (*_table(nodes, shown), "", *runs_table(runs, shown.width, shown.paint)):
+            for line in (
+                _verdict(health_of(nodes), shown),
+                *_table(nodes, shown),
+                "",
+                *runs_table(runs, shown.width, shown.paint),
+            ):
                 click.echo(line)
             sleep(REFRESH)
 
@@ -76,6 +100,9 @@ def workers(url: str | None, form: str) -> None:
     for each in found:
         state = "leaving" if each["leaving"] else "ready" if each["reachable"] else "silent"
         rows.append([each["id"], str(each["active"]), str(each["assigned"]), each["url"], state])
+    if any("labels" in each for each in found):
+        labels = ["labels", *(" ".join(each.get("labels", ())) for each in found)]
+        rows = [[*row, cell] for row, cell in zip(rows, labels, strict=True)]
     emit(form, {"workers": found}, as_table(rows, (1, 2)), [each["id"] for each in found], "workers")
 
 

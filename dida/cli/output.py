@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -36,6 +37,12 @@ def say(text: str) -> None:
 def warn(text: str, prefix: str = "dida: ") -> None:
     """Print a message on standard error, with any control characters escaped."""
     click.echo(prefix + escape_controls(text), err=True)
+
+
+def report(text: str, error: bool = False) -> None:
+    """Print a line of `dida up`, which must go on when its terminal is gone or its disk is full."""
+    with suppress(OSError):
+        warn(text) if error else say(text)
 
 
 def emit(

@@ -9,9 +9,11 @@ import click
 
 from dida.cli.connection import system, urls_of, with_form, with_url
 from dida.cli.output import emit, say
+from dida.client import locate
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission
 from dida.protocols.clock import utc
+from dida.security.client import require_tls
 from dida.text import escape_controls
 
 FOLDER = Path("tls")
@@ -19,6 +21,20 @@ TOKENS = Path("tokens")
 KINDS = ("storage", "worker", "scheduler", "http", "pcs", "puppetmaster", "admin", "runner", "viewer")
 WARN = timedelta(days=30)
 """Time before its end from which a certificate is marked."""
+
+
+def _token_file() -> Path:
+    from dida.security.machine import TOKENS as OF_CLUSTER
+    from dida.security.machine import MachineFolder
+
+    if (root := locate.project_root(Path.cwd())) is None or (
+        machine := MachineFolder(path := root / locate.FOLDER / locate.MEMBERSHIP).read()
+    ) is None:
+        return TOKENS
+    if machine.role != "server":
+        raise UserError(f"a cluster's tokens are kept on its servers: run this on {machine.settings.servers[0]}")
+    return path / OF_CLUSTER
+
 
 folder = click.option(
     "--folder",
@@ -30,20 +46,16 @@ folder = click.option(
 file = click.option(
     "--file",
     type=click.Path(dir_okay=False, path_type=Path),
-    default=TOKENS,
-    show_default=True,
+    default=_token_file,
     envvar="DIDA_TOKENS",
-    help="token file",
+    help="token file  [default: tokens, or the cluster's on a server]",
 )
 
 
 @click.group()
 def ca() -> None:
     """Manage TLS certificates."""
-    try:
-        import cryptography  # noqa: F401 - only whether it is there
-    except ImportError:
-        raise UserError("certificates need more packages: pip install '.[tls]' in DIDA's source directory") from None
+    require_tls()
 
 
 @ca.command("init")

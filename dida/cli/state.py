@@ -6,39 +6,16 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 from typing import IO
 
-from msgspec import Struct, json
-
+from dida.client.locate import FOLDER, STATE, read_state
 from dida.errors import UserError
 
-FOLDER = ".dida"
-STATE = "system.json"
+__all__ = ["FOLDER", "LAST_DATA", "STATE", "STOP_ERRORS", "claim", "read_state", "refuse_second_system", "running_pid"]
+
 LAST_DATA = "last-data"
 """File with the path of the most recently used data directory."""
 STOP_ERRORS = "stop-errors"
 """File with a line for each node that failed during the last shutdown."""
-
-
-class SystemState(Struct, frozen=True, omit_defaults=True):
-    """The content of `system.json`. The file outlives a system that was killed."""
-
-    urls: list[str]
-    pid: int = 0
-    http: str = ""
-    tls: str = ""
-    project: str = ""
-    """The directory that the system's nodes report in `status`."""
-    memory_only: bool | None = None
-    """None if an earlier release wrote the file."""
-
-
-def read_state(folder: Path) -> SystemState | None:
-    """Return the recorded system, if any. Raises UserError if the file is damaged."""
-    try:
-        return json.decode((folder / STATE).read_bytes(), type=SystemState)
-    except FileNotFoundError:
-        return None
-    except ValueError:
-        raise UserError(f"{folder / STATE} is damaged: give --url, or end the system with dida down") from None
+RUNNING = "a system is already running here: stop it with dida down"
 
 
 def running_pid(folder: Path) -> int | None:
@@ -53,6 +30,12 @@ def running_pid(folder: Path) -> int | None:
     return None
 
 
+def refuse_second_system(folder: Path) -> None:
+    """Raise UserError if a `dida up` holds the directory."""
+    if running_pid(folder) is not None:
+        raise UserError(RUNNING)
+
+
 def claim(folder: Path) -> IO[str]:
     """Lock the directory for one system, until the returned file is closed."""
     folder.mkdir(exist_ok=True)
@@ -60,7 +43,7 @@ def claim(folder: Path) -> IO[str]:
     try:
         flock(lock, LOCK_EX | LOCK_NB)
     except BlockingIOError:
-        raise UserError("a system is already running here: stop it with dida down") from None
+        raise UserError(RUNNING) from None
     lock.truncate(0)
     for stale in (STATE, STOP_ERRORS):
         (folder / stale).unlink(missing_ok=True)

@@ -20,6 +20,8 @@ from dida.addresses import Address
 from dida.client.awaited import Client
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.driver import Driver
+from dida.client.locate import locate
+from dida.client.membership import renewing
 from dida.client.sockets import connection_errors, refused
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.protocols.clock import monotonic
@@ -219,8 +221,9 @@ async def connect(
 
     `tls` and `token` as for `dida.connect`. Raises unavailable if no node replies.
     """
-    talk = Conversation(urls, uuid.uuid4().hex[:16], monotonic, deadline)
-    connections = _Driver(talk.nodes.urls, Access.given(tls, token))
+    found = locate(urls, tls)
+    talk = Conversation(found.urls, uuid.uuid4().hex[:16], monotonic, deadline)
+    connections = _Driver(talk.nodes.urls, renewing(Access.given(found.tls, token)))
     try:
         await connections.drive(talk.find())
     except BaseException:

@@ -11,6 +11,7 @@ from dida.client.conversation import DURABLE_OPTIONS, LOOK, Call, Conversation
 from dida.client.deployments import CodeDeployment
 from dida.client.driver import driven
 from dida.client.filters import RunFilters, filtered
+from dida.client.health import Health
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
@@ -217,6 +218,11 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
     def status(self) -> Call[list[NodeInfo]]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
         return self._talk.status()
+
+    @driven
+    def health(self) -> Call[Health]:
+        """Return the system's `verdict` (healthy, degraded or down) and the `reasons` for it."""
+        return self._talk.health()
 
     @driven
     def workers(self) -> Call[list[WorkerInfo]]:

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.addresses import Address, StorageAddress, entry_address
+from dida.client.health import Health, health_of, with_the_dead
 from dida.client.operations import (
     ClientOperation,
     ListOperation,
@@ -131,6 +132,8 @@ class Nodes(Struct, eq=False):
     schedulers: list[Address] = []
     others: dict[str, dict[str, str]] = {}
     """Role to the ids and URLs of all but the storage nodes."""
+    unreachable: set[str] = set()
+    """The hosts to which the last search could not connect at all."""
 
 
 def _call_info(operators: Sequence[Operator], form: str) -> CallInfo | None:
@@ -187,11 +190,14 @@ class Conversation:
         todo = [*self.nodes.urls, *(each.address for each in self.nodes.replicas.living), *self.nodes.schedulers]
         asked: set[Address] = set()
         silent: set[Address] = set()
+        unreachable: set[str] = set()
+        others: dict[str, dict[str, str]] = {}
         problem = DidaError(errors.UNAVAILABLE, "no node is known")
         schedulers: dict[Address, None] = {}
         while todo and (everywhere or not (schedulers and len(self.nodes.replicas))):
             address = todo.pop(0)
-            if address in asked:
+            if address in asked or address.host in unreachable:
+                silent |= {address} - asked
                 continue
             asked.add(address)
             try:
@@ -200,17 +206,22 @@ class Conversation:
             except DidaError as caught:
                 problem = caught
                 silent.add(address)
+                unreachable |= {address.host} if caught.object.get("host_is_down") else set()
                 continue
             for member in nodes.storage:
                 self.nodes.replicas.add(StorageAddress(member.replica, member.id, Address.parse(member.url)))
             schedulers |= {Address.parse(node.url): None for node in nodes.schedulers}
             for role in ("schedulers", "workers", "pcs", "http"):
-                found = self.nodes.others.setdefault(role, {})
-                found.update((node.id, node.url) for node in getattr(nodes, role))
+                others.setdefault(role, {}).update((node.id, node.url) for node in getattr(nodes, role))
             todo += [*schedulers, *(each.address for each in self.nodes.replicas.living)]
+            todo += [Address.parse(node.url) for node in nodes.pcs if everywhere and node.id]
+        self.nodes.unreachable = unreachable
+        is_complete = everywhere and others.get("pcs")  # a PCS knows which nodes have gone for good
+        for role, found in others.items():
+            self.nodes.others[role] = found if is_complete else self.nodes.others.get(role, {}) | found
         if schedulers:
             self.nodes.schedulers = sorted(schedulers, key=silent.__contains__)
-        if not (self.nodes.schedulers or len(self.nodes.replicas)):
+        if not (self.nodes.schedulers or len(self.nodes.replicas) or is_complete):
             urls = " ".join(map(str, self.nodes.urls))
             if isinstance(problem, DidaError) and problem.code in (FORBIDDEN, TLS_REQUIRED):
                 raise problem  # somebody is there
@@ -221,9 +232,12 @@ class Conversation:
         yield from self.find(everywhere=True)
         found = []
         for each in self.known():
-            node = yield from self.state(*each)
-            found.append(NodeInfo(node))
-        return found
+            found.append((yield from self.state(*each)))  # noqa: PERF401 - a comprehension cannot yield
+        return list(map(NodeInfo, with_the_dead(found)))
+
+    def health(self) -> Call[Health]:
+        """Return the verdict on the system."""
+        return health_of((yield from self.status()))
 
     def known(self) -> list[tuple[str, str, Address]]:
         """Return role, id and address of every node that is known."""
@@ -235,6 +249,8 @@ class Conversation:
     def state(self, role: str, id: str, address: Address, seconds: float = FIND) -> Call[dict[str, Any]]:
         """Return the state of one node, as `status` does; "silent" and its `problem` if it has none in time."""
         node = {"id": id, "role": role, "url": f"http://{address}"}
+        if address.host in self.nodes.unreachable:
+            return {**node, "state": "silent", "problem": "its machine does not answer"}
         if role == "http":  # it speaks no lines
             return {**node, "state": "see /healthz"}
         try:

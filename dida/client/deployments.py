@@ -77,13 +77,17 @@ def _upload(talk: Conversation, bundle: bytes) -> Call[str]:
     return version
 
 
-def _install(talk: Conversation, version: str, progress: Callable[[str, str], object] | None) -> Call[None]:
+def _install(
+    talk: Conversation, version: str, progress: Callable[[str, str], object] | None, is_app: bool
+) -> Call[None]:
     """Wait until the workers have installed a bundle's requirements. Each has its own deadline for that."""
     shown: dict[str, str] = {}
     for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):
         try:
             reply = yield from talk.ask_leader(Install(version, deadline=DEPLOY_TIMEOUT), slow=True)
-        except UnknownVerb:  # a scheduler of release 0.2
+        except UnknownVerb:  # release 0.2 would take an application for a plain folder
+            if is_app:
+                raise BadRequest(f"the scheduler is too old to deploy {APP}: upgrade the system first") from None
             return
         for worker, text in (installing := reply.object["installing"]).items():
             if progress and text != shown.get(worker):
@@ -96,13 +100,13 @@ def _install(talk: Conversation, version: str, progress: Callable[[str, str], ob
 
 def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
     """Change which version is current, and return that. It waits for any requirements to be installed."""
-    if request.action == "set" and APP_FILE in request.files and not request.version:
+    if is_app := request.action == "set" and APP_FILE in request.files and not request.version:
         from dida.wire import bundles
 
         bundle = bundles.pack({name: text.encode() for name, text in request.files.items()})
         request = replace(request, version=(yield from _upload(talk, bundle)), files={})
     if request.action == "set" and request.version and not request.files:
-        yield from _install(talk, request.version, None)
+        yield from _install(talk, request.version, None, is_app)
     return (yield from _switch(talk, request))
 
 
@@ -137,8 +141,8 @@ class CodeDeployment:
         root = default_folder() if folder is None else Path(folder)
         version = yield from _upload(self._talk, bundle := bundle_of(root, self._talk.warn_once))
         try:
-            if bundles.has_requirements(bundle):
-                yield from _install(self._talk, version, progress)
+            if APP_FILE in bundles.names_in(bundle):
+                yield from _install(self._talk, version, progress, is_app=True)
             return (yield from _switch(self._talk, Deploy("set", version)))
         except BadRequest as problem:
             raise _located(problem, root) from None

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -24,6 +24,13 @@ NonEmpty = Annotated[str, Meta(min_length=1)]
 CONFIG = "dida.toml"
 
 
+class Cluster(Struct, frozen=True, rename="kebab"):
+    """The `[cluster]` table."""
+
+    servers: Annotated[tuple[NonEmpty, ...], Meta(min_length=1, max_length=9)]
+    certificate_lifetime: str | float = "90d"
+
+
 class Project(Struct, frozen=True, rename="kebab"):
     """The settings in `dida.toml`: the flags of `dida up`, and a table of node options per role."""
 
@@ -34,8 +41,10 @@ class Project(Struct, frozen=True, rename="kebab"):
     operators: NonEmpty | None = None
     ports: Annotated[int, Meta(ge=1024, le=65_000)] | None = None
     http: Annotated[int, Meta(ge=1, le=65_535)] | None = None
-    tls: bool = False
+    tls: bool | None = None
+    restart: Literal["on-failure", "never"] = "on-failure"
     app: App | None = None
+    cluster: Cluster | None = None
     storage: dict[str, Any] = {}
     worker: dict[str, Any] = {}
     scheduler: dict[str, Any] = {}
@@ -44,7 +53,7 @@ class Project(Struct, frozen=True, rename="kebab"):
     schedules: dict[str, Any] = {}
 
 
-def load(path: Path, kind: type[S]) -> S:
+def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
     """Read a TOML file; a missing file gives the defaults. Raises UserError for an unknown or invalid setting."""
     import tomllib  # most commands need only the name of the file
 
@@ -56,12 +65,16 @@ def load(path: Path, kind: type[S]) -> S:
                 raise UserError(f"{path} {APP}: {key} applies to the whole system: move it above the first table")
             app = known_settings(app, App.__struct_encode_fields__, f"{path} {APP}")
             lists = {key: [each] for key, each in app.items() if key in ("modules", "path") and isinstance(each, str)}
+            if isinstance(labels := app.get("labels"), dict):
+                app["labels"] = {key: [each] if isinstance(each, str) else each for key, each in labels.items()}
             settings["app"] = app | lists
             if "operators" in settings:
                 raise UserError(f"{path}: both operators and {APP} name the code: remove operators")
-        return msgspec.convert(settings, kind)
+        if isinstance(cluster := settings.get("cluster"), dict):
+            settings["cluster"] = known_settings(cluster, Cluster.__struct_encode_fields__, f"{path} [cluster]")
+        return msgspec.convert({**defaults, **settings}, kind)
     except FileNotFoundError:
-        return kind()
+        return msgspec.convert(defaults, kind)
     except tomllib.TOMLDecodeError as problem:
         raise UserError(f"{path} can't be read: {problem}") from None
     except msgspec.ValidationError as problem:

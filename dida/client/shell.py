@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from dida.addresses import Address
+from dida.client.membership import renewing
 from dida.client.sockets import Connection
 from dida.errors import Unavailable
 from dida.security.client import Access
@@ -16,7 +17,7 @@ PATIENCE = 9 * DEFAULT_DEADLINE
 
 def talk(url: str) -> None:
     """Send each line of standard input to the node at `url`, and print the replies."""
-    connection = Connection(Address.parse(url), Access.given())
+    connection = Connection(Address.parse(url), renewing(Access.given()))
     typed = sys.stdin.isatty()
     if typed:
         import readline  # noqa: F401 - gives input() its history and editing

@@ -7,6 +7,7 @@ import socket
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from errno import EHOSTUNREACH, ENETUNREACH
 
 from dida.addresses import Address
 from dida.client.forks import PerProcess
@@ -21,13 +22,17 @@ SPARE = 8
 """Connections to one node that are kept for the next requests."""
 
 
-def refused(address: Address, problem: OSError) -> Unreachable:
+def refused(address: Address, problem: OSError, connecting: bool = False) -> Unreachable:
     """Return why there is no connection to a node."""
     if message := getattr(problem, "verify_message", ""):
         return Untrusted(f"{address} is not a node of this cluster: {message}")
     if reason := getattr(problem, "reason", ""):
         return Unreachable(f"{address} and this client do not agree on TLS: {reason}")
-    return Unreachable(f"cannot connect to {address}: {problem.strerror or problem}")
+    is_down = isinstance(problem, socket.gaierror | TimeoutError) or problem.errno in (EHOSTUNREACH, ENETUNREACH)
+    why = "the name does not resolve" if isinstance(problem, socket.gaierror) else problem.strerror or problem
+    return Unreachable(
+        f"cannot connect to {address}: {why}", object={"host_is_down": True} if is_down and connecting else None
+    )
 
 
 @contextmanager
@@ -53,7 +58,7 @@ class Connection:
         try:
             self._socket = socket.create_connection((address.host, address.port), timeout)
         except OSError as problem:
-            raise refused(address, problem) from None
+            raise refused(address, problem, connecting=True) from None
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if access.current() is not None:

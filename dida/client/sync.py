@@ -25,6 +25,8 @@ from dida.addresses import Address
 from dida.client import calls, driver
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
+from dida.client.locate import locate
+from dida.client.membership import renewing
 from dida.client.outcomes import Outcome, Started
 from dida.client.sockets import CONNECT, Connection, Connections
 from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
@@ -250,12 +252,22 @@ class Client(BaseClient, driver.Blocking):
 def connect(*urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None) -> Client:
     """Connect to a system through any of its nodes.
 
+    Without a URL it uses `DIDA_URL`, the system of the project in the working directory, or the one in the profile.
+
     :param deadline: timeout for each call, in seconds.
     :param tls: directory with the cluster's `ca.pem`, or a certificate in it (default: `DIDA_TLS`).
     :param token: access token, sent only over TLS (default: `DIDA_TOKEN`).
     :raises Unavailable: if no node replies.
     """
-    talk = Conversation(urls, os.urandom(8).hex(), monotonic, deadline)
-    client = Client(talk, Access.given(tls, token))
-    client._drive(talk.find())
+    client = unconnected(urls, deadline, tls, token)
+    client._drive(client._talk.find())
     return client
+
+
+def unconnected(
+    urls: Sequence[str], deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
+) -> Client:
+    """Return a client that has not asked any node yet."""
+    found = locate(urls, tls)
+    talk = Conversation(found.urls, os.urandom(8).hex(), monotonic, deadline)
+    return Client(talk, renewing(Access.given(found.tls, token)))

@@ -288,8 +288,9 @@ _SHOWN_ELSEWHERE = (
     *("id", "role", "url", "ready", "alive", "dead", "view", "group", "replica", "component", "membership", "lag"),
     *("notes", "log", "policy", "gossip_delay", "sessions", "pid", "memory", "max_memory", "metrics"),
     *("auth", "identity", "certificate_ends", "project", "leading", "leader", "term"),
+    *("lineage", "retired", "data_loss", "data_losses", "servers", "absent", "machine", "serves", "app_problem"),
 )
-_HIDDEN = {"storage": ("executed",)}
+_HIDDEN = {"storage": ("executed",), "pcs": ("failed",), "worker": ("runners",)}
 """By role, what says nothing to a person."""
 _COUNTED = {
     "records": "record",

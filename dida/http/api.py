@@ -293,6 +293,11 @@ def list_nodes(request: Exchange) -> Call[Response]:
     return Response(200, {"nodes": (yield from request.talk.status())})
 
 
+def read_health(request: Exchange) -> Call[Response]:
+    health = yield from request.talk.health()
+    return Response(200, {"verdict": health.verdict, "reasons": health.reasons})
+
+
 def list_targets(request: Exchange) -> Call[Response]:
     found = yield from request.talk.status()
     scheme = {"__scheme__": "https"} if tls.mine() else {}
@@ -429,6 +434,7 @@ ROUTES = (
         },
         headers=KEY_HEADER,
     ),
+    Route("GET", "/v1/health", "Healthy, degraded or down, and why.", read_health, statuses={200: "the verdict"}),
     Route("GET", "/v1/nodes", "Every node and its state.", list_nodes, statuses={200: "the nodes"}),
     Route(
         "POST",

@@ -7,6 +7,7 @@ slowly misses events, and then gets what there is; one that does not read at all
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, cast
 
 from twisted.internet.defer import Deferred, DeferredList
@@ -16,8 +17,10 @@ from twisted.logger import Logger
 from twisted.web.server import Request
 from zope.interface import implementer
 
+from dida.addresses import Address
 from dida.client.awaited import Drive
 from dida.client.conversation import Conversation
+from dida.client.health import health_of, with_the_dead
 from dida.errors import DidaError
 from dida.http.events import Event
 
@@ -136,13 +139,19 @@ class Live:
 
     async def _look_at_nodes(self) -> None:
         if self._reactor.seconds() >= self._search_at:
-            await self._drive(self._talk.find(everywhere=True))
+            with suppress(DidaError):  # then every known node is shown as silent
+                await self._drive(self._talk.find(everywhere=True))
             self._search_at = self._reactor.seconds() + ALL
         asked = [self._drive(self._talk.state(*each, STATUS)) for each in self._talk.known() if each[0] != "http"]
         nodes = [node for _, node in await DeferredList(cast(Any, asked))]
         gateways = self._talk.nodes.others.get("http", {})
-        nodes += [{"id": id, "role": "http", "url": url, "state": "ready"} for id, url in gateways.items()]
-        self._nodes = Event("nodes", "", {"nodes": nodes}).encode()
+        for id, url in gateways.items():
+            is_off = Address.parse(url).host in self._talk.nodes.unreachable
+            nodes.append({"id": id, "role": "http", "url": url, "state": "silent" if is_off else "ready"})
+        health = health_of(found := with_the_dead(nodes))
+        self._nodes = Event(
+            "nodes", "", {"nodes": found, "verdict": health.verdict, "reasons": health.reasons}
+        ).encode()
         self._say(self._nodes)
 
     def _say(self, event: bytes) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
+from dida.client.health import Health
 from dida.client.results import (
     DeploymentInfo,
     NodeInfo,
@@ -329,6 +330,7 @@ RESPONSES: dict[str, Any] = {
     "DELETE /v1/records/*": Written,
     "GET /v1/records/*/versions": VersionList,
     "POST /v1/transactions": Committed,
+    "GET /v1/health": Health,
     "GET /v1/nodes": NodeList,
     "POST /v1/lines": RelayedLine,
     "GET /v1/workers": WorkerList,

@@ -11,6 +11,7 @@ from dida.client import awaited, sync
 from dida.client.calls import RunOptions
 from dida.client.conversation import Conversation
 from dida.security.client import Access
+from dida.wire.deployments import Upload
 from dida.wire.messages import Error, Ok, System
 
 
@@ -142,3 +143,11 @@ def test_every_run_option_is_documented(name):
     """In `help` and in the reference."""
     assert f"`{name}`" in sync.Client.options.__doc__
     assert f"| `{name}` |" in (Path(__file__).parents[2] / "docs/reference/functions.md").read_text()
+
+
+def test_an_application_is_not_deployed_through_a_scheduler_that_would_ignore_its_settings(tmp_path):
+    (tmp_path / "dida.toml").write_text('[app]\nmodules = ["tasks"]\n')
+    (tmp_path / "tasks.py").touch()
+    driver = Scripted(lambda it: Ok() if isinstance(it, Upload) else Error("unknown-verb", ("install",)))
+    with pytest.raises(errors.BadRequest, match="too old to deploy"):
+        sync.Client(driver.talk, drive=driver).deploy(tmp_path)

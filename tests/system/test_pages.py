@@ -40,7 +40,7 @@ class System:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        words = ("up", "--detach", "--storage-nodes", "1", "--worker-nodes", "2", "--ports", str(free_port()))
+        words = f"up --detach --storage-nodes 1 --worker-nodes 2 --ports {free_port()} --restart never".split()
         up = self.dida(*words)
         assert up.returncode == 0, up.stdout + up.stderr
         self.state: dict[str, Any] = json.loads((folder / ".dida/system.json").read_text())
@@ -279,7 +279,7 @@ def test_a_worker_that_dies_is_seen(system: System, page: Page) -> None:
     page.get_by_role("button", name="Look at w2").click()
     run = system.client.run("nobody", ["ReaderOperator"]).outcome(20)
     os.kill(system.node("w2")["pid"], signal.SIGKILL)
-    page.get_by_role("row", name="w2 worker").get_by_text("silent").wait_for()
+    page.get_by_role("row", name="w2 worker").get_by_text("signal SIGKILL").wait_for()
     port = int(system.url.rpartition(":")[2])
     pid = int(subprocess.run(["pgrep", "-f", f"dida-http .*:{port}"], capture_output=True, text=True).stdout.split()[0])
     os.kill(pid, signal.SIGKILL)

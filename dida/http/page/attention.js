@@ -1,4 +1,4 @@
-// What is stuck and why: problems with nodes, queues and schedules, and the runs that are in progress.
+// What is stuck and why: problems with schedulers, queues and schedules, and the runs that are in progress.
 import { get, listRuns } from "./api.js";
 import { h } from "./dom.js";
 import { age, cause, count, plural, took } from "./format.js";
@@ -12,14 +12,8 @@ const LONG_WAIT = 60;
 
 const warning = (...text) => h("p", { className: "message warning" }, text);
 
-export function nodeProblems(nodes) {
-  const silent = nodes.filter((node) => node.state === "silent");
-  return [
-    silent.length > 0 && warning("Not responding: ", link("nodes", silent.map((node) => `${node.role} ${node.id}`).join(", ")), "."),
-    nodes.some((node) => node.leader) && !nodes.some((node) => node.leading) && warning("No scheduler is leading, so durable runs are on hold."),
-    nodes.filter((node) => node.role === "scheduler").map((node) => node.notes?.map((text) => warning(link("nodes", node.id), `: ${text}`))),
-  ];
-}
+export const schedulerNotes = (nodes) =>
+  nodes.filter((node) => node.role === "scheduler").map((node) => node.notes?.map((text) => warning(link("nodes", node.id), `: ${text}`)));
 
 export function inProgress(signal) {
   async function sample(phase) {

@@ -1,6 +1,6 @@
 // The overview: what is stuck, what has failed, and how the system is doing.
 import { get, now as clock } from "./api.js";
-import { inProgress, nodeProblems } from "./attention.js";
+import { inProgress, schedulerNotes } from "./attention.js";
 import charts from "./charts.js";
 import { h, render } from "./dom.js";
 import { count, phaseOf, time, took } from "./format.js";
@@ -69,7 +69,7 @@ export default function live(main, { signal }) {
     update(legend, [...colours, ...(operators.size > colours.size ? [["others", OTHER]] : [])],
       (entries) => entries.map(([name, colour]) => h("span", {}, h("i", { style: `background: ${colour}` }), name)));
     update(failures, failed, failureTable);
-    update(problems, nodes, nodeProblems);
+    update(problems, nodes, schedulerNotes);
     update(cluster, nodes, nodeTables);
   }
 

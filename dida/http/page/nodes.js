@@ -17,8 +17,8 @@ export default function nodes(main, { signal }) {
   watch((kind, data) => {
     if (kind !== "nodes") return;
     known = data.nodes;
-    render(list, table(["node", "role", "address", "state", "counters:text", "actions:actions"], known.map((node) => [
-      nodeName(node), node.role, code(node.url.replace("http://", "")), state(node.state), counters(node),
+    render(list, table(["node", "role", "address", "state", "details:text", "actions:actions"], known.map((node) => [
+      nodeName(node), node.role, code(node.url.replace("http://", "")), state(node.state), node.problem || counters(node),
       button("Look", () => look(node), { "aria-label": `Look at ${node.id}` })]), "No node is known."));
   }, signal);
 

@@ -1,5 +1,6 @@
 // The stream of changes to runs and nodes, which all pages share.
-import { Refusal, request } from "./api.js";
+import { ROOT, Refusal, request } from "./api.js";
+import { h } from "./dom.js";
 
 const listeners = new Set();
 const last = {};
@@ -15,6 +16,15 @@ function say(text, bad) {
   const link = document.getElementById("link");
   if (link.textContent !== text) link.textContent = text;
   link.classList.toggle("bad", bad);
+}
+
+/** Show the line that `dida status` begins with. It changes only when the text does, as screen readers announce it. */
+function showVerdict(verdict, reasons) {
+  const place = document.getElementById("verdict");
+  const rest = reasons.length ? `: ${reasons.join("; ")}` : "";
+  if (place.textContent === verdict + rest) return;
+  place.className = verdict;
+  place.replaceChildren(h("a", { href: `${ROOT}nodes` }, verdict), rest);
 }
 
 /** Read the stream of changes for ever; connect again when it ends. */
@@ -35,6 +45,7 @@ export async function follow() {
       if (problem instanceof Refusal && [401, 403].includes(problem.status)) return say(problem.message, true);
     }
     say("no connection: trying again", true);
+    showVerdict("unknown", ["this gateway does not answer"]);
     await new Promise((resume) => setTimeout(resume, pause));
   }
 }
@@ -45,6 +56,7 @@ function deliver(event) {
   if (!kind || !data) return;
   const found = JSON.parse(data);
   if (kind === "runs") keep(found.runs);
+  if (found.verdict) showVerdict(found.verdict, found.reasons);
   last[kind] = found;
   for (const listener of [...listeners]) listener(kind, found);
 }

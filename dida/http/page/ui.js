@@ -2,7 +2,7 @@
 import { ROOT, path, search } from "./api.js";
 import { h } from "./dom.js";
 
-const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖" };
+const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖" };
 
 /** A state, told apart by shape and word as well as by colour. */
 export const state = (name) => h("span", { className: `state ${name}` }, h("span", { "aria-hidden": "true" }, `${SHAPES[name] ?? "○"} `), name);

@@ -1,0 +1,97 @@
+"""Starts and stops this machine's nodes through their PCS, and waits for them. All of it blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+from dida.addresses import Address
+from dida.cli.layout import Layout, Node
+from dida.client.sockets import Connections
+from dida.errors import DidaError, Unavailable, plain
+from dida.pcs.client import NodeTable, stop_error
+from dida.pcs.messages import STOP_ORDER, NodeEntry, Output, Stop, WatchNodes
+from dida.protocols.clock import monotonic
+from dida.security.client import Access
+from dida.wire.grammar import structure
+from dida.wire.messages import Request, expect_ok
+
+START = 60.0
+"""Seconds for a node to become ready."""
+GRACE = 2.0
+"""Seconds for a reply to arrive after its request's deadline."""
+
+
+class Control:
+    """A client of one PCS. Its methods raise DidaError."""
+
+    def __init__(self, pcs: Address, certificate: str, say: Callable[[str], None]) -> None:
+        self._pcs = pcs
+        self._connections = Connections(Access.given(certificate) if certificate else Access())
+        self._say = say
+
+    def ask(self, request: Request) -> dict[str, Any]:
+        """Return the object of the PCS's reply."""
+        return dict(expect_ok(self._connections.ask(self._pcs, request, request.deadline + GRACE)).object)
+
+    def table(self, after: int | None = None, seconds: float = 2.0) -> NodeTable:
+        """Return the table of nodes, once its number differs from `after` or the time is up."""
+        return structure(self.ask(WatchNodes(after, deadline=seconds)), NodeTable)
+
+    def start(self, layout: Layout, nodes: Iterable[Node], options: Sequence[str]) -> None:
+        """Start nodes without waiting for them."""
+        for node in nodes:
+            self.ask(layout.request(node, options))
+
+    def await_ready(self, nodes: Sequence[Node], optional: Collection[str] = (), patience: float = 0.0) -> list[Node]:
+        """Wait for nodes that were just started, and name each. Raises Unavailable if one fails.
+
+        Nodes of the `optional` roles get only `patience` seconds after the others. Those that need more are returned.
+        """
+        began, waiting, number = monotonic(), {node.id: node for node in nodes}, None
+        ends, rest_is_ready, width = began + START, False, max([6, *map(len, waiting)])
+        while waiting and monotonic() < ends:
+            table = self.table(number, 0.5)
+            number = table.number
+            for entry in (entry for entry in table.nodes if entry.id in waiting):
+                if entry.state == "ready":
+                    node, seconds = waiting.pop(entry.id), monotonic() - began
+                    self._say(f"ready    {node.id:<{width}} {node.role:<10} {node.address!s:<22} {seconds:6.2f} s")
+                elif entry.state == "ended" or entry.failures:
+                    raise Unavailable(f"{entry.id} cannot start ({entry.last_failure or entry.ended}): see {entry.log}")
+            if not rest_is_ready and (rest_is_ready := all(node.role in optional for node in waiting.values())):
+                ends = monotonic() + patience
+        if late := [node for node in waiting.values() if node.role not in optional]:
+            entry = next(entry for entry in self.table().nodes if entry.id == late[0].id)
+            last = "".join(f": {line}" for line in self.ask(Output(entry.id, 1))["lines"])
+            raise Unavailable(f"{entry.id} is not ready after {START:g} s (see {entry.log}){last}")
+        return list(waiting.values())
+
+    def stop(self, entry: NodeEntry, within: float | None = None, forget: bool = False) -> str:
+        """Stop a node, at once after `within` seconds. Return what went wrong if it keeps data; otherwise nothing."""
+        if entry.state != "ended" or entry.restarting or forget:
+            try:
+                self.ask(Stop(id=entry.id, within=within, forget=forget))
+            except DidaError as problem:
+                if any(it.id == entry.id and it.state != "ended" for it in self.table().nodes):
+                    return f"{entry.role} {entry.id} did not stop: {plain(problem)}"
+        if entry.state == "ended" or forget or entry.role not in ("storage", "scheduler"):
+            return ""
+        ended = next(each for each in self.table().nodes if each.id == entry.id)
+        return stop_error(ended, self.ask(Output(entry.id))["lines"])
+
+    def stop_all(self, hurry: float | None) -> list[str]:
+        """Stop all nodes in order, and return the errors. Workers get `hurry` seconds, or else their `--drain`."""
+        errors: list[str] = []
+        with ThreadPoolExecutor(100) as threads:
+            for roles, _ in STOP_ORDER:
+                entries = [entry for entry in self.table().nodes if entry.role in roles]
+                errors += threads.map(lambda it: self.stop(it, hurry if it.role == "worker" else None), entries)
+        return list(filter(None, errors))
+
+    def close(self) -> None:
+        """Close the connections."""
+        with suppress(OSError):
+            self._connections.close()

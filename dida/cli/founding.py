@@ -1,0 +1,175 @@
+"""Founds a cluster on its first server, and checks a machine's name, ports and data before it becomes a member."""
+
+from __future__ import annotations
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from msgspec import structs
+
+from dida.addresses import Address
+from dida.cli.layout import Layout, is_free
+from dida.cli.output import report, warn
+from dida.cli.state import STATE, STOP_ERRORS
+from dida.client.project import CONFIG, Project
+from dida.errors import BadRequest, UserError, shown
+from dida.protocols.clock import utc
+from dida.protocols.tls import is_loopback
+from dida.security.files import write
+from dida.security.machine import MachineFolder
+from dida.wire.cluster import ClusterSettings, Ports, is_host_name
+from dida.wire.settings import parse_duration
+
+MARKER = "cluster"
+"""The file in a server's data directory that has the certificate of its cluster's authority."""
+SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
+"""The limits of `certificate-lifetime`, in seconds."""
+PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"}
+"""Node options that describe one machine, so joining does not deliver them."""
+PROBE_TIMEOUT = 2.0
+JOIN = "run dida invite --role server on a running server, and the line that it prints here"
+
+
+def settings_of(project: Project, file: str = CONFIG) -> ClusterSettings:
+    """Return what a project with `[cluster]` says of the whole cluster. Raises UserError."""
+    assert project.cluster is not None
+    servers = tuple(name.lower().strip("[]") for name in project.cluster.servers)
+    for name in servers:
+        if not is_host_name(name) or servers.count(name) > 1:
+            why = "it is listed twice" if is_host_name(name) else "write a host name or an IP address, without a port"
+            raise UserError(f"{file} [cluster]: invalid server {shown(name)}: {why}")
+    try:
+        lifetime = parse_duration(str(project.cluster.certificate_lifetime), "certificate-lifetime")
+    except BadRequest as problem:
+        raise UserError(f"{file} [cluster]: {problem.words[0]}") from None
+    if not SHORTEST <= lifetime <= LONGEST:
+        raise UserError(f"{file} [cluster]: invalid certificate-lifetime: choose one from {SHORTEST:g}s to 3650d")
+    ports = Ports() if project.ports is None else Ports(*range(project.ports, project.ports + 5))
+    defaults: dict[str, Any] = {"worker-nodes": project.worker_nodes, "restart": project.restart}
+    for table in ("storage", "worker", "scheduler", "gateway"):
+        defaults[table] = {key: value for key, value in getattr(project, table).items() if key not in PER_MACHINE}
+    return ClusterSettings(servers, structs.replace(ports, http=project.http or ports.http), lifetime, defaults)
+
+
+def own_name(given: str | None, servers: tuple[str, ...]) -> str:
+    """Return `--host`, or else the machine's name, in the form in which the list of servers has it if it does."""
+    if given is not None:
+        if not is_host_name(name := given.lower().strip("[]")):
+            raise UserError(f"invalid --host {shown(given)}: write a host name or an IP address, without a port")
+        return name
+    name = socket.gethostname().lower()
+    same = [each for each in servers if each.partition(".")[0] == name.partition(".")[0]]
+    return same[0] if name not in servers and len(same) == 1 else name
+
+
+def address_of(name: str) -> str | None:
+    """Return the IP address on which a node of that name would listen; None if the name does not resolve."""
+    try:
+        found = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return None
+    return str(min(found, key=lambda entry: entry[0] != socket.AF_INET)[4][0])
+
+
+def listening_address(name: str, servers: tuple[str, ...]) -> str:
+    """Return the address to bind. Raises UserError if the machine's name does not resolve.
+
+    That is every address if the name means loopback only here, as on Debian, or is that of a NAT router.
+    """
+    if (address := address_of(name)) is None:
+        raise UserError(f"the name {name} does not resolve: add it to DNS or /etc/hosts, or give --host an IP address")
+    if is_loopback(address):
+        others = [address_of(each) for each in servers if each != name]
+        is_local = name in (address, "localhost") or (others and all(each and is_loopback(each) for each in others))
+        return address if is_local else "0.0.0.0"  # noqa: S104 - a cluster always has TLS
+    return address if is_free(0, address) else "0.0.0.0"  # noqa: S104
+
+
+def check_ports(layout: Layout, address: str) -> None:
+    """Raise UserError if one of a machine's ports is taken."""
+    for node in (layout.pcs, *layout.nodes):
+        if not is_free(node.address.port, address):
+            why = "stop what listens there, since the ports of a cluster are the same on every machine"
+            raise UserError(f"port {node.address.port}, for {node.id}, is in use or not permitted: {why}")
+
+
+def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path) -> None:
+    """Raise UserError unless this machine may found a new cluster. `folder` is the project's `.dida`."""
+    from dida.disk.folder import storage_folders
+
+    if name not in settings.servers:
+        how = "give --host one of them, or join as a worker (dida invite --role worker)"
+        raise UserError(f"{name} is not one of the servers ({', '.join(settings.servers)}): {how}")
+    listening_address(name, settings.servers)
+    others = [Address(each, settings.ports.pcs) for each in settings.servers if each != name]
+    with ThreadPoolExecutor(max(1, len(others))) as threads:
+        running = [each.host for each, answers in zip(others, threads.map(_answers, others), strict=True) if answers]
+    if running:
+        raise UserError(f"{running[0]} is running already, so {name} must join its cluster: {JOIN}")
+    if name != settings.servers[0]:
+        raise UserError(f"{name} has not joined yet: run dida up on {settings.servers[0]} first, then {JOIN}")
+    if (data / MARKER).exists():
+        instead = f"to found a new cluster with these records instead, remove {data / MARKER}"
+        raise UserError(f"{data} belongs to a cluster that this machine is no member of: {JOIN}; {instead}")
+    if storage_folders(data) and any((folder / each).exists() for each in (STATE, STOP_ERRORS)):
+        how = "remove [cluster], run dida up and dida down, and add it again"
+        raise UserError(f"the last system here did not stop cleanly, so its nodes' records may differ: {how}")
+    for each in others:
+        if address_of(each.host) is None:
+            warn(f"the name {each.host} does not resolve: correct it in {CONFIG} before another machine joins")
+
+
+def _answers(address: Address) -> bool:
+    with suppress(OSError, UnicodeError), socket.create_connection((address.host, address.port), PROBE_TIMEOUT):
+        return True
+    return False
+
+
+def check_data_of_joiner(data: Path, authority: str) -> None:
+    """Raise UserError if a joining server's data directory has the records of another system."""
+    from dida.disk.folder import storage_folders
+
+    if storage_folders(data) and not ((data / MARKER).is_file() and (data / MARKER).read_text() == authority):
+        raise UserError(f"{data} has the records of another system: move it away, or give --data another directory")
+
+
+def mark(data: Path, machine: MachineFolder) -> None:
+    """Note in a server's data directory which cluster it belongs to."""
+    if not (data / MARKER).exists():
+        data.mkdir(parents=True, exist_ok=True)
+        write(data / MARKER, (machine.path / "ca.pem").read_bytes())
+
+
+def found(machine: MachineFolder, name: str, settings: ClusterSettings, project: Project) -> None:
+    """Make this machine a cluster of its own, with the records of any system that has run here before."""
+    from dida.security import registrar
+
+    assert project.data is not None
+    _prepare_storage(Path(project.data), str(project.storage.get("cluster", "dida")))
+    registrar.found(machine, name, settings, project.worker_nodes, utc())
+    report(f"cluster  founded on {name}")
+
+
+def _prepare_storage(data: Path, cluster: str) -> None:
+    """Leave `s1` as the only storage node, able to serve alone. An interruption at any point loses nothing."""
+    from dida.disk import archive
+    from dida.disk.folder import put_aside, storage_folders
+
+    if not (folders := storage_folders(data)):
+        archive.create(data / "s1", "s1", 1, cluster)
+        return
+    newest = max(folders, key=archive.freshness)
+    if newest != data / "s1":
+        with TemporaryDirectory(dir=data, prefix="s1.") as between:
+            archive.backup(newest, Path(between, "backup"))
+            archive.restore(Path(between, "backup"), Path(between, "new"), "s1", 1)
+            if (data / "s1").exists():
+                put_aside(data / "s1", "old")
+            Path(between, "new").rename(data / "s1")
+    saved, aside = archive.force(data / "s1")
+    set_aside = [aside, *(put_aside(each, "old") for each in folders if each != data / "s1")]
+    report(f"data     {saved.records:,} records are kept; set aside in {data}: {' '.join(it.name for it in set_aside)}")

@@ -1,0 +1,126 @@
+"""The nodes that `dida up` runs on this machine, their ports, and the requests that start them."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from attrs import frozen
+
+from dida.addresses import Address, NodeAddress, StorageAddress
+from dida.client.project import Project
+from dida.errors import UserError
+from dida.pcs.launch import node_option
+from dida.pcs.messages import Start
+from dida.wire.cluster import ClusterSettings, Role
+
+PORTS = {"storage": 5001, "worker": 4001, "scheduler": 2000, "http": 8080, "pcs": 10_000}
+"""Where each role begins to look for free ports."""
+
+
+class Node(NamedTuple):
+    """A node that is to run."""
+
+    role: str
+    id: str
+    address: Address
+
+
+class FreePorts:
+    """Hands out the free ports of this machine."""
+
+    def __init__(self, first: int | None, reserved: Sequence[int] = ()) -> None:
+        self._next = dict(PORTS) if first is None else dict.fromkeys(PORTS, first)
+        self._shared = first is not None
+        self._reserved = reserved
+        self.taken: list[int] = []
+        """Those that were skipped because something else listens there."""
+
+    def take(self, role: str) -> int:
+        """Return the next free port of a role."""
+        while True:
+            port = self._next[role]
+            for each in self._next if self._shared else (role,):
+                self._next[each] = port + 1
+            if port > 65_535:
+                raise UserError("no free port is left: choose a lower --ports")
+            if port not in self._reserved:
+                if is_free(port):
+                    return port
+                self.taken.append(port)
+
+
+def is_free(port: int, host: str = "127.0.0.1") -> bool:
+    """Return True if a node could listen there."""
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+        except OSError:
+            return False
+    return True
+
+
+@frozen
+class Layout:
+    """This machine's nodes, and the nodes of the whole system that they are told about."""
+
+    pcs: Node
+    nodes: Sequence[Node]
+    storage: Sequence[Node]
+    schedulers: Sequence[Node]
+    expected_workers: Sequence[Node] = ()
+    """Those that a scheduler waits for when it starts. All workers register by themselves."""
+
+    def of_role(self, role: str) -> list[Node]:
+        """Return this machine's nodes of one role."""
+        return [node for node in self.nodes if node.role == role]
+
+    def request(self, node: Node, options: Sequence[str]) -> Start:
+        """Return the request that starts a node. `options` are those of all roles, as `ROLE.NAME=VALUE`."""
+        own = [word for role, word in map(node_option, options) if role == node.role]
+        if node.role in ("worker", "http"):
+            own += [f"--scheduler={each.address}" for each in self.schedulers]
+        return Start(
+            node.role,
+            node.id,
+            f"http://{node.address}",
+            storage=[str(StorageAddress(number, it.id, it.address)) for number, it in enumerate(self.storage, 1)],
+            worker=[str(NodeAddress(each.id, each.address)) for each in self.expected_workers],
+            options=own,
+        )
+
+
+def on_one_machine(project: Project, free: FreePorts, running: Mapping[str, Address] = {}) -> Layout:
+    """Lay out a whole system on localhost. The nodes in `running` keep their addresses."""
+
+    def node(role: str, id: str, port: int | None = None) -> Node:
+        return Node(role, id, running.get(id) or Address("localhost", port or free.take(role)))
+
+    storage = [node("storage", f"s{number + 1}") for number in range(project.storage_nodes)]
+    workers = [node("worker", f"w{number + 1}") for number in range(project.worker_nodes)]
+    schedulers = [node("scheduler", f"sc{number + 1}") for number in range(project.scheduler_nodes)]
+    if project.http and "g1" not in running and not is_free(project.http):
+        raise UserError(f"port {project.http} is in use or not permitted: choose another --http")
+    gateway = node("http", "g1", project.http)
+    return Layout(node("pcs", "pcs"), [*storage, *workers, *schedulers, gateway], storage, schedulers, workers)
+
+
+def in_cluster(settings: ClusterSettings, name: str, role: Role, workers: int) -> Layout:
+    """Lay out one machine of a cluster."""
+    pcs, *nodes = (Node(*each) for each in settings.nodes_of(name, role, workers))
+    storage, schedulers = ([Node(kind, *it) for it in settings.on_servers(kind)] for kind in ("storage", "scheduler"))
+    return Layout(pcs, nodes, storage, schedulers)
+
+
+def issue_certificates(folder: Path, nodes: Iterable[Sequence[Any]]) -> Path:
+    """Issue certificates by kind and id for a system on one machine, and return the file of the last one."""
+    from dida.protocols.clock import utc
+    from dida.security.authority import CA, create, issue
+    from dida.security.identity import Identity
+
+    if not (folder / f"{CA}.key").exists():
+        create(folder, "dida", utc())
+    return [issue(folder, Identity("dida", kind, id), utc()) for kind, id, *_ in nodes][-1]

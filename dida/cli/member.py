@@ -1,0 +1,100 @@
+"""A project's directory as a machine of a cluster: what `dida up` and `dida restart` check, found and remember."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from msgspec import structs
+
+from dida.cli import founding
+from dida.cli.layout import Layout, in_cluster
+from dida.cli.output import report, warn
+from dida.cli.settings import OF_ONE_MACHINE, REMEMBERED
+from dida.client.locate import MEMBERSHIP
+from dida.client.membership import Removed, renew
+from dida.client.project import CONFIG, Project
+from dida.errors import UserError
+from dida.security.machine import Machine, MachineFolder
+from dida.security.registrar import REMOVED
+from dida.wire.cluster import ClusterSettings
+
+
+class Member:
+    """Creating it changes nothing, and raises UserError if the machine cannot start as it is set up."""
+
+    def __init__(self, folder: Path, project: Project, flags: Mapping[str, Any]) -> None:
+        """`folder` is the project's `.dida`."""
+        self.folder = MachineFolder(folder / MEMBERSHIP)
+        self._project = project
+        self._flags = flags
+        self._data = Path(project.data or "")
+        if (machine := self.folder.read()) is None:
+            self._settings = founding.settings_of(project)
+            self.name = founding.own_name(flags.get("host"), self._settings.servers)
+            founding.check_founder(self.name, self._settings, self._data, folder)
+        else:
+            self.name = machine.name
+            self._settings = self._updated(machine)
+        role = "server" if machine is None else machine.role
+        self.layout: Layout = in_cluster(self._settings, self.name, role, project.worker_nodes)
+        self.address = founding.listening_address(self.name, self._settings.servers)
+
+    @property
+    def listen(self) -> str:
+        """The nodes' `--listen`; empty if their URL says it."""
+        return "" if self.address == founding.address_of(self.name) else self.address
+
+    def _updated(self, machine: Machine) -> ClusterSettings:
+        """Return the cluster's settings with the changes in `dida.toml`, if those are possible."""
+        if machine.removed:
+            raise Removed(f"{machine.name} {REMOVED}")
+        if founding.own_name(self._flags.get("host", machine.name), ()) != machine.name:
+            raise UserError(f"this machine has joined as {machine.name}: leave out --host, or run dida leave first")
+        known, project = machine.settings, self._project
+        for name, port in (("ports", known.ports.storage), ("http", known.ports.http)):
+            if getattr(project, name) not in (None, port):
+                raise UserError(f"{name} cannot change, since all machines of the cluster use the same: it is {port}")
+        if project.cluster is None:
+            return known
+        wanted = founding.settings_of(project)
+        is_alone = len(self.folder.roster().members) == 1
+        if wanted.servers != known.servers and not (is_alone and wanted.servers[0] == machine.name):
+            why = "the list cannot change once another machine has joined"
+            raise UserError(f"{CONFIG} [cluster]: the servers are {', '.join(known.servers)}: {why}")
+        defaults = wanted.defaults if machine.role == "server" else known.defaults
+        return structs.replace(wanted, ports=known.ports, defaults=defaults)
+
+    def with_free_ports(self) -> Layout:
+        """Return the layout. Raises UserError if one of its ports is taken."""
+        founding.check_ports(self.layout, self.address)
+        return self.layout
+
+    def certify(self) -> None:
+        """Keep the settings of a running machine, and get certificates for any new workers."""
+        machine = self.save()
+        if machine.workers < self._project.worker_nodes or not machine.renew_at:
+            renew(self.folder, max(machine.workers, self._project.worker_nodes))
+
+    def save(self) -> Machine:
+        """Found the cluster if this machine is in none yet, and keep its settings and flags."""
+        if self.folder.read() is None:
+            founding.found(self.folder, self.name, self._settings, self._project)
+            for name in OF_ONE_MACHINE:
+                if getattr(self._project, name) not in (getattr(Project(), name), len(self._settings.servers)):
+                    warn(f"{name.replace('_', '-')} has no effect, since each server runs one: remove it from {CONFIG}")
+        machine = self.folder.machine
+        if earlier := {name: value for name, value in machine.flags.items() if name not in self._flags and value}:
+            pairs = (
+                (name, it) for name, value in earlier.items() for it in (value if isinstance(value, list) else [value])
+            )
+            words = (f"--{name.replace('_', '-')} {value}" for name, value in pairs if value)
+            report(f"flags    as before: {' '.join(words)}")
+        flags = machine.flags | {name: value for name, value in self._flags.items() if name in REMEMBERED}
+        renew_at = machine.renew_at if self._settings.lifetime == machine.settings.lifetime else 0.0
+        if (flags, self._settings) != (machine.flags, machine.settings):
+            self.folder.change(flags=flags, settings=self._settings, renew_at=renew_at)
+        if machine.role == "server":
+            founding.mark(self._data, self.folder)
+        return self.folder.machine

@@ -1,0 +1,102 @@
+"""The puppetmaster of `dida up SCRIPT`, which starts the nodes and then plays the script."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from threading import Thread
+
+import click
+
+from dida.cli.down import STOP_TIMEOUT
+from dida.cli.inputs import read_input
+from dida.cli.layout import Layout
+from dida.console.data_files import MAX_SIZE
+from dida.errors import DidaError, UserError
+
+PUPPETMASTER = (sys.executable, "-c", "from twisted.scripts.twistd import run; run()", "-n", "puppetmaster")
+
+
+def node_lines(layout: Layout) -> list[str]:
+    """Return the commands that start the nodes."""
+    lines = []
+    for role, id, address in layout.nodes:
+        more = " 0" if role in ("storage", "worker") else " standby" if role == "scheduler" and id != "sc1" else ""
+        lines.append(f"{role} {id} {address}{more}")
+    return lines
+
+
+def check_after_nodes(script: Path, layout: Layout) -> None:
+    """Raise UserError if the script has lines that cannot succeed after the lines that start the nodes."""
+    from dida.console.script import parse_script
+    from dida.puppetmaster import checking
+    from dida.services.stock import stock_folder
+
+    lines = parse_script("\n".join(node_lines(layout)).encode())
+    lines += parse_script(read_input(str(script), MAX_SIZE), str(script))
+    if wrong := checking.check(lines, [stock_folder("pmscripts")], ()):
+        raise UserError("\n".join(f"{line}: {problem}" for line, problem in wrong))
+
+
+class Puppetmaster:
+    """One that stays after its script. What it prints is passed on."""
+
+    def __init__(self, script: Path, layout: Layout, words: Sequence[str], environment: dict[str, str]) -> None:
+        self._nodes = len(layout.nodes)
+        self._process = subprocess.Popen(  # noqa: S603
+            [*PUPPETMASTER, "--stay", *words, *(f"--first={line}" for line in node_lines(layout))],
+            stdin=script.open("rb"),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            encoding="utf-8",
+            errors="replace",
+            start_new_session=True,  # Ctrl-C is for this process, which ends that one in order
+            env={**os.environ, **environment},
+        )
+        assert self._process.stdout is not None
+        self._output = self._process.stdout
+
+    def await_ready(self) -> list[str]:
+        """Return the addresses of the PCSs that it has started, once all nodes are ready."""
+        pcs: list[str] = []
+        ready = 0
+        for line in self._output:
+            click.echo(line, nl=False)
+            if line.startswith("pcs "):
+                pcs.append(line.split()[-1])
+            ready += line.startswith("ready ")
+            if ready == self._nodes:
+                return pcs
+            if line.startswith("played "):
+                break
+        raise DidaError("unavailable", "the system did not start; the lines above say why")
+
+    def wait(self) -> int:
+        """Return its exit status, once the script has quit or something has ended it."""
+        for line in self._output:
+            click.echo(line, nl=False)
+        return self._process.wait()
+
+    def stop(self, logs: Path) -> list[str]:
+        """Stop it, and so its nodes. Return a line for each that did not stop cleanly."""
+        errors: list[str] = []
+        self._process.send_signal(signal.SIGTERM)
+        reader = Thread(target=self._pass_on, args=(errors,), daemon=True)
+        reader.start()
+        try:
+            self._process.wait(STOP_TIMEOUT - 5)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            errors.append(f"the nodes did not stop in time: see the logs in {logs}")
+        reader.join(2)
+        return errors
+
+    def _pass_on(self, errors: list[str]) -> None:
+        for line in self._output:
+            if line.startswith(("failed ", "left ")):
+                errors.append(line.split(maxsplit=1)[1].rstrip("\n"))
+            click.echo(line, nl=False)

@@ -1,0 +1,94 @@
+"""The settings of `dida up`: its flags, over `dida.toml`, over those that a cluster has given to the machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec import structs
+
+from dida.cli.config import ROLES, node_options
+from dida.client.project import CONFIG, Project, load, resolved
+from dida.errors import UserError
+from dida.security.machine import Machine
+
+OF_ONE_MACHINE = ("storage_nodes", "scheduler_nodes")
+"""Settings that the list of servers replaces."""
+HAND_OVER = 5
+"""Seconds for which a server's storage node waits for others to take over. It has a disk, and they may be too few."""
+REMEMBERED = ("worker_nodes", "operators", "data", "restart", "label")
+"""The flags that a cluster's machine keeps, so that plain `dida up` starts it the same way."""
+
+
+def given_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the flags that the command line has."""
+    return {name: value for name, value in flags.items() if value not in (None, ()) and (name != "memory" or value)}
+
+
+def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults: Mapping[str, Any] = {}) -> Project:
+    """Return the settings that hold. `defaults` are those of a cluster that is being joined. Raises UserError."""
+    if flags.get("memory") and flags.get("data"):
+        raise click.UsageError("--memory and --data are mutually exclusive")
+    if machine is not None:
+        flags, defaults = {**machine.flags, **flags}, machine.settings.defaults
+    project = load(Path(CONFIG), Project, {key: value for key, value in defaults.items() if key not in ROLES})
+    tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
+    project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
+    if "label" in flags:
+        project = structs.replace(project, worker=project.worker | {"label": list(filter(None, flags["label"]))})
+    data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
+    if operators and not os.path.isdir(operators):
+        raise UserError(f"{CONFIG}: invalid operators: {operators} is not a directory")
+    project = structs.replace(
+        project, data=None if flags.get("memory") else data, operators=operators, app=None if operators else project.app
+    )
+    if project.cluster is not None or defaults:
+        return for_cluster(project, flags)
+    if "host" in flags:
+        raise UserError(f"--host is for clusters: add [cluster] with its servers to {CONFIG}")
+    return project
+
+
+def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:
+    return {key.replace("_", "-"): value for key, value in table.items()}
+
+
+def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) -> Project:
+    """Return the settings with what every cluster has. Raises UserError if they contradict it."""
+    for name in (*OF_ONE_MACHINE, "memory"):
+        if name in flags:
+            why = "each server runs one storage node with a disk, and one scheduler"
+            raise UserError(f"--{name.replace('_', '-')} is not for clusters: {why}")
+    if project.tls is False:
+        raise UserError(f"a cluster always uses TLS: remove {'--no-tls' if 'tls' in flags else f'tls from {file}'}")
+    if "replication-factor" in _kebab(project.storage):
+        raise UserError(f"{file} [storage]: every server of a cluster has all records: remove replication-factor")
+    return structs.replace(project, data=project.data or "data", tls=True)
+
+
+def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "") -> list[str]:
+    """Return the options of all nodes, as `ROLE.NAME=VALUE`. Raises UserError."""
+    options = [f"{role}.listen={listen}" for role in ROLES.values() if listen]
+    options += [f"storage.drain={HAND_OVER}"] * in_cluster
+    options += node_options(project, CONFIG, standby=in_cluster)
+    options += [f"{role}.project={root}" for role in ("storage", "scheduler")]
+    if project.app is not None:
+        resolved(project.app, Path(), CONFIG)
+        options.append(f"worker.app={Path(CONFIG).absolute()}")
+    elif project.operators and "operators" not in project.worker:
+        options.append(f"worker.operators={os.path.abspath(project.operators)}")
+    return options
+
+
+def fixed_part(project: Project, in_cluster: bool) -> dict[str, Any]:
+    """Return the settings that only `dida down` and `dida up` can change."""
+    storage = _kebab(project.storage)
+    fixed = {name: getattr(project, name) for name in ("data", "ports", "http", "restart")} | {"tls": bool(project.tls)}
+    fixed |= {f"[storage] {name}": storage.get(name) for name in ("replication-factor", "cluster")}
+    if not in_cluster:
+        fixed["[storage] membership"] = storage.get("membership", "available")
+        fixed["scheduler-nodes"] = project.scheduler_nodes > 1
+    return fixed | {"[cluster]": in_cluster}

@@ -1,0 +1,181 @@
+"""The process of `dida up`: it keeps a PCS running, which keeps the nodes running, and it reports what happens."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from fcntl import LOCK_EX, LOCK_NB, flock
+from pathlib import Path
+
+from dida.cli.control import Control
+from dida.cli.layout import Node
+from dida.cli.output import report
+from dida.client.health import KEEPS_DYING
+from dida.errors import DidaError, Unavailable, plain
+from dida.pcs.kept_table import KeptTable
+from dida.pcs.launch import command_line
+from dida.pcs.log_folder import LOCK
+from dida.pcs.messages import NodeEntry
+from dida.pcs.processes import start_time
+from dida.protocols.clock import monotonic, sleep
+from dida.wire.messages import DRAIN, Status
+
+PCS_START = 30.0
+"""Seconds for a PCS to start."""
+PCS_END = DRAIN + 8.0
+"""Seconds for a PCS to end its nodes and itself."""
+RETRY_AFTER = 2.0
+"""Seconds between two attempts to replace a PCS."""
+
+
+class Supervisor:
+    """The PCS ends, with its nodes, when this process does. If it dies, the next one takes the nodes over."""
+
+    def __init__(
+        self, pcs: Node, logs: Path, words: Sequence[str], environment: dict[str, str], certificate: str
+    ) -> None:
+        self.control = Control(pcs.address, certificate, report)
+        self._node = pcs
+        self._logs = logs
+        self._words = ["dida-pcs", f"--id={pcs.id}", f"--url=http://{pcs.address}", f"--logs={logs}", *words]
+        self._environment = {**os.environ, **environment}
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start_pcs(self) -> None:
+        """Start the PCS and wait until it answers. Raises Unavailable."""
+        self._logs.mkdir(exist_ok=True)
+        with (log := self._logs / "pcs.log").open("ab") as output:
+            offset = output.tell()
+            arguments = command_line(*self._words, "--attached", "--quiet", output=str(log))
+            process = self._process = subprocess.Popen(  # noqa: S603
+                arguments, stdin=subprocess.PIPE, stdout=output, stderr=output, env=self._environment
+            )
+        ends, why = monotonic() + PCS_START, ""
+        while process.poll() is None and monotonic() < ends:
+            sleep(0.03)
+            try:
+                if self.control.ask(Status(deadline=1))["pid"] == process.pid:
+                    return
+            except DidaError as problem:
+                why = plain(problem)
+        if process.poll() is not None:
+            with log.open("rb") as file:
+                file.seek(offset)
+                why = file.read().decode(errors="replace").strip().rpartition("\n")[2]
+        process.kill()
+        raise Unavailable(f"the PCS cannot start at {self._node.address}: {why or f'see {log}'}")
+
+    def watch(self, each_turn: Callable[[], None], on_data_loss: Callable[[], object]) -> None:
+        """Report the nodes that end and come back, until this is interrupted or `each_turn` raises an error."""
+        number: int | None = None
+        down: set[str] = set()
+        ended: dict[str, int] = {}
+        losses = 0
+        while True:
+            each_turn()
+            try:
+                self._replace_dead_pcs()
+                if (table := self.control.table(number, 1.0)).number == number:
+                    continue
+                number, status = table.number, self.control.ask(Status())
+            except (DidaError, OSError):
+                number = None
+                sleep(0.2)
+                continue
+            for entry in table.nodes:
+                if entry.state == "ended" and ended.get(entry.id) != entry.pid:
+                    ended[entry.id] = entry.pid
+                    down.add(entry.id)
+                    _report_end(entry)
+                elif entry.state == "ready" and entry.id in down and entry.failures <= KEEPS_DYING:
+                    down.remove(entry.id)
+                    report(f"ready    {entry.id} is back")
+            if (before := losses) < (losses := status.get("data_losses", 0)):
+                for line in status["data_loss"][before - losses :]:
+                    report(line, error=True)
+                on_data_loss()
+
+    def _replace_dead_pcs(self) -> None:
+        if self._process is None or (status := self._process.poll()) is None:
+            return
+        self._close_input()
+        if status == 0:  # it was shut down, and its nodes with it
+            raise SystemExit(0)
+        try:
+            self.start_pcs()
+            report("pcs      had died, and was started again")
+        except (DidaError, OSError) as problem:
+            report(plain(problem) if isinstance(problem, DidaError) else f"the PCS cannot start: {problem}", error=True)
+            sleep(RETRY_AFTER)
+
+    def _close_input(self) -> None:
+        if self._process is not None and self._process.stdin is not None:
+            self._process.stdin.close()
+
+    def stop(self, hurry: float | None) -> list[str]:
+        """Stop the nodes and the PCS, and return a line for each that did not stop cleanly."""
+        if self._process is None:
+            return []
+        errors = []
+        with suppress(DidaError):  # the PCS is starting, or dead
+            errors = self.control.stop_all(hurry)
+        self.control.close()
+        self._close_input()
+        try:
+            self._process.wait(PCS_END)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            errors.append(f"the nodes did not stop in time: see the logs in {self._logs}")
+        end_leftovers(self._logs)
+        return errors
+
+
+def _report_end(entry: NodeEntry) -> None:
+    if not entry.failures:
+        report(f"stopped  {entry.id}")
+    elif entry.failures == KEEPS_DYING:
+        report(f"ended    {entry.id} keeps dying, last with {entry.last_failure}; see {entry.log}")
+    elif entry.failures < KEEPS_DYING:
+        then = "it will be restarted" if entry.restarting else "dida restart starts it again"
+        report(f"ended    {entry.id} ({entry.last_failure}); {then}")
+
+
+def end_leftovers(logs: Path) -> None:
+    """Wait for an earlier PCS of this directory to end, and end any nodes that it has left. Raises Unavailable."""
+    if not (logs / LOCK).exists():
+        return
+    with (logs / LOCK).open("ab") as lock:
+
+        def is_unlocked() -> bool:
+            with suppress(BlockingIOError):
+                flock(lock, LOCK_EX | LOCK_NB)
+                return True
+            return False
+
+        if not _wait_until(is_unlocked, PCS_END):
+            raise Unavailable(f"an earlier system of this directory is still running: end the PCS that logs in {logs}")
+        tables = [KeptTable(str(path)) for path in logs.glob("*.nodes")]
+        left = [each for table in tables for each in table.read()]
+
+        def living() -> list[int]:
+            return [
+                each.entry.pid for each in left if each.start_time and start_time(each.entry.pid) == each.start_time
+            ]
+
+        for number in (signal.SIGTERM, signal.SIGCONT, signal.SIGKILL):
+            for pid in living():
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+            _wait_until(lambda: not living(), 0 if number == signal.SIGTERM else 10)
+        for table in tables:
+            table.remove()
+
+
+def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    ends = monotonic() + seconds
+    while not (holds := condition()) and monotonic() < ends:
+        sleep(0.05)
+    return holds

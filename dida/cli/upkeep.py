@@ -1,0 +1,76 @@
+"""The threads by which `dida up` keeps a machine in its cluster: they renew certificates and copy the roster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from threading import Thread
+
+from dida.cli.output import report
+from dida.client.membership import Removed, RosterSync, renew
+from dida.errors import DidaError, plain
+from dida.protocols.clock import sleep, time_of_day
+from dida.security.machine import MachineFolder
+from dida.security.registrar import REMOVED
+
+INTERVAL = 1.0
+"""Seconds between two looks at the certificates, and at each server's roster."""
+
+
+class Upkeep:
+    """Each server has a thread of its own, so that one that hangs delays nothing."""
+
+    def __init__(self, folder: MachineFolder) -> None:
+        self._folder = folder
+        self._machine = folder.machine
+        self._removed = self._machine.removed
+        self._problem = ""
+
+    def check(self) -> None:
+        """Raise Removed if the cluster has revoked this machine's key."""
+        if self._removed:
+            with suppress(OSError):
+                self._folder.change(removed=True)
+            raise Removed(f"{self._machine.name} {REMOVED}")
+
+    def certify(self, workers: int) -> bool:
+        """Renew the certificates if that is due. Return False if the machine cannot start without new ones."""
+        machine, now = self._folder.machine, time_of_day()
+        if now < machine.renew_at and workers <= machine.workers:
+            return True
+        try:
+            renew(self._folder, max(workers, machine.workers))
+        except Removed:
+            self._removed = True
+        except (DidaError, OSError) as caught:
+            problem = plain(caught) if isinstance(caught, DidaError) else f"cannot renew the certificates: {caught}"
+            if not self._problem:
+                report(f"{problem}; trying again", error=True)
+            self._problem = problem
+            return now < machine.expires - INTERVAL and workers <= machine.workers
+        self._problem = ""
+        return True
+
+    def start(self) -> None:
+        """Start the threads, which end with the process."""
+        tasks: list[Callable[[], object]] = [self._own_part]
+        for _, server in self._machine.settings.on_servers("pcs"):
+            if server.host != self._machine.name:
+                tasks.append(RosterSync(self._folder, server).pull)
+        for task in tasks:
+            Thread(target=self._repeat, args=(task,), daemon=True).start()
+
+    def _own_part(self) -> None:
+        self.certify(0)
+        roster = self._folder.update_roster(lambda roster: roster)  # takes in what dida token has changed
+        self._removed |= self._machine.key in roster.revoked()
+
+    def _repeat(self, task: Callable[[], object]) -> None:
+        while not self._removed:
+            try:
+                task()
+            except Removed:
+                self._removed = True
+            except (DidaError, OSError):
+                pass  # a server is down, which the verdict says
+            sleep(INTERVAL)

@@ -1,0 +1,134 @@
+"""The verdict on a system, from the `status` of its nodes. The command line and the dashboard show the same one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+from msgspec import Struct
+
+from dida.addresses import Address
+
+Node = Mapping[str, Any]
+
+KEEPS_DYING = 3
+"""Failures in a row from which a node is said to keep dying."""
+MAX_REASONS = 20
+_ROLES = ("storage", "worker", "scheduler", "pcs", "http")
+_ESSENTIAL = {
+    "storage": "no storage node is serving",
+    "scheduler": "no scheduler is ready",
+    "worker": "no worker is ready",
+}
+
+
+class Health(Struct, frozen=True):
+    """`down`: runs cannot start or finish. `degraded`: they can, but something needs attention."""
+
+    verdict: Literal["healthy", "degraded", "down"]
+    reasons: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.verdict}: {'; '.join(self.reasons)}" if self.reasons else self.verdict
+
+
+def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
+    """Return the nodes together with those that their PCS reports as dead, which get the state `dead`."""
+    found = {(node["role"], node["id"] or node["url"]): node for node in nodes}
+    for entry in (entry for node in nodes if node["role"] == "pcs" for entry in node.get("failed", ())):
+        known = found.get(key := (entry["role"], entry["id"]))
+        if entry["state"] == "ended" and (known is None or "pid" not in known or known["pid"] == entry["pid"]):
+            found[key] = {
+                "id": entry["id"],
+                "role": entry["role"],
+                "url": entry["url"],
+                "state": "dead",
+                "problem": _cause(entry),
+            }
+        elif entry["state"] != "ended" and (known is None or known["state"] != "ready"):
+            base = (
+                known if known and "pid" in known else {"id": entry["id"], "role": entry["role"], "url": entry["url"]}
+            )
+            found[key] = {**base, "state": "starting", "problem": _cause(entry)}
+    return sorted(found.values(), key=lambda node: _ROLES.index(node["role"]))
+
+
+def _cause(entry: Node) -> str:
+    """Describe why a row of a PCS's table is not ready."""
+    last = entry.get("last_failure", "")
+    if entry.get("failures", 0) >= KEEPS_DYING:
+        return f"it keeps dying, last with {last}"
+    if entry["state"] != "ended":
+        return f"it was restarted after {last}" if last else ""
+    if entry.get("restarting"):
+        return f"{last}; it will be restarted"
+    return f"{last or entry['ended']}; it stays down until dida restart {entry['id']}"
+
+
+def health_of(nodes: Sequence[Node]) -> Health:
+    """Return the verdict on nodes that `with_the_dead` has completed."""
+    outages = list(_outages(nodes)) if any("pid" in node for node in nodes) else ["no node answers"]
+    reasons = list(dict.fromkeys([*outages, *_problems(nodes)]))
+    if len(reasons) > MAX_REASONS:
+        reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
+    return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons))
+
+
+def _outages(nodes: Sequence[Node]) -> Iterator[str]:
+    """A system that has never had nodes of some role, such as a storage alone, does not lack them."""
+    for role, text in _ESSENTIAL.items():
+        some = [node for node in nodes if node["role"] == role]
+        needed = bool(some) or (role == "worker" and any(node["role"] == "scheduler" for node in nodes))
+        if needed and not any(node["state"] == "ready" and not node.get("draining") for node in some):
+            yield text
+    storage = [node for node in nodes if node["role"] == "storage"]
+    serving = {node.get("group") for node in storage if node["state"] == "ready"}
+    for group in sorted({node["group"] for node in storage if "group" in node} - serving) if serving else ():
+        yield f"no storage node of group {group} is serving"
+
+
+def _problems(nodes: Sequence[Node]) -> Iterator[str]:
+    machines = [node for node in nodes if node["role"] == "pcs" and node["state"] == "ready"]
+    members = [node for node in machines if "servers" in node]
+    absent = [name for node in members[:1] for name in node["servers"] if all(name in it["absent"] for it in members)]
+    yield from (f"the server {name} has not joined" for name in absent)
+    hosts = {_host(node) for node in nodes if node["role"] == "pcs" and members}
+    off = hosts - {_host(node) for node in nodes if "pid" in node and node["role"] != "http"}
+    yield from (f"the machine {name} does not answer" for name in sorted(off))
+    observers = [node for node in nodes if node["role"] in ("storage", "scheduler")]
+    presumed_dead = dict.fromkeys(id for node in observers for id in (*node.get("dead", ()), *node.get("awaited", ())))
+    for node in nodes:
+        if _host(node) not in (*off, *absent):
+            yield from _problems_of(node, node["id"] in presumed_dead)
+    if not members:  # the workers of a cluster come and go with their machines
+        known = {node["id"] for node in nodes} | _retired(machines)
+        yield from (f"{id} is dead" for id in presumed_dead if id not in known)
+    if (leaders := [node for node in nodes if "leading" in node]) and not any(node["leading"] for node in leaders):
+        yield "no scheduler leads"
+
+
+def _host(node: Node) -> str:
+    return Address.parse(node["url"]).host
+
+
+def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
+    id, state, problem = node["id"] or node["url"], node["state"], node.get("problem", "")
+    if state == "dead":
+        yield f"{id} is dead ({problem})"
+    elif state == "silent":
+        yield f"{id} is dead" if is_presumed_dead else f"{id} does not answer"
+    elif state == "starting":
+        problem = problem or ("it waits for " + ", ".join(node["waits_for"]) if node.get("waits_for") else "")
+        yield f"{id} is not ready" + f" ({problem})" * bool(problem)
+    if node.get("nearly_full"):
+        yield f"{id} is nearly out of memory"
+    if node.get("app_problem"):
+        yield f"{id} cannot import its application"
+    if node["role"] == "worker" and node.get("schedulers") and "registered" not in node["schedulers"].values():
+        yield f"{id} is registered at no scheduler"
+    yield from node.get("data_loss", ())
+
+
+def _retired(machines: Sequence[Node]) -> set[str]:
+    """Return the nodes that were removed on purpose, which others may still count as dead."""
+    return {id for node in machines for id in node.get("retired", ())}
