@@ -38,6 +38,8 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
     if (given := (folder is not None) + listing + rollback + clear) > 1:
         raise UserError("give only one of FOLDER, --list, --rollback and --clear")
     if folder is not None:
+        if not os.path.isdir(folder):
+            raise UserError(f"{folder} is not a folder: to deploy the project, run dida deploy without an argument")
         _warn_if_part_of_app(folder)
     code = _code_in(folder) if folder else None if given else default_folder()
     folder = folder or (None if given else Path.cwd())

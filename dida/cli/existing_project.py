@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
+from dida.client.own_package import project_name
 from dida.client.shipping import is_environment
 from dida.errors import UserError
 from dida.wire.app import App
@@ -68,16 +67,9 @@ def _task_modules(folder: Path, root: Path) -> tuple[str, ...]:
     if found:
         return tuple(sorted(each for each in found if not any(each.startswith(f"{other}.") for other in found)))
     tops = sorted({name.partition(".")[0] for name in modules})
-    if (own := _project_name(folder)) in tops:
+    if (own := project_name(folder)) in tops:
         return (own,)
     return tuple(each for each in tops if (root / each / "__init__.py").is_file()) or ("tasks",)
-
-
-def _project_name(folder: Path) -> str:
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        table = tomllib.loads((folder / "pyproject.toml").read_text())
-        return re.sub(r"[-.]", "_", (table.get("project") or table["tool"]["poetry"])["name"]).lower()
-    return ""
 
 
 def _modules_in(directory: Path, package: tuple[str, ...] = ()) -> Iterator[tuple[str, Path]]:

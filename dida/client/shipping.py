@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dida.client.gitignore import GitIgnore
+from dida.client.own_package import with_project_as_dot
 from dida.client.project import CONFIG, Project, load
 from dida.client.sensitive import is_data_directory, sensitive_file
 from dida.errors import BadRequest
@@ -197,6 +198,7 @@ class AppFiles:
         def read(name: str) -> bytes | None:
             if (self._project / name).is_file():
                 self._add_named(name, f"{APP} requirements")
+                self.files[name] = with_project_as_dot(self.files[name], name, self._project)
             return self.files.get(name)
 
         for line in Requirements(file, read, lambda name: (self._project / name).exists()).lines:

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 import dida
 from dida.cli.main import main
 from tests.support import flows
+from tests.support.apps import write
 from tests.support.whole import Whole
 from tests.system.test_up import dida as run_dida
 from tools.harness.nodes import free_port, until
@@ -110,6 +111,14 @@ def project(folder, operator, queue):
     schedule = f'[schedules.s]\nevery = "1d"\noperators = ["fine", "{operator}"]\nqueue = "{queue}"'
     (folder / "dida.toml").write_text(f"storage-nodes = 1\nworker-nodes = 1\n[queues.mail]\n{schedule}")
     return folder
+
+
+@pytest.mark.parametrize("name", ["dida.toml", "shop/tasks.py", "shopp"])
+def test_deploy_takes_only_a_folder(url, tmp_path, name):
+    write(tmp_path, {"dida.toml": '[app]\nmodules = ["shop.tasks"]', "shop/tasks.py": ""})
+    done = cli(url, "deploy", tmp_path / name)
+    assert (done.exit_code, done.stderr.count("\n")) == (2, 1)
+    assert f"{name} is not a folder: to deploy the project, run dida deploy without an argument" in done.stderr
 
 
 def test_an_unknown_queue_stops_a_deploy_before_any_change(url, d, tmp_path):

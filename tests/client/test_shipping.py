@@ -18,6 +18,7 @@ from dida.permissions import Permission
 from dida.security import tokens
 from dida.wire.app import APP_FILE
 from dida.wire.bundles import MAX_FILES, MAX_UNPACKED, app_in, unpack
+from dida.wire.requirements import Requirements
 from tests.support.apps import write
 from tests.support.wheels import wheel
 
@@ -168,6 +169,44 @@ def test_requirements_bring_what_they_refer_to_even_if_git_ignores_it(tmp_path):
     project(tmp_path, needed | others | {"src/shop/tasks.py": ""}, f'{CONFIG}requirements = "./deps/live.txt"')
     built = wheel(tmp_path / "dist", "left", "1")
     assert shipped(tmp_path) == {*needed, "src/shop/tasks.py", f"dist/{built.name}"}
+
+
+def installed_from(folder, line, encoding="utf-8"):
+    """Return what a worker makes of a requirements file with that second line."""
+    files = {"pyproject.toml": '[project]\nname = "Tea.Shop"', "r.txt": "-r frozen.txt"}
+    project(folder, files, f'{CONFIG}requirements = "r.txt"')
+    (folder / "frozen.txt").write_text(f"left==1\r\n{line}\r\nright==2\r\n", encoding)
+    found = unpack(bundle_of(folder))
+    return Requirements("r.txt", found.get, found.__contains__)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "-e {path}",
+        "{path}/",
+        "-e {uri}",
+        "--editable={uri}#egg=other",
+        "other[extra] @ {uri}  # from pip install .",
+        f"-e git+ssh://git@example.com/shop.git@{'a' * 40}#egg=tea_shop",
+        f"-e git+https://example.com/all.git@{'a' * 40}#egg=tea_shop&subdirectory=shop",
+    ],
+)
+def test_the_project_itself_is_not_installed_however_pip_freeze_names_it(tmp_path, line, encoding):
+    folder = tmp_path / "my shop"
+    found = installed_from(folder, line.format(path=folder, uri=folder.as_uri()), encoding)
+    assert [(each.number, each.text) for each in found.lines] == [(1, "left==1"), (3, "right==2")]
+    assert found.warnings == ["frozen.txt line 2 is skipped, as the project is shipped: list its dependencies instead"]
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["-e {path}-tools", "{path}/libs/own", "-f {path}", f"-e git+https://example.com/a@{'a' * 40}#egg=tea_shop_tools"],
+)
+def test_other_locations_are_left_to_the_installer(tmp_path, line):
+    line = line.format(path=tmp_path)
+    assert installed_from(tmp_path, line).lines[1].text == line.removeprefix("-e ")
 
 
 def test_an_application_that_is_too_large_is_told_what_to_ignore(tmp_path):
