@@ -91,7 +91,10 @@ class _TaskSignature:
 
     def _checked(self, returned: Any) -> Any:
         """Return the value as JSON has it. One that a run cannot keep fails here, before `task_finished` is sent."""
-        value = api.normalize_json(returned)
+        try:
+            value = api.normalize_json(returned)
+        except TypeError as problem:
+            raise TypeError(f"the result is not a JSON value ({problem}): convert it, or return an id") from None
         try:
             output_of(self.result.encode(value, "result"))
         except InvalidValue as problem:

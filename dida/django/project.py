@@ -16,6 +16,7 @@ import django
 from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 
 from dida.django import databases
 from dida.django.installed import task_modules
@@ -49,8 +50,14 @@ class Project:
 
     def set_up(self) -> list[str]:
         """Set Django up, unless that was done, and return the names of the installed apps' `tasks` modules."""
-        if not apps.ready:
-            django.setup()
+        try:
+            if not apps.ready:
+                django.setup()
+        except ValueError as problem:
+            if not (str(problem).startswith("Unable to configure ") and (cause := problem.__cause__)):
+                raise
+            # logging.config names only the handler, not the file or the module that it lacks
+            raise ImproperlyConfigured(f"LOGGING: {problem}: {type(cause).__name__}: {cause}") from problem
         return task_modules()
 
     def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]:

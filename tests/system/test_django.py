@@ -59,6 +59,7 @@ def test_dida_client_sets_django_up_if_nobody_has(variables, tmp_path):
 
 
 TASK = "from mysite.tasks_api import task\nimport dida\n"
+LOGGING = {"version": 1, "handlers": {"file": {"class": "logging.FileHandler", "filename": "logs/site.log"}}}
 
 
 @pytest.mark.parametrize(
@@ -68,6 +69,14 @@ TASK = "from mysite.tasks_api import task\nimport dida\n"
         ({"blog/tasks/new.py": "\nimport nothing_here"}, "blog/tasks/new.py line 2: ModuleNotFoundError"),
         ({"blog/models.py": "1 / 0"}, "blog/models.py line 1: ZeroDivisionError"),
         ({"mysite/settings.py": "INSTALLED_APPS = ['shopp']"}, "dida.toml line 2: [app] django: ModuleNotFoundError"),
+        (
+            {"mysite/settings.py": f"LOGGING = {LOGGING}"},
+            "Unable to configure handler 'file': FileNotFoundError: [Errno 2] No such file or directory: 'logs/",
+        ),
+        (
+            {"blog/apps.py": "raise ValueError('Unable to') from KeyError()"},
+            "blog/apps.py line 1: ValueError: Unable to",
+        ),
         ({"blog/tasks/new.py": TASK + "@task(queue_name='x')\ndef new(): ..."}, "blog/tasks/new.py line 3: Invalid"),
         (
             {"blog/tasks/new.py": TASK + "@dida.operator\ndef same(): ..."},

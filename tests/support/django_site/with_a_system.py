@@ -97,7 +97,7 @@ def test_the_async_methods_and_the_signal():
         ("own", tasks.OutOfStockError, "OutOfStockError: no tea\nexception class: os.system\n"),
         ("exit", SystemExit, "SystemExit: 3\n"),
         ("model", models.Order.DoesNotExist, "Order.DoesNotExist\n"),
-        ("result", TypeError, "Unsupported type: <class 'object'>\n"),
+        ("result", TypeError, "not a JSON value (Unsupported type: <class 'object'>): convert it, or return an id\n"),
         ("group", ExceptionGroup, "---\n"),
         ("long", ValueError, "xxx\n"),
     ],
