@@ -145,7 +145,7 @@ class AppCode:
             return
         module = self._guarded(setting, lambda: import_module(name))
         yield module
-        for each in submodules(module):
+        for each in submodules(module, self._places):
             yield from self._import(setting, f"{name}.{each}")
 
     def _guarded(self, setting: str, call: Callable[[], Any]) -> Any:
