@@ -118,5 +118,5 @@ def test_every_way_of_saving_is_noticed_and_other_files_are_not(tmp_path, inotif
         (tmp_path / "a/b.py").unlink,
     ):
         change()
-        assert (watch.changed(), watch.changed()) == (True, False)
+        assert (len(watch.changed()) > 0, watch.changed()) == (True, [])
     watch.close()

@@ -39,12 +39,12 @@ class Watch:
             os.close(self._inotify)
         self._inotify, self._complete = -1, False
 
-    def changed(self) -> bool:
-        """Return True if a file has changed since the last call."""
+    def changed(self) -> list[str]:
+        """Return the files that have changed since the last call."""
         if self._complete and not (self._has_events() or self.suspect):
-            return False
+            return []
         self.suspect, before, self.stamps = False, self.stamps, self.snapshot(watching=True)
-        return self.stamps != before
+        return sorted({path for path, _ in self.stamps.items() ^ before.items()})
 
     def _has_events(self) -> bool:
         found = False

@@ -20,6 +20,7 @@ from dida.functions.resources import close_resources
 from dida.worker.code.by_value import pickle_by_value
 from dida.worker.code.loading import LoadingError
 from dida.worker.code.source import Code
+from dida.worker.runtime.children import end_children_with_this_process
 from dida.worker.runtime.confined import end_with_parent
 from dida.worker.runtime.crashes import watched_import
 from dida.worker.runtime.engine_runners import DONE, Launch
@@ -51,6 +52,8 @@ def main() -> None:
     """Load the code, and execute steps until the parent closes its socket."""
     launch = msgspec.convert(json.load(sys.stdin), Launch)
     end_with_parent(launch.parent)
+    if launch.source.app:
+        end_children_with_this_process()
     control, source = socket.socket(fileno=launch.control), launch.source
     control.set_inheritable(False)
     refusal = NO_SUBTASKS if source.python else ""

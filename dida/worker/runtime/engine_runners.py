@@ -135,7 +135,7 @@ class _Runner:
             given.write(json.dumps(msgspec.to_builtins(launch)).encode())
             given.seek(0)
             process = subprocess.Popen(  # noqa: S603
-                [*python_command(source.python, "dida.worker.runtime.engine_runner"), source.deployment],
+                python_command(source.python, "dida.worker.runtime.engine_runner", source.deployment),
                 stdin=given,
                 env=variables,
                 pass_fds=[launch.control, launch.dump],

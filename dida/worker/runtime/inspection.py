@@ -25,6 +25,7 @@ from dida.worker.code.loading import BrokenFile, LoadingError, NoOperator, Opera
 from dida.worker.code.mistakes import direct_calls_in, mistakes_in
 from dida.worker.code.names import Names, dotted
 from dida.worker.code.source import Code, CodeSource, file_variables
+from dida.worker.runtime.children import end_children_with_this_process
 from dida.worker.runtime.crashes import MAX_DUMP, failed_import, watched_import
 from dida.worker.runtime.interpreter import python_command
 from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
@@ -89,6 +90,7 @@ def _ask(question: _Question, directory: str) -> Manifest | str:
                 pass_fds=[dump.fileno()],
                 timeout=question.seconds + 5,
                 check=False,
+                start_new_session=True,
             ).returncode
         except subprocess.TimeoutExpired:
             status = -signal.SIGALRM
@@ -238,6 +240,7 @@ def _without_schemas(details: dict[str, dict[str, Any]]) -> dict[str, dict[str, 
 def main() -> None:
     """Answer the question on standard input."""
     question = msgspec.convert(json.load(sys.stdin), _Question)
+    end_children_with_this_process()
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         found: Manifest | str

@@ -11,6 +11,7 @@ import io
 import logging
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar, Token
 from typing import Any
 
@@ -109,10 +110,13 @@ class LogOfSteps:
 
         return Printed(log)
 
-    def of_runner(self, name: str, line: str) -> None:
-        """Log a line that a runner has printed outside of any step."""
-        if self._has_room():
-            _log.info("{name}: {line}", name=name, line=line[:MAX_LOGGED])
+    def of_runner(self, name: str, lines: list[bytes]) -> None:
+        """Log the lines that a runner has printed outside of any step."""
+        for number, line in enumerate(lines, 1):
+            if not self._has_room():
+                self._lines += len(lines) - number
+                return
+            _log.info("{name}: {line}", name=name, line=line[:MAX_LOGGED].decode(errors="replace"))
 
     def _has_room(self) -> bool:
         second = int(self._seconds())
@@ -150,6 +154,14 @@ class Streams:
             sys.stdout, sys.stderr = self._before
 
 
+def unbuffer_streams() -> None:
+    """Unbuffer the streams that users' code has put in place of ours, so that each step keeps what it prints."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            with suppress(ValueError, OSError):  # it is closed
+                stream.reconfigure(write_through=True)
+
+
 class _LastResort(logging.Handler):
     """Prints what no other handler takes, like `logging.lastResort` but at any level."""
 
@@ -168,11 +180,14 @@ class _Stream(io.TextIOBase):
 
     encoding = "utf-8"
     errors = "backslashreplace"
+    mode = "w"
+    line_buffering = write_through = True
 
     def __init__(self, behind: Any, number: int) -> None:
         self.buffer = _Bytes(self, getattr(behind, "buffer", None))
         self._behind = behind
         self._number = number
+        self.name = "<stdout>" if number == 1 else "<stderr>"
 
     def write(self, text: str) -> int:
         if not isinstance(text, str):
@@ -199,6 +214,10 @@ class _Stream(io.TextIOBase):
 
     def close(self) -> None:
         """Do nothing: all steps share the stream."""
+
+    def detach(self) -> Any:
+        """Return the buffer. Unlike a text file, the stream stays usable."""
+        return self.buffer
 
     def reconfigure(self, **options: object) -> None:
         """Ignore the changes, as a text file would accept them."""

@@ -35,12 +35,13 @@ from dida.worker.code.app import AppCode
 from dida.worker.code.loading import LoadingError
 from dida.worker.code.source import Code
 from dida.worker.runtime import runner_messages as m
+from dida.worker.runtime.children import end_children_with_this_process, kill_pools
 from dida.worker.runtime.confined import end_with_parent
 from dida.worker.runtime.crashes import watched_import
 from dida.worker.runtime.in_process import InProcess, check_origin
 from dida.worker.runtime.isolated import flush_streams, print_in_order
 from dida.worker.runtime.policy import policy_of
-from dida.worker.runtime.printing import Streams
+from dida.worker.runtime.printing import Streams, unbuffer_streams
 from dida.worker.runtime.runner_steps import Pipes, RunnerStep
 from dida.worker.runtime.turns import Turns
 
@@ -144,6 +145,8 @@ def _leave(clean_up: Callable[[], None]) -> None:
         thread.start()
         thread.join(CLOSE_TIMEOUT)
     flush_streams()
+    with suppress(Exception):
+        kill_pools()
     os._exit(0)
 
 
@@ -155,7 +158,7 @@ def _clean_up() -> None:
 
 def main() -> None:
     """Load the code and serve the worker until it closes its pipe."""
-    os.setpgid(0, 0)
+    os.setsid()  # in a background group of the worker's terminal, one program's prompt would stop the whole runner
     _ignore_requests_to_stop()
     print_in_order()
     pipes = Pipes()
@@ -165,6 +168,8 @@ def main() -> None:
 
     reactor: Any = steady(installed)
     leave_nothing_to_children(reactor, lambda: (m.FROM_WORKER, m.TO_WORKER, m.CRASH_DUMP), pipes.after_fork)
+    if launch.source.app:  # a plain folder's programs may outlive it, as they do in a worker
+        end_children_with_this_process()
     globalLogBeginner.beginLoggingTo([_warnings_to(sys.stderr)], discardBuffer=True, redirectStandardIO=False)
     Streams().start()
     try:
@@ -174,6 +179,7 @@ def main() -> None:
         flush_streams()
         pipes.send(m.Refused(0, str(problem)))
         os._exit(1)
+    unbuffer_streams()
     gc.freeze()
     runner = Runner(reactor, pipes, code, launch)
     pipes.send(m.Loaded(0, code.manifest() if isinstance(code, AppCode) else Manifest()))

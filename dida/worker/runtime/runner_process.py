@@ -50,7 +50,11 @@ class RunnerProcess(ProcessProtocol):
     """One runner. `on_change` is called when it has loaded its code or ended; `log` gets the lines that it prints."""
 
     def __init__(
-        self, reactor: Any, launch: m.Launch, on_change: Callable[[RunnerProcess], None], log: Callable[[str], None]
+        self,
+        reactor: Any,
+        launch: m.Launch,
+        on_change: Callable[[RunnerProcess], None],
+        log: Callable[[list[bytes]], None],
     ) -> None:
         self.manifest: Manifest | None = None
         """None until it has loaded the code."""
@@ -79,7 +83,7 @@ class RunnerProcess(ProcessProtocol):
     def start(self, variables: Mapping[str, str]) -> None:
         """Start the process, with these variables besides the worker's. Raises OSError."""
         source = self._launch.source
-        command = [*python_command(source.python, "dida.worker.runtime.runner"), source.deployment or "app"]
+        command = python_command(source.python, "dida.worker.runtime.runner", source.deployment or "app")
         ends = {0: "w", 1: "r", 2: "r", m.FROM_WORKER: "w", m.TO_WORKER: "r", m.CRASH_DUMP: "r"}
         process = self._reactor.spawnProcess(self, command[0], command, env={**variables, **os.environ}, childFDs=ends)
         process.closeChildFD(0)
@@ -183,9 +187,9 @@ class RunnerProcess(ProcessProtocol):
         else:
             *lines, self._printed = (self._printed + data).split(b"\n")
             self._printed = self._printed[: 4 * MAX_LOGGED]
-            for line in filter(None, lines):
-                self._last_line = line[:MAX_LOGGED].decode(errors="replace")
-                self._log(self._last_line)
+            if lines := list(filter(None, lines)):
+                self._last_line = lines[-1][:MAX_LOGGED].decode(errors="replace")
+                self._log(lines)
 
     def _take(self, line: bytes) -> None:
         try:
@@ -231,8 +235,8 @@ class RunnerProcess(ProcessProtocol):
             self._take_rest(number)
         exit: Any = reason.value
         status = -exit.signal if exit.signal else exit.exitCode
-        if status and self.manifest is not None:
-            self.kill()  # what it has started would go on beside the steps that run again
+        if status or self.steps or self._launch.source.app:
+            self.kill()  # what it has started would stay for ever, or go on beside the steps that run again
         self.ended = self._why(status)
         for number in list(self._pipes):  # programs that it has started may hold the other ends
             self._pipes[number].loseConnection()

@@ -26,6 +26,7 @@ from dida.protocols import tracing
 from dida.wire import grammar
 from dida.wire.messages import Request
 from dida.worker.runtime import runner_messages as m
+from dida.worker.runtime.children import end_forked_child
 from dida.worker.runtime.in_process import InProcess, lacking, outcome_of, output_from, split_result
 from dida.worker.runtime.interrupts import interrupts
 from dida.worker.runtime.loops import AsyncioStorage, Loop
@@ -46,6 +47,8 @@ class Pipes:
         for descriptor in (m.FROM_WORKER, m.TO_WORKER):
             os.set_inheritable(descriptor, False)
             os.set_blocking(descriptor, True)
+        self.forked = False
+        """True in a child that users' code has forked."""
         self._lock = RLock()
         self._lines = grammar.LineBuffer(m.MAX_LINE)
         self._decode = grammar.decoder_of(m.ToRunner).decode
@@ -74,7 +77,7 @@ class Pipes:
 
     def after_fork(self) -> None:
         """Let a forked child write, to nowhere, although another thread held the lock."""
-        self._lock = RLock()
+        self._lock, self.forked = RLock(), True
 
     # --- IReadDescriptor ------------------------------------------------------------------------
 
@@ -129,7 +132,7 @@ class RunnerStep:
         storage = _AwaitedStorage(self)
         if self._loop is not None:
             shown = AsyncioStorage(self._reactor, storage, self._loop)
-            self._work = here.loops.run(self._loop, lambda: self._call(kind, shown), FOREVER, self._printed)
+            self._work = here.loops.run(self._loop, lambda: self._on_loop(kind, shown), FOREVER, self._printed)
         else:
             printing = self._printed.enter()
             self._work = Deferred.fromCoroutine(interrupts.execute(lambda: self._call(kind, storage)))
@@ -141,6 +144,17 @@ class RunnerStep:
         tracing.activate(start.meta.traceparent)
         return instantiate(kind, storage, self.link).process_record(start.meta, start.input, start.previous_output)
 
+    async def _on_loop(self, kind: type[Any], storage: object) -> Any:
+        try:
+            output = await self._call(kind, storage)
+        except BaseException as problem:
+            if self._pipes.forked:
+                end_forked_child(problem)
+            raise
+        if self._pipes.forked:
+            end_forked_child(None)
+        return output
+
     def _in_thread(self, kind: type[Any], policy: ExecutionPolicy) -> None:
         self._printed.enter()
         try:
@@ -151,6 +165,8 @@ class RunnerStep:
             self._finish(kind, policy, output, None)
 
     def _finish(self, kind: type[Any], policy: ExecutionPolicy, output: Any, problem: BaseException | None) -> None:
+        if self._pipes.forked:
+            end_forked_child(problem)
         try:
             outcome = output_from(outcome_of(kind, policy, output, problem), len(self._calls))
         except StepFailed as failed:

@@ -300,6 +300,18 @@ class Runners:
         if self._shared is None and not self._has_just_failed():
             self._shared = self._spawn()
 
+    async def try_import(self, seconds: float) -> str:
+        """Start the shared runner, and return why it cannot import the code; empty if that is not known in time."""
+        self._failed_at = float("-inf")
+        started = Deferred.fromCoroutine(self._started("_shared"))
+        try:
+            await self._within(started, seconds)
+        except StepFailed:
+            return "" if self._lack else self.problem
+        finally:
+            started.cancel()
+        return ""
+
     async def _take(self, budget: Budget) -> RunnerProcess:
         """Return the runner for a step; pass it to `_release` afterwards. The wait counts as that for a thread."""
         budget.set_queued(True, self._reactor.seconds())

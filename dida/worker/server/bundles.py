@@ -254,12 +254,14 @@ class Bundles:
     async def inspect(self, request: Inspect) -> Ok:
         """Check a bundle, and reply with its manifest. Raises DidaError."""
         engines, seconds = list(self._settings.engines), min(self._settings.timeout + 5, 0.8 * request.deadline)
-        version = self.enter(request.version)
+        ends, version = self._reactor.seconds() + 0.8 * request.deadline, self.enter(request.version)
         try:
             runners = version.ready or await self.install(request.version, version, request.url)
             check = partial(_inspected, runners.source, version.environment, engines, seconds)
             found = await self._in_thread(check, request.deadline)
             runners.warm_up()  # so that the first runs need not wait for the import
+            if runners.source.app and (why := await runners.try_import(max(0.0, ends - self._reactor.seconds()))):
+                raise BadRequest(why.replace(runners.source.directory + os.sep, "")[:1000])
         except CodeLacking as problem:
             raise (Unavailable if version.runners and not version.ready else BadRequest)(
                 f"the code {problem}"

@@ -125,8 +125,9 @@ class OwnApp:
 
     def _refresh(self) -> None:
         """Begin a new generation if a file has changed."""
-        if not self._watch.changed():
+        if not (changed := self._watch.changed()):
             return
+        _log.info("{file} has changed: the application will be imported again", file=changed[0])
         self._manifest, self._invalid = self._current.runners.manifest or self._manifest, ""
         if self._origin.config:
             self._read_config()
