@@ -153,6 +153,9 @@ class AppFiles:
             return "hidden"
         if ignorable and (rule := self._gitignore.rule_for(path, os.path.isdir(path))):
             return f"ignored by {os.path.relpath(rule.file, self._project)} line {rule.line}"
+        real = os.path.relpath(path.parent.resolve() / path.name, self._project)
+        if real != name and not is_outside(real):  # it is reached through a link to a directory
+            return self._reason_to_skip(real, ignorable)
         if path.name in ("__pycache__", "node_modules") or (os.path.isdir(path) and is_environment(path)):
             return "a directory of installed or generated files"
         return "" if os.path.exists(path) else "a broken link"

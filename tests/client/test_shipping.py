@@ -225,3 +225,12 @@ def test_without_a_folder_the_project_around_is_meant(tmp_path, monkeypatch):
     for config, meant in (('operators = "jobs"', tmp_path / "jobs"), (CONFIG, tmp_path)):
         write(tmp_path, {"dida.toml": config})
         assert default_folder() == meant
+
+
+def test_an_ignored_file_is_not_shipped_through_a_link_to_its_directory(tmp_path):
+    project(tmp_path, {".gitignore": "/conf/local.py", "conf/local.py": "", "conf/base.py": ""})
+    (tmp_path / "settings").symlink_to("conf")
+    assert {name for name in shipped(tmp_path) if name.endswith(("local.py", "base.py"))} == {
+        "conf/base.py",
+        "settings/base.py",
+    }
