@@ -15,8 +15,8 @@ from attrs import define
 from django.conf import settings
 
 from dida.addresses import entry_address
-from dida.cli.state import FOLDER, read_state
 from dida.client.conversation import Ask, Conversation
+from dida.client.locate import FOLDER, locate, of_cluster, read_state
 from dida.client.outcomes import may_have_begun
 from dida.client.project import CONFIG, NonEmpty, known_settings
 from dida.client.sync import Client, Driver
@@ -141,16 +141,16 @@ def _connect(options: Options) -> tuple[Conversation, Driver]:
     given = options.url or tuple(filter(None, [os.environ.get("DIDA_URL")]))
     project = _project_directory()
     state = read_state(project / FOLDER) if project else None
-    tls = options.tls
-    if state and state.tls and not tls:  # the workers of `dida up` have the authority, but not this certificate
-        inherited = os.environ.get(TLS)
-        tls = state.tls if inherited == os.path.dirname(state.tls) or not (given or inherited) else ""
-    urls = given or (state.urls if state else [DEFAULT_URL])
+    found = locate(given, options.tls, project)
+    urls, tls = found.urls or [DEFAULT_URL], found.tls
+    if given and not options.tls and state and state.tls and os.environ.get(TLS) == os.path.dirname(state.tls):
+        tls = state.tls  # the workers of `dida up` have the authority, but not this certificate
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, options.timeout)
     drive = _TimedDriver(talk.nodes.urls, Access.given(tls, options.token))
     try:
         drive(talk.find(timeout=options.timeout / min(len(urls), 2)))
-        if project and not given and talk.nodes.schedulers:
+        is_local = not (given or of_cluster(project)) and (state or not found.urls)
+        if project and is_local and talk.nodes.schedulers:
             _check_owner(drive(talk.ask_leader(Status())).object.get("project"), state.project if state else project)
     except BaseException:
         drive.connections.close()
