@@ -63,9 +63,9 @@ def arguments_of(
     raise BadRequest(f"this storage does not support {type(request).__name__} requests")
 
 
-def encode_call(request: Request) -> dict[str, Any]:
+def encode_call(request: Request, max_line: int = MAX_LINE) -> dict[str, Any]:
     """Return a request as JSON data: `call` and `arguments`."""
-    arguments = unstructure(arguments_of(request))
+    arguments = unstructure(arguments_of(request, max_line))
     return {"call": VERBS[type(request)][0], "arguments": arguments}
 
 

@@ -342,3 +342,28 @@ def test_a_reload_in_the_worker_that_loads_code_twice_names_app(tmp_path):
         write(tmp_path, {"operators/jobs.py": text + "\n"})
         with pytest.raises(dida.RunFailed, match=r"Duplicated timeseries.*\[app\] in dida.toml"):
             d.call("job")
+
+
+def test_a_deployment_reads_the_env_file_of_the_workers_project(tmp_path):
+    with System(tmp_path) as system, system.connect() as d:
+        system.worker("--app", str(shop(tmp_path / "project", 4) / "dida.toml"))
+        before = d.call("about")[2]
+        d.deploy(shop(tmp_path / "project", 5))
+        assert d.call("about")[2] == before is not None
+
+
+def test_a_package_with_the_same_file_names_is_not_taken_for_the_deployed_folder(tmp_path):
+    write(tmp_path, {"common/__init__.py": "", "common/cfg.py": "PRICE = 'theirs'"})
+    job = "import dida, common.cfg\n@dida.operator\ndef job(): return common.cfg.PRICE"
+    with System(tmp_path) as system, system.connect() as d:
+        system.worker()
+        d.deploy(write(tmp_path / "app", {"__init__.py": "", "cfg.py": "PRICE = 'ours'", "jobs.py": job}))
+        assert d.call("job") == "theirs"
+
+
+def test_a_runner_follows_the_workers_line_limit(tmp_path):
+    job = "import dida\n@dida.operator\ndef job(ctx, size: int): ctx.storage.write('key', 'x' * size)"
+    with System(write(tmp_path, {"tasks.py": job})) as system, system.connect() as d:
+        system.worker("--modules", "tasks", "--max-line", str(2**21))
+        with pytest.raises(dida.RunFailed, match=rf"line length limit \({2**21}\)"):
+            d.call("job", 2**22)

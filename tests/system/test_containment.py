@@ -50,6 +50,12 @@ def holds_the_gil() -> None:
     Path("gil").touch()
     ctypes.PyDLL(None).sleep(999)
 
+@dida.operator(timeout=7)
+def holds_it_alone() -> None:
+    with open("attempts", "a") as file:
+        file.write("x")
+    ctypes.PyDLL(None).sleep(999)
+
 @dida.operator(timeout=2)
 def pid() -> int:
     return os.getpid()
@@ -135,3 +141,9 @@ def test_a_held_gil_fails_only_its_own_run(system, d):
     assert d.call("pid") != first
     assert "did not return within" in run.outcome().reason
     until("its runners have ended", lambda: first not in runners(system.workers[0]))
+
+
+@pytest.mark.long
+def test_a_step_that_holds_the_gil_with_no_other_beside_it_runs_once(system, d):
+    assert "did not return within" in d.submit("holds_it_alone").outcome().reason
+    assert (system.folder / "attempts").read_text() == "x"

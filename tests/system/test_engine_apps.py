@@ -99,7 +99,8 @@ def shop(folder, engine, version, config=CONFIG):
 def system(request, tmp_path_factory):
     """A cluster with one slot, whose directory has a stale copy of the code."""
     engine, there = request.param, tmp_path_factory.mktemp("cluster")
-    write(shop(there, engine, -1), {".env": "PLACE=cluster", "app/cfg.py": "PRICE = -1", "app/jobs.py": ""})
+    stale = {"app/cfg.py": "PRICE = -1", "app/jobs.py": "import dida\n@dida.operator\ndef job(): ..."}
+    write(shop(there, engine, -1), {".env": "PLACE=cluster", **stale})
     here = write(shop(tmp_path_factory.mktemp("project"), engine, 1), {".env": "PLACE=worker\nSECRET=s"})
     with pytest.MonkeyPatch.context() as patch:
         for name, value in installer_variables(there, "uv").items():
@@ -154,7 +155,7 @@ def subtask(number): return app.cfg.PRICE
 @dida.operator(engine="{system.engine}")
 def job(): return [importlib.import_module("app.cfg").PRICE, *spread_out(subtask, 1)]
 """
-    write(system.folder, {"app/cfg.py": "PRICE = -2", "app/jobs.py": ""})
+    write(system.folder, {"app/cfg.py": "PRICE = -2", "app/jobs.py": jobs})
     for version in (1, 2):
         d.deploy(write(tmp_path / "app", {"cfg.py": f"PRICE = {version}", "jobs.py": jobs}))
         assert d.call("job") == [version] * 2

@@ -11,14 +11,16 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from dida.worker import loaded
-from dida.worker.code.sources import PACKAGE, Parts, Text, Unreadable, wrapped_by
+from dida.worker.code.sources import PACKAGE, Outline, Parts, Text, Unreadable, wrapped_by
 
 
 def add_aliases(folder: str, own_folder: str) -> None:
@@ -31,6 +33,7 @@ class _Aliases(MetaPathFinder, Loader):
         self._folder = folder
         self._own = own_folder and os.path.realpath(own_folder)
         self._names = _code_in(folder)
+        self._files = [str(each.relative_to(folder)) for each in Path(folder).rglob("*.py")]
         texts = (Text.read(f"{folder}/{name}", (name[:-3],), False) for name in self._names if name.endswith(".py"))
         self._wraps = any(map(_wraps, texts))
         """True if one of its files wraps a module of another package named `operators`, which is then no copy."""
@@ -69,12 +72,15 @@ class _Aliases(MetaPathFinder, Loader):
         return os.path.isfile(f"{base}.py") or bool(_code_in(base))
 
     def _is_copy(self, directory: str) -> bool:
-        """Return True for the worker's own folder, or another one with mostly the same files that is no library."""
-        if "site-packages" in directory or "dist-packages" in directory:
+        """Return True for the worker's own folder, and for any other that has one of the deployment's operators.
+
+        The operator must be in a file of the same name. A library is never a copy.
+        """
+        if "site-packages" in directory or "dist-packages" in directory or not self._names & _code_in(directory):
             return False
-        names = _code_in(directory)
-        shared = len(self._names & names)
-        return bool(shared) and (os.path.realpath(directory) == self._own or 2 * shared > len(self._names | names))
+        return os.path.realpath(directory) == self._own or any(
+            _operators_in(directory, file) & _operators_in(self._folder, file) for file in self._files
+        )
 
     def exec_module(self, module: ModuleType) -> None:
         if parts := self._aliases[module.__name__]:
@@ -93,6 +99,15 @@ def _wraps(text: Text) -> bool:
     with suppress(Unreadable):
         return PACKAGE.encode() in text.content and bool(wrapped_by(text, text.tree()))
     return False
+
+
+@cache
+def _operators_in(directory: str, file: str) -> set[str]:
+    """Return the names of the operators in a file."""
+    if not os.path.isfile(path := os.path.join(directory, file)):
+        return set()
+    classes = Outline(file, Text.read(path, (), False)).classes
+    return {name for name, each in classes.items() if each.processes}
 
 
 def _code_in(directory: str) -> set[str]:

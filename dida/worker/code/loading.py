@@ -19,7 +19,6 @@ import traceback
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from itertools import islice
-from pathlib import Path
 from types import FunctionType
 from typing import Any
 
@@ -273,8 +272,6 @@ class OperatorFolder:
 
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""
-        if self.shipped:  # with its data files
-            return {each: Path(self._root, each).read_bytes() for each in self.shipped}
         self.scan()
         modules = {file.text.module: file for file in self._files.values()}
         found: dict[str, bytes] = {}

@@ -59,9 +59,12 @@ class _Refused(Exception):
     """The text says what is wrong with the code."""
 
 
-def inspect_code(source: CodeSource, engines: list[str], seconds: float) -> Manifest:
-    """Return what a deployment has, for a worker with these engines. Blocks; raises BadRequest and OSError."""
-    found = _ask(_Question(source, 0, seconds, engines), os.curdir)
+def inspect_code(source: CodeSource, engines: list[str], seconds: float, project: str = os.curdir) -> Manifest:
+    """Return what a deployment has, for a worker with these engines. Blocks; raises BadRequest and OSError.
+
+    `project` is the directory with the `env-file`.
+    """
+    found = _ask(_Question(source, 0, seconds, engines), os.curdir, project)
     if isinstance(found, str):
         raise BadRequest(found.replace(source.directory + os.sep, "").replace(source.directory, "the bundle")[:1000])
     return found
@@ -69,14 +72,14 @@ def inspect_code(source: CodeSource, engines: list[str], seconds: float) -> Mani
 
 def check_code(source: CodeSource, check: Check, seconds: float, directory: str) -> Manifest | str:
     """Return what some code or one of its files has, or what is wrong. The imports run in that working `directory`."""
-    found = _ask(_Question(source, 0, seconds, check=check), directory)
+    found = _ask(_Question(source, 0, seconds, check=check), directory, directory)
     return found.replace(source.directory + os.sep, "") if isinstance(found, str) else found
 
 
-def _ask(question: _Question, directory: str) -> Manifest | str:
+def _ask(question: _Question, directory: str, project: str) -> Manifest | str:
     source = question.source
     try:
-        variables = file_variables(source.app, directory)
+        variables = file_variables(source.app, project)
     except UserError as problem:
         return str(problem)
     with TemporaryFile() as result, TemporaryFile() as dump:

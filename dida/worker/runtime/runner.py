@@ -86,7 +86,8 @@ class Runner:
         """Tell the worker that this process is responsive."""
         steps = list(self._steps.items())
         progress = {id: step.link.progress for id, step in steps if step.link.progress}
-        self._pipes.send(m.Beat(0, progress, bool(self._here.loops.blocked or self._here.loading.stuck)))
+        stuck = self._here.loops.blocked or self._here.loading.stuck or self._turns.stuck
+        self._pipes.send(m.Beat(0, progress, bool(stuck)))
 
     def _start(self, start: m.Start) -> None:
         step = self._steps[start.id] = RunnerStep(self._reactor, self._pipes, start, self._steps)

@@ -63,6 +63,8 @@ class RunnerProcess(ProcessProtocol):
         self.retired = False
         """True if it gets no further work, and is closed when its steps have ended."""
         self.steps: dict[int, RemoteStep] = {}
+        self.open_turns = 0
+        """The turns of flows that it has not answered, even if nobody waits for them any more."""
         self.used = self.heard = self.began = reactor.seconds()
         self.pid = 0
         self._reactor = reactor

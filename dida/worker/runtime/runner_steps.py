@@ -205,7 +205,7 @@ class RunnerStep:
         """Send a storage call, whose reply goes to `take`, and return its number. Raises DidaError."""
         if self.link.ended:
             raise Unavailable(ENDED)
-        call, number = encode_call(request), next(self._numbers)
+        call, number = encode_call(request, m.MAX_LINE // 2), next(self._numbers)  # the worker applies --max-line
         self._calls[number] = take
         self._pipes.send(m.Call(self._start.id, number, call["call"], call["arguments"]))
         return number

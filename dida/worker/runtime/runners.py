@@ -195,7 +195,7 @@ class Runners:
 
     def _blame_the_runner(self, runner: RunnerProcess) -> None:
         """Raise RunnerLost if a step has timed out while another one may have held up the whole process."""
-        if runner.is_silent(BLAMELESS_AFTER) and (len(runner.steps) > 1 or runner.retired):
+        if runner.is_silent(BLAMELESS_AFTER) and (len(runner.steps) > 1 or runner.open_turns):
             self._retire(runner, "does not answer")
             raise RunnerLost("timed out while its runner was blocked")
 
@@ -233,16 +233,23 @@ class Runners:
                     return None
                 runner = await self._started("_shared")
             return await self._turn_in(runner, turn)
+        ends = self._reactor.seconds() + 0.25 * turn.deadline
         await self._turn_lock.acquire()
         try:
+            if self._reactor.seconds() > ends:
+                raise Unavailable("its turn has waited too long behind other flows that have lost their runner")
             return await self._turn_in(await self._started("_for_turns"), turn)
         finally:
             self._reactor.callLater(0, self._turn_lock.release)  # or a long line of turns would recurse
 
     async def _turn_in(self, runner: RunnerProcess, turn: Turn) -> dict[str, Any] | None:
+        runner.open_turns += 1
         try:
             answer = await self._ask(runner, lambda id: m.TakeTurn(id, turn), 0.75 * turn.deadline)
         except (RunnerLost, Overdue) as problem:
+            if runner is self._for_turns:  # the next flow must not take the blame for this one
+                runner.retired = True
+                runner.kill()
             why = str(problem) if isinstance(problem, RunnerLost) else "blocked its process"
             losses = self._suspects[turn.run] = self._suspects.pop(turn.run, 0) + 1
             if len(self._suspects) > MAX_REMEMBERED:
@@ -251,6 +258,7 @@ class Runners:
                 del self._suspects[turn.run]
                 return {"problem": why}
             raise Unavailable(f"its last turn {why}") from None
+        runner.open_turns -= 1
         if isinstance(answer, m.Refused):
             raise Unavailable(answer.why)
         members: dict[str, Any] | None = answer.members

@@ -45,6 +45,11 @@ class Turns:
         """With the thread and the start of each."""
         self._lock = Lock()
 
+    @property
+    def stuck(self) -> int:
+        """The number of threads in which a flow has run out of time and has not ended."""
+        return self._threads.stuck
+
     def stop(self) -> None:
         """Let the threads end."""
         self._threads.stop()

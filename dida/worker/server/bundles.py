@@ -81,7 +81,7 @@ class Version:
 class Bundles:
     """`schedulers` are those of the worker's options; `leader` returns the leader's URL, or an empty string.
 
-    `install_timeout` is the time for installing requirements, in seconds.
+    `install_timeout` is the time for installing requirements, in seconds. The `env-file` is in `project`.
     """
 
     def __init__(
@@ -94,7 +94,9 @@ class Bundles:
         leader: Callable[[], str],
         install_timeout: float,
         worker: tuple[str, str],
+        project: str,
     ) -> None:
+        self._project = project
         self._worker = worker
         self._reactor = reactor
         self._pool = pool
@@ -167,7 +169,7 @@ class Bundles:
                 )
                 source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
                 source = replace(source, worker=self._worker, labels=self._settings.labels)
-                version.runners, version.admitted = Runners(self._settings, source), True
+                version.runners, version.admitted = Runners(self._settings, source, self._project), True
                 self.tidy()
             return version.runners
         finally:
@@ -257,7 +259,7 @@ class Bundles:
         ends, version = self._reactor.seconds() + 0.8 * request.deadline, self.enter(request.version)
         try:
             runners = version.ready or await self.install(request.version, version, request.url)
-            check = partial(_inspected, runners.source, version.environment, engines, seconds)
+            check = partial(_inspected, runners.source, version.environment, engines, seconds, self._project)
             found = await self._in_thread(check, request.deadline)
             runners.warm_up()  # so that the first runs need not wait for the import
             if runners.source.app and (why := await runners.try_import(max(0.0, ends - self._reactor.seconds()))):
@@ -322,6 +324,8 @@ def _written(code: str, bundle: bytes, own: str, install_timeout: float) -> tupl
     return CodeSource(path, app, code, tuple(files), own, python, search_path(app)), environment
 
 
-def _inspected(source: CodeSource, environment: Environment | None, engines: list[str], seconds: float) -> Manifest:
-    found = inspect_code(source, engines, seconds)
+def _inspected(
+    source: CodeSource, environment: Environment | None, engines: list[str], seconds: float, project: str
+) -> Manifest:
+    found = inspect_code(source, engines, seconds, project)
     return replace(found, warnings=(*found.warnings, *environment.warnings())) if environment else found

@@ -119,6 +119,7 @@ class WorkerNode(NodeCommands):
             lambda: self.state.leader.url,
             operators.install_timeout,
             worker,
+            app.directory if app else os.curdir,
         )
         own = OwnApp(settings, app, self._moment, worker) if app else None
         self.versions = Versions(reactor, operators, self.bundles, own)
