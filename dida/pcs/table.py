@@ -267,15 +267,21 @@ class Processes:
 
     def crash(self, id: str) -> Deferred[None]:
         """Kill a node; the result fires when it has ended."""
-        return succeed(None) if self._node(id).give_up() else self._living(id).kill()
+        return succeed(None) if self._give_up(self._node(id)) else self._living(id).kill()
 
     def stop(self, id: str | None, within: float | None = None) -> Deferred[None]:
         """End a node, or all, in order; at once after `within` seconds. The result fires when they have ended."""
         if id is not None:
-            return succeed(None) if self._node(id).give_up() else self._living(id).end(within)
-        for node in self._nodes.values():
-            node.give_up()
+            return succeed(None) if self._give_up(self._node(id)) else self._living(id).end(within)
+        for node in list(self._nodes.values()):
+            self._give_up(node)
         return DeferredList([node.end(within) for node in self._nodes.values()]).addCallback(lambda results: None)
+
+    def _give_up(self, node: NodeProcess) -> bool:
+        """Cancel a node's restart, for the next PCS too. Return False if none was planned."""
+        if was_planned := node.give_up():
+            self._changed()
+        return was_planned
 
     def forget(self, id: str) -> None:
         """Remove a node that has ended from the table."""
@@ -323,7 +329,8 @@ class Processes:
 
     def node_changed(self, node: NodeProcess) -> None:
         if self._nodes.get(node.entry.id) is node:
-            if node.entry.state == "ready" and (loss := self.data_loss.on_ready(node.status)):
+            is_lasting = not node.entry.owner  # each script starts a system of its own
+            if is_lasting and node.entry.state == "ready" and (loss := self.data_loss.on_ready(node.status)):
                 _log.error("{loss}", loss=loss)
             self._changed()
 

@@ -399,11 +399,29 @@ async def test_a_restart_is_given_up(processes: Processes, verb: str) -> None:
     await row(processes, "failing", lambda entry: entry.state == "ended")
     failed = processes._nodes["failing"]
     assert failed.again is not None
+    number = await processes.watch(None, 0)
     if verb == "start":
         processes.start(a_start("failing"))
     else:
         await (processes.stop(None) if verb == "stop all" else getattr(processes, verb)("failing"))
     assert failed.again is None
+    assert await processes.watch(None, 0) != number
+    assert not any(each.entry.restarting for each in processes._kept.read()), "the next PCS would start it"
+
+
+@pytest.mark.parametrize(("owner", "losses"), [("", 1), ("a script", 0)])
+def test_only_nodes_without_an_owner_lose_data(
+    processes: Processes, owner: str, losses: int, logged_errors: list[Any]
+) -> None:
+    """Each script that uses a PCS starts a system of its own."""
+    entry = NodeEntry("s1", "storage", f"http://127.0.0.1:{free_port()}", 0, "starting", owner=owner)
+    for lineage in "ab":
+        node = processes._nodes["s1"] = processes._process(entry, [])
+        node.status = {"id": "s1", "group": 1, "lineage": lineage}
+        node.set(state="ready")
+        node.set(state="ended")
+    assert processes.data_loss.count == len(logged_errors) == losses
+    logged_errors.clear()
 
 
 @pytest.mark.system
