@@ -41,6 +41,7 @@ class Introduction(msgspec.Struct, frozen=True):
 def introduction_of(server: Address, token: str) -> Introduction:
     """Return what a server says of its cluster, if that is the one of the token. Nothing secret is sent."""
     from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
 
     from dida.security.invitations import Invitation, fingerprint
 
@@ -48,8 +49,9 @@ def introduction_of(server: Address, token: str) -> Introduction:
     try:
         with closing(Connection(server, Access.trusting_anybody())) as connection:
             reply = expect_ok(connection.ask(Authority(), TIMEOUT))
-        (authority,) = x509.load_pem_x509_certificates(reply.words[0].encode())
-        said = msgspec.convert({**reply.object, "authority": reply.words[0]}, Introduction)
+        authority = x509.load_pem_x509_certificate(reply.words[0].encode())
+        alone = authority.public_bytes(Encoding.PEM).decode()  # OpenSSL would trust whatever else the text has
+        said = msgspec.convert({**reply.object, "authority": alone}, Introduction)
     except DidaError as problem:
         if isinstance(problem, Unreachable) and "cannot connect" in str(problem):
             raise Unreachable(f"{plain(problem)}: check the name, that dida up runs there, and any firewall") from None
@@ -142,7 +144,7 @@ def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
 
 
 class RosterSync:
-    """Copies the roster from one server."""
+    """Copies the roster from one server, unless that has been removed and does not know it yet."""
 
     def __init__(self, folder: MachineFolder, server: Address) -> None:
         self._folder = folder
@@ -158,9 +160,16 @@ class RosterSync:
             reply = expect_ok(self._connections.ask(self._server, ShowRoster(self._digest), TIMEOUT))
         except DidaError as problem:
             if problem.object.get("removed"):
+                self._check_server(self._folder.roster())
                 raise Removed(*problem.words) from None
             raise
         if reply.object:
-            theirs = msgspec.convert(reply.object, Roster)
+            self._check_server(theirs := msgspec.convert(reply.object, Roster))
             self._folder.update_roster(lambda roster: roster.merged(theirs))
         self._digest = reply.words[0]
+
+    def _check_server(self, roster: Roster) -> None:
+        """Raise Forbidden if this machine has revoked every key that the server has in that roster."""
+        keys = {key for key, it in roster.members.items() if (it.name, it.role) == (self._server.host, "server")}
+        if keys and keys.issubset(self._folder.roster().revoked()):
+            raise Forbidden(f"{self._server.host} has been removed from the cluster")

@@ -16,7 +16,7 @@ from dida.pcs.processes import listens
 from dida.protocols.clock import utc
 from dida.protocols.gate import Visit
 from dida.protocols.lines import ok
-from dida.security.machine import MachineFolder, encoded
+from dida.security.machine import Machine, MachineFolder, encoded
 from dida.security.registrar import Registrar
 from dida.wire.cluster import Enrolment, JoinCluster, Renew, Roster
 from dida.wire.messages import Ok
@@ -38,11 +38,15 @@ class ClusterPort:
     def __init__(self, reactor: Any, folder: Path) -> None:
         self._reactor = reactor
         self._folder = MachineFolder(folder)
-        self._machine = self._folder.machine
         self._registrar = Registrar(self._folder) if self._machine.role == "server" else None
         self._failures: OrderedDict[str, float] = OrderedDict()
         """By address, the time at which all its failures will be forgiven."""
         self._present: dict[str, float] = {}
+
+    @property
+    def _machine(self) -> Machine:
+        """Read each time, since `dida restart` can change the list of servers."""
+        return self._folder.machine
 
     @property
     def _server(self) -> Registrar:
@@ -53,26 +57,24 @@ class ClusterPort:
     def status(self) -> dict[str, object]:
         """Return the members that it adds to the PCS's status."""
         joined = {each.name for each in self._folder.roster().active().values() if each.role == "server"}
-        servers = self._machine.settings.servers
-        return {"machine": self._machine.name, "servers": servers, "absent": [it for it in servers if it not in joined]}
+        servers = (machine := self._machine).settings.servers
+        return {"machine": machine.name, "servers": servers, "absent": [it for it in servers if it not in joined]}
 
     def other_nodes(self) -> list[tuple[str, str, Address]]:
         """Return the role, id and address of the other servers' nodes, and of the present worker machines' PCSs."""
-        settings, active, now = self._machine.settings, self._folder.roster().active(), self._reactor.seconds()
+        machine, active, now = self._machine, self._folder.roster().active(), self._reactor.seconds()
         self._present = {key: time for key, time in self._present.items() if key in active and now < time + PRESENT_FOR}
         members = (
             it for key, it in active.items() if it.role == "server" or (it.role == "worker" and key in self._present)
         )
-        return [
-            node for it in members if it.name != self._machine.name for node in settings.nodes_of(it.name, it.role, 0)
-        ]
+        others = (it for it in members if it.name != machine.name)
+        return [node for it in others for node in machine.settings.nodes_of(it.name, it.role, 0)]
 
     def authority(self) -> Ok:
         """Answer `authority`."""
-        settings = self._folder.machine.settings
-        certificate = (self._folder.path / "ca.pem").read_text()
+        settings = self._machine.settings
         return ok(
-            certificate,
+            self._server.certificate,
             servers=settings.servers,
             ports=msgspec.to_builtins(settings.ports),
             workers=settings.defaults["worker-nodes"],
@@ -97,11 +99,15 @@ class ClusterPort:
 
     async def _join(self, request: JoinCluster) -> Enrolment:
         _, replaced = self._server.check(request, utc())
-        if replaced and await listens(self._reactor, Address(replaced.name, self._machine.settings.ports.pcs), 1.5):
+        if replaced and await self._is_running(replaced.name):
             raise BadRequest(f"the {replaced.role} {replaced.name} is running: give another --host, or stop it first")
         enrolment = self._server.admit(request, utc())
         _log.info("{name} has joined as a {role}", name=request.name, role=enrolment.role)
         return enrolment
+
+    async def _is_running(self, name: str) -> bool:
+        machine = self._machine
+        return name == machine.name or await listens(self._reactor, Address(name, machine.settings.ports.pcs), 1.5)
 
     def roster(self, digest: str, visit: Visit | None) -> Ok:
         """Answer `roster`."""

@@ -125,7 +125,7 @@ class Credentials:
     def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
         """Return the context for a connection to `host`; `refuse` gets the reason if the server is wrong."""
         context = self._context(self._chain.value(), self._trusted.value())
-        context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, self._cluster, self.revoked or (), refuse))
+        context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, self._cluster, lambda: self.revoked, refuse))
         return context
 
 
@@ -148,7 +148,7 @@ def _trusted(connection: SSL.Connection, found: crypto.X509, error: int, depth: 
 def _is_node_at(
     host: str,
     cluster: str | None,
-    revoked: Container[str],
+    revoked: Callable[[], Container[str] | None],
     refuse: Callable[[str], None],
     connection: SSL.Connection,
     found: crypto.X509,
@@ -160,7 +160,7 @@ def _is_node_at(
         refuse(f"{host} has a certificate that the cluster's authority does not confirm: {_reason(error)}")
         return False
     problem = why_not(found.to_cryptography(), host, cluster) if depth == 0 else ""
-    if revoked and key_hash(found.to_cryptography().public_key()) in revoked:
+    if (keys := revoked()) and key_hash(found.to_cryptography().public_key()) in keys:
         problem = f"{host} has been removed from the cluster"
     if problem:
         refuse(problem)

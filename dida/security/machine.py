@@ -101,8 +101,9 @@ class MachineFolder:
                 _write_if_changed(self.path / f"{os.path.basename(id)}.key", key, 0o600)
                 write(self.certificate(os.path.basename(id)), text.encode())
             times = {"renew_at": now + enrolment.lifetime / 2, "expires": now + enrolment.lifetime}
-            stored = msgspec.structs.replace(self.read() or machine, workers=workers, **times)
-            write(self.path / STATE, msgspec.json.encode(stored))
+            stored = self.read() or machine
+            if workers >= stored.workers:  # else another process has got certificates for more workers meanwhile
+                write(self.path / STATE, msgspec.json.encode(msgspec.structs.replace(stored, workers=workers, **times)))
 
     def roster(self) -> Roster:
         """Return the roster as this machine knows it. Raises UserError."""

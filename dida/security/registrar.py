@@ -81,6 +81,11 @@ class Registrar:
         self._folder = folder
         self._authority = authority.load(folder.path / "ca.pem")
 
+    @property
+    def certificate(self) -> str:
+        """That of the authority, in PEM."""
+        return self._authority.public_bytes(Encoding.PEM).decode()
+
     def invite(self, role: Role, expires: datetime) -> str:
         """Return a new token."""
         return invite(self._authority, authority.load_key(self._folder.path / "ca.key"), role, expires.timestamp())
@@ -109,7 +114,7 @@ class Registrar:
         own = roster.members.get(hashed := authority.key_hash(key))
         if hashed in roster.revoked() or (own and (own.name, own.role) != (name, invitation.role)):
             raise BadRequest("this key has joined before: join from an empty directory")
-        if len(roster.members) >= MAX_MEMBERS:
+        if len(roster.members) >= MAX_MEMBERS and invitation.role != "server":
             raise BadRequest(f"this cluster has admitted {MAX_MEMBERS} keys, which is the limit")
         rivals = (it for other, it in roster.active().items() if other != hashed and it.role in WITH_NODES)
         return invitation, next((it for it in rivals if it.name == name and invitation.role in WITH_NODES), None)

@@ -16,7 +16,7 @@ ROLES: tuple[Role, ...] = ("server", "worker", "admin", "runner", "viewer")
 WITH_NODES = ("server", "worker")
 """The roles of machines that run nodes. The others are clients."""
 MAX_MEMBERS = 3000
-"""The most keys that a roster has ever admitted. It must fit on a line."""
+"""Once a roster has ever admitted so many keys, only servers can join. It must fit on a line."""
 _NAME = re.compile(r"[a-z0-9]([a-z0-9._-]{0,78}[a-z0-9])?|[0-9a-f]*:[0-9a-f:]+")
 
 WorkerCount = Annotated[int, Meta(ge=0, le=99)]

@@ -62,6 +62,23 @@ def test_renewal_needs_the_key_but_no_valid_certificate(server, tmp_path):
         server.renew(request, later)
 
 
+def test_a_slow_renewal_does_not_forget_new_workers(server, tmp_path):
+    worker = join(server, tmp_path / "gpu1", "worker", "gpu1")
+    slow, fast = (server.renew(registrar.renew_request(worker, count), NOW) for count in (1, 3))
+    worker.store(worker.machine, fast, 3, 100)
+    worker.store(worker.machine, slow, 1, 105)
+    assert (worker.machine.workers, worker.machine.expires) == (3, 160)
+
+
+def test_a_full_roster_still_lets_a_server_be_replaced(server, tmp_path, monkeypatch):
+    join(server, tmp_path / "old", "server", "host2")
+    monkeypatch.setattr(registrar, "MAX_MEMBERS", 2)
+    with pytest.raises(DidaError, match="which is the limit"):
+        join(server, tmp_path / "gpu1", "worker", "gpu1")
+    new = join(server, tmp_path / "new", "server", "host2")
+    assert new.machine.key in new.roster().active()
+
+
 def test_a_server_that_joins_again_revokes_its_old_key_and_invitation(server, tmp_path):
     token = server.invite("server", NOW + HOUR)
     old = join(server, tmp_path / "old", "server", "host2", token)
