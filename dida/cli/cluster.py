@@ -31,7 +31,7 @@ from dida.protocols.clock import utc
 from dida.security.client import Access, require_tls
 from dida.security.files import replace_file
 from dida.security.machine import Machine, MachineFolder
-from dida.wire.cluster import ROLES, WITH_NODES, ClusterSettings, LeaveCluster, RemoveMember, Role, ShowRoster
+from dida.wire.cluster import ROLES, WITH_NODES, ClusterSettings, LeaveCluster, RemoveMember, Role
 from dida.wire.messages import Ok, Ping, Request, expect_ok
 from dida.wire.runs import Drain
 from dida.wire.settings import parse_duration
@@ -41,6 +41,7 @@ LONGEST = 365 * 86_400
 """The longest life of an invitation, in seconds."""
 DRAIN = 130.0
 """Seconds for the reply to `drain`."""
+ONE_SERVER_LESS = "the storage needs a majority of the listed servers: invite a server that joins as {}"
 
 
 def _membership() -> tuple[MachineFolder, Machine]:
@@ -125,7 +126,7 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
 def _is_removed(folder: MachineFolder, server: Address) -> bool:
     """Return True if the cluster has removed the machine while it was off."""
     try:
-        membership.renew(folder) if folder.machine.role != "server" else None
+        membership.renew(folder)
         membership.RosterSync(folder, server).pull()
     except DidaError as problem:
         return isinstance(problem, membership.Removed)
@@ -181,6 +182,8 @@ def _become_up(flags: Mapping[str, Any], detach: bool) -> NoReturn:
 
 def _join_as_client(server: Address, token: str, flags: Mapping[str, Any]) -> None:
     said = membership.introduction_of(server, token)
+    if str(flags.get("host", "")).lower() in said.servers:
+        raise Forbidden(f"{flags['host']} is a server, but the token is for a client: see dida invite --role server")
     profile = connection.PROFILE.expanduser()
     folder = MachineFolder(profile.parent / MEMBERSHIP)
     if (earlier := folder.read()) and not earlier.removed and (folder.path / "ca.pem").read_text() != said.authority:
@@ -236,6 +239,7 @@ def remove(name: str) -> None:
     if silent := [server for server, reply in replies.items() if isinstance(reply, Unavailable)]:
         warn(f"{', '.join(silent)} did not answer, and will learn of it from another server")
     if "server" in roles:
+        warn(ONE_SERVER_LESS.format(name))
         warn(f"{name} still has the cluster's CA key: if somebody else has that machine, move to a new cluster")
 
 
@@ -247,16 +251,13 @@ def leave() -> None:
     """
     folder, machine = _membership()
     other = machine.name if machine.role == "server" else ""
-    removed = machine.removed
-    try:
-        if not removed:
-            _one_success(_ask_servers(folder, ShowRoster() if other else Ping(), but=other))
-    except Forbidden:
-        removed = True
+    if not machine.removed:
+        with suppress(Forbidden):  # it has been removed meanwhile
+            _one_success(_ask_servers(folder, Ping(), but=other))
     if machine.role in WITH_NODES and running_pid(folder.path.parent) is not None:
         _drain(folder)
         stop_system(folder.path.parent)
-    if not removed:
+    if not machine.removed:
         with suppress(Forbidden):
             _one_success(_ask_servers(folder, LeaveCluster(), but=other))
     profile = connection.PROFILE.expanduser()
@@ -264,6 +265,8 @@ def leave() -> None:
         profile.unlink()
     shutil.rmtree(folder.path)
     say(f"{machine.name} has left the cluster")
+    if other:
+        warn(ONE_SERVER_LESS.format(other))
 
 
 def _drain(folder: MachineFolder) -> None:

@@ -123,7 +123,7 @@ class Running:
                 write(note, applied)  # a machine that joins must not undo what dida deploy has set
             if not note.exists() or note.read_bytes() != applied:
                 self._declare_in_background(state, lambda: write(note, applied)).join(STORAGE_PATIENCE)
-            joined = {each.name for each in folder.roster().active().values()}
+            joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
             self._announce(state, browser, [name for name in machine.settings.servers if name not in joined])
             supervisor.watch(upkeep.check, lambda: None)
 

@@ -66,6 +66,7 @@ class Upkeep:
         self._removed |= self._machine.key in roster.revoked()
 
     def _repeat(self, task: Callable[[], object]) -> None:
+        reported = False
         while not self._removed:
             try:
                 task()
@@ -73,4 +74,8 @@ class Upkeep:
                 self._removed = True
             except (DidaError, OSError):
                 pass  # a server is down, which the verdict says
+            except Exception as problem:  # noqa: BLE001 - renewal and revocation must go on
+                if not reported:
+                    report(f"cannot keep the cluster's keys up to date: {problem!r}; trying again", error=True)
+                reported = True
             sleep(INTERVAL)

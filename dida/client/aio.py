@@ -182,9 +182,8 @@ class _Connections:
 
 async def _open(address: Address, access: Access, protocol: asyncio.Protocol) -> asyncio.Transport:
     """Connect, and check who is at the other end."""
-    made = asyncio.get_running_loop().create_connection(
-        lambda: protocol, address.host, address.port, ssl=access.current()
-    )
+    context = await asyncio.to_thread(access.current) if access.before_connecting else access.current()  # may renew
+    made = asyncio.get_running_loop().create_connection(lambda: protocol, address.host, address.port, ssl=context)
     try:
         transport, _ = await asyncio.wait_for(made, CONNECT)
     except TimeoutError:

@@ -17,6 +17,7 @@ from django.conf import settings
 from dida.addresses import entry_address
 from dida.client.conversation import Ask, Conversation
 from dida.client.locate import FOLDER, locate, of_cluster, read_state
+from dida.client.membership import renewing
 from dida.client.outcomes import may_have_begun
 from dida.client.project import CONFIG, NonEmpty, known_settings
 from dida.client.sync import Client, Driver
@@ -146,7 +147,7 @@ def _connect(options: Options) -> tuple[Conversation, Driver]:
     if given and not options.tls and state and state.tls and os.environ.get(TLS) == os.path.dirname(state.tls):
         tls = state.tls  # the workers of `dida up` have the authority, but not this certificate
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, options.timeout)
-    drive = _TimedDriver(talk.nodes.urls, Access.given(tls, options.token))
+    drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(tls, options.token)))
     try:
         drive(talk.find(timeout=options.timeout / min(len(urls), 2)))
         is_local = not (given or of_cluster(project)) and (state or not found.urls)

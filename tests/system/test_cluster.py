@@ -19,6 +19,7 @@ from dida.addresses import Address
 from dida.client.sockets import Connection
 from dida.errors import DidaError
 from dida.security.client import Access
+from dida.security.machine import MachineFolder
 from tests.support.machines import DIDA, Machine
 from tools.harness.nodes import ROOT, free_port, until
 
@@ -263,3 +264,18 @@ def test_the_command_lines_of_the_compose_file(tmp_path):
             machine.power_off()
         for process in started:
             process.wait()
+
+
+def test_a_server_that_leaves_loses_its_key_and_no_client_takes_its_name(tmp_path):
+    first, second = machines(tmp_path, 2)
+    configure(first, [first, second], free_port())
+    try:
+        first(f"up --host {first.name} --detach")
+        assert "is a server" in second.refused(f"{first('invite --role viewer')} --host {second.name}")
+        second.join(first, "server")
+        assert "has left" in second("leave")
+        roster = MachineFolder(first.folder / ".dida/cluster").roster()
+        assert [each.name for each in roster.active().values()] == [first.name]
+    finally:
+        for each in (first, second):
+            each.power_off()
