@@ -355,6 +355,7 @@ _ELSEWHERE = {
 _IN_SHELL = (
     *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
     *("drain", "top", "backup", "restore", "data", "init", "completion", "ca", "token", "shell"),
+    *("service", "invite", "join", "remove", "leave"),
 )
 """The commands of `dida` that the console lacks."""
 _ALSO = {"wait_interval": "wait"}
