@@ -828,7 +828,7 @@ MORE_ERRORS = [
         "worker w9 otherhost:4001 0",
         "missing PCS for otherhost: start twistd dida-pcs there, and name it with --pcs URL",
     ),
-    ("client 13 nofile", "cannot find file 'nofile' in the current folder or below …: check the name"),
+    ("client 13 nowhere", "cannot find file 'nowhere' in the current folder or below …: check the name"),
     ("client 13 ap", "cannot find file 'ap' in the current folder or below …: did you mean app (in …)?"),
     ("populate bad_data", "…bad_data line 2: missing comma in '14': write key,value"),
     ("populate .", "cannot read '.': it is a folder, name a file in it"),

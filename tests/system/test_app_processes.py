@@ -65,7 +65,7 @@ def prints() -> None:
 
 
 def shop(folder, version=0, top=""):
-    files = {"src/shop/__init__.py": "", "src/shop/script.py": f"print({version})", "src/shop/tasks.py": top + TASKS}
+    files = {"src/shop/__init__.py": "", "src/shop/script.py": f"print('v{version}')", "src/shop/tasks.py": top + TASKS}
     return write(folder, files | {"dida.toml": CONFIG})
 
 
@@ -143,9 +143,9 @@ def test_a_forked_child_ends_when_it_leaves_the_operator(d, name):
 
 
 def test_a_python_program_that_a_step_starts_imports_the_same_version(d, tmp_path):
-    assert d.call("script") == "0\n"
+    assert d.call("script") == "v0\n"
     d.deploy(shop(tmp_path, 7))
-    assert d.call("script") == "7\n"
+    assert d.call("script") == "v7\n"
 
 
 def test_a_prompt_on_the_workers_terminal_does_not_stop_the_runner(tmp_path, monkeypatch, fresh_interpreters):
@@ -176,7 +176,7 @@ def test_an_import_may_use_the_arguments_and_streams_of_its_process(system, d, t
 def test_a_version_that_only_a_runner_cannot_import_is_not_deployed(d, tmp_path):
     with pytest.raises(BadRequest, match=r"src/shop/tasks.py line 2: ReactorAlreadyInstalledError"):
         d.deploy(shop(tmp_path, 1, "from twisted.internet import asyncioreactor\nasyncioreactor.install()"))
-    assert d.call("script") == "0\n"
+    assert d.call("script") == "v0\n"
 
 
 def test_the_log_names_the_file_that_has_caused_a_reload(system, d):

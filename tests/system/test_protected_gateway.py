@@ -153,7 +153,7 @@ def test_the_page_asks_for_a_token_once_and_an_admin_ends_a_node(system: System)
         page.get_by_role("button", name="Crash").click()
         page.get_by_role("button", name="Crash: sure?").click()
         page.get_by_text("Crash: done").wait_for()
-        page.get_by_role("row", name="w2 worker").get_by_text("silent").wait_for()
+        page.get_by_role("row", name="w2 worker").get_by_text("signal SIGKILL").wait_for()
 
 
 def test_the_token_of_an_admin_is_passed_on_and_kept_nowhere(system: System) -> None:
