@@ -158,7 +158,7 @@ def end_leftovers(logs: Path) -> None:
         if not _wait_until(is_unlocked, PCS_END):
             raise Unavailable(f"an earlier system of this directory is still running: end the PCS that logs in {logs}")
         tables = [KeptTable(str(path)) for path in logs.glob("*.nodes")]
-        left = [each for table in tables for each in table.read()]
+        left = [each for table in tables for each in table.read() if not _is_copied(each.entry, logs)]
 
         def living() -> list[int]:
             return [
@@ -172,6 +172,12 @@ def end_leftovers(logs: Path) -> None:
             _wait_until(lambda: not living(), 0 if number == signal.SIGTERM else 10)
         for table in tables:
             table.remove()
+
+
+def _is_copied(entry: NodeEntry, logs: Path) -> bool:
+    """Return True if a node belongs to another directory, of which this one is a copy."""
+    original = Path(entry.log).parent
+    return os.path.isdir(original) and not original.samefile(logs)
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
