@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
@@ -9,8 +13,8 @@ import click
 from dida.addresses import Address
 from dida.cli.control import Control
 from dida.cli.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
-from dida.cli.output import say, warn
-from dida.cli.running import declare
+from dida.cli.output import report, say, warn
+from dida.cli.running import ENDING, declare
 from dida.cli.settings import fixed_part, options_of, settings
 from dida.cli.state import running_pid
 from dida.client.declared import Declared
@@ -37,12 +41,15 @@ def restart(what: str) -> None:
         raise UserError("no system is running in this directory: start one with dida up")
     if not state.pcs:
         raise UserError(f"this system was started with a script or by an earlier release: {ANEW}")
+    if not (os.path.isdir(state.project) and folder.parent.samefile(state.project)):
+        raise UserError(f"this directory has moved since its system started in {state.project}: {ANEW}")
     machine = MachineFolder(folder / MEMBERSHIP).read()
     project = settings(state.flags, machine)
     fixed = fixed_part(project, in_cluster := machine is not None or project.cluster is not None)
     if changed := [name for name, value in fixed.items() if name in state.fixed and state.fixed[name] != value]:
         raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {ANEW}")
     declared, control = Declared(project), Control(Address.parse(state.pcs), state.tls, say)
+    (folder / "logs").mkdir(exist_ok=True)
     with alone_in(folder / "logs"):
         entries = {entry.id: entry for entry in control.table().nodes}
         if in_cluster:
@@ -92,13 +99,35 @@ def _chosen(
     return sorted(nodes, key=lambda node: (is_ready[node.id], ORDER.index(node.role)))
 
 
+@contextmanager
+def _postponing_signals(notice: str) -> Iterator[None]:
+    """Hold back a signal that would end this process until the block is done. A second Ctrl-C takes effect at once."""
+    received: list[int] = []
+
+    def postpone(number: int, frame: object) -> None:
+        if received and number == signal.SIGINT:
+            raise KeyboardInterrupt
+        received.append(number)
+        report(notice, error=True)
+
+    handlers = {each: signal.signal(each, postpone) for each in ENDING if signal.getsignal(each) != signal.SIG_IGN}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    if received:
+        signal.raise_signal(received[0])
+
+
 def _replace(control: Control, layout: Layout, node: Node, options: list[str], in_cluster: bool) -> None:
-    for entry in (entry for entry in control.table().nodes if entry.id == node.id):
-        if entry.state != "ended":
-            say(f"stopping {node.id}")
-        if error := control.stop(entry):
-            warn(error)
-    control.start(layout, [node], options)
+    with _postponing_signals(f"{node.id} is started again first; another Ctrl-C leaves it down"):
+        for entry in (entry for entry in control.table().nodes if entry.id == node.id):
+            if entry.state != "ended":
+                say(f"stopping {node.id}")
+            if error := control.stop(entry):
+                report(error, error=True)
+        control.start(layout, [node], options)
     peers = [it for it in control.table().nodes if it.role == "storage" and it.id != node.id and it.state != "ready"]
     if node.role == "storage" and peers and not in_cluster:  # it may be unable to serve without them
         control.await_ready([node], ["storage"], 5.0)

@@ -39,3 +39,27 @@ def test_up_in_a_copy_leaves_the_original_running(here, other):
     other(f"up --detach --ports {free_port()}")
     assert all(map(is_alive, pids))
     assert here.verdict() == other.verdict() == "healthy"
+
+
+def test_an_interrupted_restart_leaves_no_node_down(here):
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        pid = here.nodes()["s1"]["pid"]
+        os.kill(pid, signal.SIGSTOP)  # so that the interruption comes while it stops
+        with here.popen([*DIDA, "restart"], stdout=subprocess.PIPE) as process:
+            assert process.stdout.readline() == "stopping s1\n"
+            process.send_signal(number)
+            os.kill(pid, signal.SIGCONT)
+            assert "stopping" not in process.communicate(timeout=60)[0]
+        assert process.returncode in (130, -number)
+        here.becomes("healthy", seconds=20)
+        assert here.nodes()["s1"]["pid"] != pid
+
+
+def test_restart_in_a_moved_directory_stops_nothing(here):
+    pid = here.nodes()["w1"]["pid"]
+    here.folder = here.folder.rename(here.root / "moved")
+    assert "has moved" in here.refused("restart w1")
+    assert is_alive(pid)
+    here("down")
+    here.await_silence()
+    here("up --detach")
