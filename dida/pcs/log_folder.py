@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+from contextlib import suppress
 from typing import IO
 
 KEPT_LOGS = 3
@@ -40,6 +41,17 @@ class LogFolder:
                 self.path, self._lock = path, lock
                 return
         raise OSError(errno.EBUSY, f"{MOST} PCSs log there")
+
+    def restore(self) -> None:
+        """Create the folder and its lock again if they were deleted, unless the parent is gone too."""
+        if self._lock is None or os.path.exists(path := os.path.join(self.path, LOCK)):
+            return
+        with suppress(OSError):  # the node that cannot log there is reported
+            with suppress(FileExistsError):
+                os.mkdir(self.path)
+            self._lock.close()
+            self._lock = open(path, "ab")  # noqa: SIM115 - held until `release`
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def release(self) -> None:
         """Let other PCSs use it."""

@@ -182,7 +182,7 @@ class Processes:
         )
         node = self._process(entry, words)
         try:
-            node.start(self.command_line(*words, output=log))
+            self._launch(node)
         except OSError as problem:
             # The table has not changed: a node is entered once it has a process.
             raise Unavailable(f"cannot start {request.id}: {os.strerror(problem.errno or 0).lower()}") from None
@@ -198,6 +198,12 @@ class Processes:
         self._enter(node)
         self._changed()
         return node.entry.pid
+
+    def _launch(self, node: NodeProcess) -> None:
+        """Start a node's process; raise OSError if that fails."""
+        if self.folder is not None:
+            self.folder.restore()
+        node.start(self.command_line(*node.words, output=node.entry.log))
 
     def _put_aside(self, folder: Path) -> None:
         """Give a node's data folder another name, if there is one."""
@@ -354,7 +360,7 @@ class Processes:
             failed.entry, state="starting", ended="", line="", paused=False, pid=0, restarts=restarts, restarting=False
         )
         node = self._process(entry, failed.words)
-        node.start(self.command_line(*node.words, output=entry.log))
+        self._launch(node)
         self._nodes.pop(entry.id, None)
         self._enter(node)
         self._changed()
