@@ -16,6 +16,7 @@ from dida.client.locate import MEMBERSHIP
 from dida.client.membership import Removed, renew
 from dida.client.project import CONFIG, Project
 from dida.errors import UserError
+from dida.security.client import Access
 from dida.security.machine import Machine, MachineFolder
 from dida.security.registrar import REMOVED
 from dida.wire.cluster import ClusterSettings
@@ -56,10 +57,10 @@ class Member:
         for name, port in (("ports", known.ports.storage), ("http", known.ports.http)):
             if getattr(project, name) not in (None, port):
                 raise UserError(f"{name} cannot change, since all machines of the cluster use the same: it is {port}")
+        is_alone = len(self.folder.roster().members) == 1  # also refuses a damaged roster before any node starts
         if project.cluster is None:
             return known
         wanted = founding.settings_of(project)
-        is_alone = len(self.folder.roster().members) == 1
         if wanted.servers != known.servers and not (is_alone and wanted.servers[0] == machine.name):
             why = "the list cannot change once another machine has joined"
             raise UserError(f"{CONFIG} [cluster]: the servers are {', '.join(known.servers)}: {why}")
@@ -77,6 +78,19 @@ class Member:
         if machine.workers < self._project.worker_nodes or not machine.renew_at:
             renew(self.folder, max(machine.workers, self._project.worker_nodes))
 
+    def _has_damaged_certificate(self, machine: Machine) -> bool:
+        """Return True if a renewal must replace one. Raises UserError if it is the one that a renewal needs."""
+        nodes = machine.settings.nodes_of(machine.name, machine.role, machine.workers)
+        for id in (machine.own_id, machine.client_id, *(id for _, id, _ in nodes)):
+            try:
+                Access.given(self.folder.certificate(id))
+            except UserError:
+                if id != machine.own_id:
+                    return True
+                what = f"ca.pem, {id}.pem or {id}.key in {self.folder.path} is missing or damaged"
+                raise UserError(f"{what}: restore it from a backup, or remove that directory and join again") from None
+        return False
+
     def save(self) -> Machine:
         """Found the cluster if this machine is in none yet, and keep its settings and flags."""
         if self.folder.read() is None:
@@ -92,8 +106,9 @@ class Member:
             words = (f"--{name.replace('_', '-')} {value}" for name, value in pairs if value)
             report(f"flags    as before: {' '.join(words)}")
         flags = machine.flags | {name: value for name, value in self._flags.items() if name in REMEMBERED}
-        renew_at = machine.renew_at if self._settings.lifetime == machine.settings.lifetime else 0.0
-        if (flags, self._settings) != (machine.flags, machine.settings):
+        is_due = self._settings.lifetime != machine.settings.lifetime or self._has_damaged_certificate(machine)
+        renew_at = 0.0 if is_due else machine.renew_at
+        if is_due or (flags, self._settings) != (machine.flags, machine.settings):
             self.folder.change(flags=flags, settings=self._settings, renew_at=renew_at)
         if machine.role == "server":
             founding.mark(self._data, self.folder)

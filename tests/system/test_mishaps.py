@@ -72,3 +72,22 @@ def test_nodes_come_back_after_the_logs_were_removed(here):
     until("w1 is back", lambda: here.nodes()["w1"].get("pid", pid) != pid, 15)
     shutil.rmtree(here.folder / ".dida/logs")
     here("restart w1")
+
+
+def test_damaged_certificates_are_renewed(other):
+    settings = f'worker-nodes = 1\nports = {free_port()}\n[cluster]\nservers = ["{other.name}"]\n'
+    (other.folder / "dida.toml").write_text(settings)
+    other(f"up --detach --host {other.name}")
+    other("down")
+    keys = other.folder / ".dida/cluster"
+    (keys / f"{other.name}-admin.pem").write_bytes(b"")
+    (keys / "s1.key").write_bytes(b"")
+    (keys / "sc1.pem").unlink()
+    other("up --detach")
+    other.becomes("healthy")
+    other("down")
+    (keys / f"{other.name}-pcs.pem").write_bytes(b"")
+    assert "is missing or damaged" in other.refused("up --detach")
+    (other.folder / "dida.toml").unlink()  # a machine that has joined needs none
+    (keys / "roster.json").write_bytes(b"")
+    assert "copy it from a server" in other.refused("up --detach")
