@@ -62,6 +62,7 @@ class Running:
     def with_script(self, layout: Layout, script: Path, browser: bool, detached: bool) -> NoReturn:
         """Have a puppetmaster start the nodes and play a script, and end with it."""
         project, certificate = self._project, self._certificates(layout)
+        _warn_of_vanished_data(project.data, self._folder)
         words = ["--metrics", "0", "--logs", str(self._logs), "--deadline", str(START)]
         words += ["--operators", project.operators] if project.operators else []
         words += ["--data", project.data] if project.data else []
@@ -79,6 +80,8 @@ class Running:
     def supervised(self, layout: Layout, member: Member | None, browser: bool) -> None:
         """Start the nodes through a PCS, and keep them running."""
         project = self._project
+        if layout.of_role("storage"):
+            _warn_of_vanished_data(project.data, self._folder)
         words = ["--metrics=0", f"--restart={project.restart}", "--serves=dida up", "--max-nodes=256"]
         words += [f"--data={project.data}"] if project.data else []
         if member is not None:
@@ -257,6 +260,16 @@ def _stop(supervisor: Supervisor, hurry: float | None) -> list[str]:
         report(f"failed   {line}")
     report("stopped")
     return errors
+
+
+def _warn_of_vanished_data(data: str | None, folder: Path) -> None:
+    """Warn if the data directory of the previous system is empty now, as when its disk is not mounted."""
+    from dida.disk.folder import storage_folders
+
+    record = folder / LAST_DATA
+    if data and record.exists() and record.read_bytes() == os.fsencode(data) and not storage_folders(Path(data)):
+        what = f"{data} has no records, although the previous system here used it"
+        report(f"{what}: if its disk is not mounted, run dida down and mount it", error=True)
 
 
 def _report_data(data: str | None, folder: Path) -> None:
