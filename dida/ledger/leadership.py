@@ -21,7 +21,7 @@ from dida import errors
 from dida.errors import DidaError
 from dida.ledger.effects import Changed, Surroundings
 from dida.ledger.ledger import Ledger
-from dida.ledger.table import Table, Writes, parts
+from dida.ledger.table import LEADER, STAGED, Table, Writes, parts
 from dida.timestamps import Timestamp, merge_into
 from dida.versions import Version
 from dida.wire.messages import LedgerCommit, LedgerList, LedgerRead, No, Ok, Request
@@ -40,7 +40,6 @@ MAX_BYTES, MAX_KEYS = 450_000, 4000
 ROWS_PER_SECOND = 10_000
 """How fast even a slow leader indexes its rows."""
 MAX_URLS = 20
-LEADER, STAGED = "leader", "staged/"
 TRANSIENT = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
 
 

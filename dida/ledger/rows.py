@@ -19,7 +19,7 @@ ENDED = (DONE, FAILED, CANCELLED)
 
 
 class Row(Struct, eq=False, omit_defaults=True, gc=False):
-    """Its key is the name of its class and its id."""
+    """A row is stored under the key TAG/ID, where TAG is the entry for its class in `TAGS`."""
 
     id: str
 
@@ -250,6 +250,16 @@ class Rollout(Row, eq=False):
     """The ids of the recent changes."""
 
 
-KINDS: dict[str, type[Row]] = {
-    kind.__name__: kind for kind in (Job, Debt, Segment, HeldSignal, Key, Queue, Schedule, Bundle, BundlePart, Rollout)
+TAGS: dict[type[Row], str] = {
+    Job: "Job",
+    Debt: "Debt",
+    Segment: "Segment",
+    HeldSignal: "HeldSignal",
+    Key: "Key",
+    Queue: "Queue",
+    Schedule: "Schedule",
+    Bundle: "Bundle",
+    BundlePart: "BundlePart",
+    Rollout: "Rollout",
 }
+"""The tags are part of the stored format, so they stay the same when a class is renamed."""

@@ -7,7 +7,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from dida.ledger.rows import KINDS, Row
+from dida.errors import BadRequest
+from dida.ledger.rows import TAGS, Row
 from dida.versions import Version
 
 R = TypeVar("R", bound=Row)
@@ -15,6 +16,8 @@ Writes = dict[str, str | None]
 
 PART = 100_000
 """The most characters of a record. Each takes at most four bytes on a line."""
+LEADER, STAGED = "leader", "staged/"
+"""The key of the leader row and the prefix of staging records. Both belong to `dida.ledger.leadership`."""
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
 
@@ -29,26 +32,30 @@ def _names(key: str, count: int) -> Iterator[str]:
 
 
 class Table:
-    """All rows by kind and id. Changes are collected until `flush`; what they allow waits in `effects` until then."""
+    """All rows by kind and id. Changes are collected until `flush`; what they allow waits in `effects` until then.
+
+    Loading raises BadRequest for a row of an unknown kind, because skipping it could lose work.
+    """
 
     def __init__(self, records: Mapping[str, str]) -> None:
         self.effects: list[object] = []
-        self._rows: dict[type[Row], dict[str, Any]] = {kind: {} for kind in KINDS.values()}
+        self._rows: dict[type[Row], dict[str, Any]] = {kind: {} for kind in TAGS}
         self._dirty: dict[tuple[type[Row], str], None] = {}
         self._long: dict[str, int] = {}
         """The number of records of each row that has several."""
         decoders = {
-            name: msgspec.json.Decoder(kind, dec_hook=lambda _, text: Version.parse(text))
-            for name, kind in KINDS.items()
+            tag: msgspec.json.Decoder(kind, dec_hook=lambda _, text: Version.parse(text)) for kind, tag in TAGS.items()
         }
         for key, text in records.items():
-            if decoder := decoders.get(key.partition("/")[0]):
+            if decoder := decoders.get(tag := key.partition("/")[0]):
                 pieces = [text]
                 while len(pieces[-1]) == PART and (more := records.get(f"+{len(pieces)}/{key}")):
                     pieces.append(more)
                     self._long[key] = len(pieces)
                 row = decoder.decode("".join(pieces))
                 self._rows[type(row)][row.id] = row
+            elif key != LEADER and not key.startswith((STAGED, "+")):
+                raise BadRequest(f"the ledger has a row of the unknown kind {tag!r}: upgrade this scheduler")
 
     def __getitem__(self, kind: type[R]) -> dict[str, R]:
         return self._rows[kind]
@@ -71,7 +78,7 @@ class Table:
         """Return the changes since the last flush, and the effects that may happen once all of them are committed."""
         writes: Writes = {}
         for kind, id in self._dirty:
-            key, row = f"{kind.__name__}/{id}", self._rows[kind].get(id)
+            key, row = f"{TAGS[kind]}/{id}", self._rows[kind].get(id)
             text = writes[key] = None if row is None else _encode(row).decode()
             if key in self._long or len(text or "") > PART:
                 writes.update(dict.fromkeys(_names(key, self._long.pop(key, 0))))

@@ -19,8 +19,9 @@ from dida.addresses import NodeAddress
 from dida.client.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.ledger.effects import Surroundings
-from dida.ledger.leadership import LEADER, TRANSIENT, Leadership, RoleChanged, Sleep, Work
+from dida.ledger.leadership import TRANSIENT, Leadership, RoleChanged, Sleep, Work
 from dida.ledger.ledger import Ledger
+from dida.ledger.table import LEADER
 from dida.wire.messages import LedgerRead, Reply, Request
 
 T = TypeVar("T")

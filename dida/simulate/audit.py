@@ -12,9 +12,9 @@ from collections.abc import Iterator
 import msgspec
 
 from dida.chains.messages import Execute
-from dida.ledger.leadership import LEADER, Leader
+from dida.ledger.leadership import Leader
 from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Job, Schedule
-from dida.ledger.table import Table, Writes
+from dida.ledger.table import LEADER, Table, Writes
 from dida.replication.keys import stored_key
 from dida.simulate.flows import FLOWS, judge_flows, root_of
 from dida.simulate.operators import INITIAL, Done

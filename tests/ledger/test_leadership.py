@@ -8,7 +8,8 @@ from dida import errors
 from dida.errors import DidaError
 from dida.ledger import leadership, table
 from dida.ledger.effects import Surroundings
-from dida.ledger.leadership import LEADER, POLL, STAGED, TAKEOVER, Leadership, Sleep
+from dida.ledger.leadership import POLL, TAKEOVER, Leadership, Sleep
+from dida.ledger.table import LEADER, STAGED
 from dida.versions import Version
 from dida.wire.durable import ChangeQueue
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Request
@@ -96,6 +97,15 @@ def test_a_paused_leader_is_replaced_and_acknowledges_nothing_more():
     storage.run(60, leader, standby)
     assert leader.acknowledged == standby.inputs == ["before"]
     assert (leader.ledger, leader.leader.url) == (None, "b:1")
+
+
+def test_a_scheduler_does_not_lead_a_ledger_with_rows_of_an_unknown_kind():
+    storage, _, standby = elected()
+    storage.records["Stream/a"] = '{"id":"a"}'
+    with pytest.raises(DidaError, match="unknown kind 'Stream': upgrade this scheduler"):
+        storage.run(2 * TAKEOVER, standby)
+    assert standby.ledger is None
+    assert "Stream/a" in storage.records
 
 
 def test_neither_an_outage_nor_lost_replies_change_the_leader():

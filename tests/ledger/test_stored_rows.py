@@ -7,7 +7,7 @@ import pytest
 from dida.errors import DidaError
 from dida.ledger import retention, table
 from dida.ledger.effects import Release
-from dida.ledger.rows import PARKED, Failure, Key
+from dida.ledger.rows import PARKED, TAGS, Debt, Failure, Key, Row
 from dida.wire.durable import Retry
 from tests.support.ledgers import StoredLedger, store
 
@@ -36,6 +36,15 @@ def test_rows_of_any_length_come_back_and_leave_no_records_behind(monkeypatch):
         assert {id: row.run for id, row in loaded[Key].items()} == expected
         assert {key.partition("Key/")[2] for key in records} == set(expected)
         rows = rng.choice((rows, loaded))
+
+
+def test_every_kind_of_row_keeps_its_released_tag():
+    assert set(TAGS) == set(Row.__subclasses__())
+    assert " ".join(TAGS.values()) == "Job Debt Segment HeldSignal Key Queue Schedule Bundle BundlePart Rollout"
+    stored = {"Debt/a": '{"id":"a","operator":"refund","input":"1","queue":"default"}'}
+    rows = table.Table(stored | {"leader": "{}", "staged/0": "{", "+1/Job/b": "}"})
+    rows.put(rows[Debt]["a"])
+    assert rows.flush()[0] == stored
 
 
 @pytest.mark.parametrize("limit", ["count", "bytes", "age"])
