@@ -14,7 +14,7 @@ from dida.errors import BadRequest
 from dida.ledger.effects import Interrupt
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import Backlog
-from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, DONE, ENDED, Debt, Job
+from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, DONE, ENDED, Job, PendingCompensation
 from dida.wire.flows import CallOptions
 
 MAX_PURGED = 50_000
@@ -27,10 +27,10 @@ class Families(Jobs):
     def _load(self) -> None:
         self.children: dict[str, dict[Job, None]] = {}
         """The open ones, by parent."""
-        self.debts: dict[str, dict[str, list[Debt]]] = {}
+        self.debts: dict[str, dict[str, list[PendingCompensation]]] = {}
         """By owner and origin, oldest first."""
         self._debt_number = 0
-        for debt in sorted(self.table[Debt].values(), key=lambda debt: debt.number):
+        for debt in sorted(self.table[PendingCompensation].values(), key=lambda debt: debt.number):
             self.debts.setdefault(debt.owner, {}).setdefault(debt.origin, []).append(debt)
             self._debt_number = debt.number
         self.unpaid: dict[str, dict[Job, None]] = {}
@@ -84,7 +84,7 @@ class Families(Jobs):
         child.application = child.application or parent.application
         self.add(child)
 
-    def _owe(self, owner: Job, origin: str, debt: Debt) -> None:
+    def _owe(self, owner: Job, origin: str, debt: PendingCompensation) -> None:
         self._debt_number += 1
         debt.owner, debt.origin, debt.number = owner.id, origin, self._debt_number
         self.debts.setdefault(owner.id, {}).setdefault(origin, []).append(debt)
@@ -195,7 +195,7 @@ class Families(Jobs):
         if job.undo:
             options = CallOptions(job.queue, job.queue_key, job.priority, job.delay, application=job.application)
             id = computed(f"{job.id} undo", "", (), "")
-            debts.append(Debt(id, *job.undo, job.queue, options=options, call=job.undo_call))
+            debts.append(PendingCompensation(id, *job.undo, job.queue, options=options, call=job.undo_call))
         heir = self.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
         for debt in debts:
             self._owe(heir, job.id, debt)

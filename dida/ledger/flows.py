@@ -29,12 +29,12 @@ from dida.ledger.rows import (
     QUEUED,
     RUNNING,
     WAITING,
-    Debt,
     Failure,
     HeldSignal,
-    Issued,
     Job,
-    Memo,
+    Marker,
+    PendingCompensation,
+    RecordedCommand,
     Segment,
 )
 from dida.wire.flows import MAX_BYTES, CallOptions, Command, Event, Turned
@@ -242,11 +242,11 @@ class Flows(Families):
         number, now, options = len(history.commands), self._time(), it.options or CallOptions()
         value = it.value if it.kind == "take" else digest(it.value)
         known = spellings(it) if history.spare and it.kind == "call" else ()
-        spare = next((memo for each in known for memo in history.spare.get((it.name, each), ())), None)
+        spare = next((marker for each in known for marker in history.spare.get((it.name, each), ())), None)
         value = spare.input if spare else value
         run = computed(f"{job.id} {job.generation} {number}", "", (), "") if it.kind in ("call", "owe") else ""
         until = 0.0 if it.seconds is None else now + it.seconds
-        history.append(Issued(it.kind, now, it.name, value, spare.id if spare else run, it.target, until))
+        history.append(RecordedCommand(it.kind, now, it.name, value, spare.id if spare else run, it.target, until))
         if spare and spare.kind == "failure":
             self.call_again(job, number, it)
         elif spare:
@@ -256,7 +256,9 @@ class Flows(Families):
             _configure(child, job, number, it)
             self._call(job, child)
         elif it.kind == "owe":
-            self._owe(job, run, Debt(run, it.name, it.value, options.queue, options=it.options, call=it.call))
+            self._owe(
+                job, run, PendingCompensation(run, it.name, it.value, options.queue, options=it.options, call=it.call)
+            )
         elif it.kind == "undo":
             self._disown(job, history.commands[it.target].run)
         elif until:
@@ -308,7 +310,9 @@ class Flows(Families):
     def _adopt(self, parent: Job, child: Job) -> None:
         super()._adopt(parent, child)
         if child.undoing and parent.id in self.histories:
-            self.histories[parent.id].append(Memo("compensation", child.id, child.operator, input=digest(child.input)))
+            self.histories[parent.id].append(
+                Marker("compensation", child.id, child.operator, input=digest(child.input))
+            )
 
     def _on_child(self, parent: Job, child: Job) -> None:
         history, number = self._history(parent), child.command

@@ -14,7 +14,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from dida.ledger.inbox import MAX_CARRIED, Inbox
-from dida.ledger.rows import Entry, Issued, Memo, Segment
+from dida.ledger.rows import Entry, Marker, RecordedCommand, Segment
 from dida.ledger.table import Table
 from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event
 
@@ -41,7 +41,7 @@ def spellings(call: Command) -> Iterator[str]:
             yield digest(json.decode(text) if text.startswith('"') else text)
 
 
-def difference(recorded: Issued, command: Command | None) -> str:
+def difference(recorded: RecordedCommand, command: Command | None) -> str:
     """Return how a replayed command differs from the recorded one; empty if it does not."""
     if command and (recorded.kind, recorded.name, recorded.target) == (command.kind, command.name, command.target):
         same = (
@@ -58,7 +58,7 @@ def difference(recorded: Issued, command: Command | None) -> str:
     )
 
 
-def _said(it: Issued | Command, value: str) -> str:
+def _said(it: RecordedCommand | Command, value: str) -> str:
     texts = {
         "call": f"a call of {it.name}({value})",
         "owe": f"the compensation {it.name}({value})",
@@ -105,11 +105,11 @@ class History:
     def _clear(self) -> None:
         self._segments: list[Segment] = []
         self.events: list[Event] = []
-        self.commands: list[Issued] = []
+        self.commands: list[RecordedCommand] = []
         self.start: Event | None = None
         self.seen = 0
         """The number of events whose commands are all recorded. The flow is runnable exactly if there are more."""
-        self.open: dict[int, Issued] = {}
+        self.open: dict[int, RecordedCommand] = {}
         """The calls and waits that have not ended."""
         self.overdue: tuple[int, ...] = ()
         """The waits whose time is over, but for which the inbox had a signal that came in time."""
@@ -117,7 +117,7 @@ class History:
         """By id: the event until it is read; then why it was rejected, if it was."""
         self.names: dict[str, str] = {}
         """The name of each of those signals, by id. That of one from release 0.2 is lost at a restart."""
-        self.spare: dict[tuple[str, str], list[Memo]] = {}
+        self.spare: dict[tuple[str, str], list[Marker]] = {}
         """The calls that a retry has rewound. If the flow repeats one, it gets its result, or that run is retried."""
         self.bytes = 0
 
@@ -160,7 +160,7 @@ class History:
         return self._segments[-1]
 
     def _note(self, entry: Entry) -> None:
-        if isinstance(entry, Memo) and entry.spent:
+        if isinstance(entry, Marker) and entry.spent:
             return
         self.bytes += ENTRY_BYTES + len(entry.value)
         if isinstance(entry, Event):
@@ -171,7 +171,7 @@ class History:
                 self.names[entry.id] = entry.name
             elif entry.kind == "start":
                 self.start = entry
-        elif isinstance(entry, Issued):
+        elif isinstance(entry, RecordedCommand):
             if entry.kind in ("call", "wait"):
                 self.open[len(self.commands)] = entry
             if entry.kind == "call" and (spare := self.spare.get((entry.name, entry.value))):
@@ -203,25 +203,25 @@ class History:
             for signal in unread:
                 self.inbox.add(signal)
             unread = []
-        return [*(Memo("signal", id, self.names.get(id, "")) for id in read), *unread]
+        return [*(Marker("signal", id, self.names.get(id, "")) for id in read), *unread]
 
-    def calls(self, first: int = 0) -> Iterator[tuple[int, Memo]]:
+    def calls(self, first: int = 0) -> Iterator[tuple[int, Marker]]:
         """Yield the calls from the command `first` on, each after its number, as they are kept for a retry."""
         results = {event.target: event.value for event in self.events if event.kind == "result"}
         for number, it in enumerate(self.commands[first:], first):
             if it.kind == "call":
                 kind: Literal["result", "failure"] = "result" if number in results else "failure"
-                yield number, Memo(kind, it.run, it.name, results.get(number, ""), it.value)
+                yield number, Marker(kind, it.run, it.name, results.get(number, ""), it.value)
 
-    def earlier(self) -> list[Memo]:
+    def earlier(self) -> list[Marker]:
         """Return the calls from before a retry that the flow has not made again."""
-        spent = [entry for entry in self if isinstance(entry, Memo) and entry.spent]
-        return [*spent, *(memo for memos in self.spare.values() for memo in memos)]
+        spent = [entry for entry in self if isinstance(entry, Marker) and entry.spent]
+        return [*spent, *(marker for markers in self.spare.values() for marker in markers)]
 
-    def superseded(self) -> list[Memo]:
+    def superseded(self) -> list[Marker]:
         """Return the calls and compensations that stay visible when a retry starts the flow over."""
-        undone = (entry for entry in self if isinstance(entry, Memo) and entry.kind == "compensation")
-        return [*undone, *_spent([*self.earlier(), *(memo for _, memo in self.calls())])]
+        undone = (entry for entry in self if isinstance(entry, Marker) and entry.kind == "compensation")
+        return [*undone, *_spent([*self.earlier(), *(marker for _, marker in self.calls())])]
 
     def rewound(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> Iterator[Entry]:
         """Yield the history without the failure at that point and what it caused.
@@ -229,8 +229,8 @@ class History:
         Signals stay, and so do the results of all calls but the cleanup, which would have to happen again.
         """
         cause = self.events[events].target if events < len(self.events) else -1
-        notes = [entry for entry in self if isinstance(entry, Memo)]
-        yield from (memo for memo in notes if memo.kind in ("signal", "compensation"))
+        notes = [entry for entry in self if isinstance(entry, Marker)]
+        yield from (marker for marker in notes if marker.kind in ("signal", "compensation"))
         yield from (
             replace(each, time=now, until=now + each.until - each.time) if number == cause and each.until else each
             for number, each in enumerate(self.commands[:commands])
@@ -239,15 +239,15 @@ class History:
         for event in self.events[events:]:
             if event.kind == "signal" or (event.kind == "result" and event.target < commands):
                 yield event
-        spent = [memo for memo in notes if memo.spent]
-        for number, memo in self.calls(commands):
-            if memo.kind == "result" and is_cleanup(number):
-                spent.append(memo)
+        spent = [marker for marker in notes if marker.spent]
+        for number, marker in self.calls(commands):
+            if marker.kind == "result" and is_cleanup(number):
+                spent.append(marker)
             else:
-                yield memo
-        yield from (memo for memos in self.spare.values() for memo in memos)
+                yield marker
+        yield from (marker for markers in self.spare.values() for marker in markers)
         yield from _spent(spent)
 
 
-def _spent(calls: list[Memo]) -> Iterator[Memo]:
-    return (replace(memo, value=memo.value[: SHOWN + 1], spent=True) for memo in calls[-MAX_EARLIER:])
+def _spent(calls: list[Marker]) -> Iterator[Marker]:
+    return (replace(marker, value=marker.value[: SHOWN + 1], spent=True) for marker in calls[-MAX_EARLIER:])

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
 from dida.ledger.history import History
-from dida.ledger.rows import DONE, Job, Memo
+from dida.ledger.rows import DONE, Job, Marker
 
 MAX_NAMED = 5
 START_OVER = (0, 0)
@@ -38,7 +38,7 @@ class RetryCheck:
             settled = {each.target for each in history.events[:events]}
             settled |= {each.target for each in history.commands[:commands]}
             calls = [each.run for number, each in enumerate(history.commands) if number not in settled]
-            for run in (*calls, *(memo.id for memos in history.spare.values() for memo in memos)):
+            for run in (*calls, *(marker.id for markers in history.spare.values() for marker in markers)):
                 if (child := self._jobs.get(run)) and child.failure:
                     yield from self.resumed(child)
 
@@ -48,7 +48,7 @@ class RetryCheck:
             return job.compensated
         history = self._histories[job.id]
         raced = any(each.kind == "undo" for each in history.commands[job.rewind[1] :])
-        return raced and any(isinstance(each, Memo) and each.kind == "compensation" for each in history)
+        return raced and any(isinstance(each, Marker) and each.kind == "compensation" for each in history)
 
     def cleanup(self, job: Job) -> list[str]:
         """Return the operators of the calls with which a flow may have reacted to its failure, and that had effects."""
@@ -58,7 +58,7 @@ class RetryCheck:
         suspects = (it for n, it in calls if not _is_among(n, job.planned))
         return list(dict.fromkeys(it.name for it in suspects if self._had_effects(it)))
 
-    def _had_effects(self, call: Memo) -> bool:
+    def _had_effects(self, call: Marker) -> bool:
         child, history = self._jobs.get(call.id), self._histories.get(call.id)
         if call.kind == "result" or (child is not None and (child.phase == DONE or child.steps or child.updates)):
             return True

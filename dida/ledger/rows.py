@@ -124,7 +124,7 @@ class Job(Row, eq=False):
         return f"{self.id}~{self.generation}.{len(self.steps)}"
 
 
-class Debt(Row, eq=False):
+class PendingCompensation(Row, eq=False):
     """A compensation that is not due. Its id will be that of its run."""
 
     operator: str
@@ -138,7 +138,7 @@ class Debt(Row, eq=False):
     call: CallInfo | None = None
 
 
-class Issued(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", gc=False):
+class RecordedCommand(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", gc=False):
     """A `Command` in a history. `value` is a digest; `run` the id of a call's child; `until` the end of a wait."""
 
     kind: str
@@ -150,7 +150,7 @@ class Issued(Struct, frozen=True, array_like=True, omit_defaults=True, tag="c", 
     until: float = 0.0
 
 
-class Memo(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc=False):
+class Marker(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc=False):
     """An entry that is not replayed: the id of a read signal, a call from before a retry, or a compensation."""
 
     kind: Literal["signal", "result", "failure", "compensation"]
@@ -162,7 +162,7 @@ class Memo(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc
     """True for a call from before a retry that is only kept to be shown."""
 
 
-Entry = Event | Issued | Memo
+Entry = Event | RecordedCommand | Marker
 
 
 class Segment(Row, eq=False):
@@ -252,7 +252,7 @@ class Rollout(Row, eq=False):
 
 TAGS: dict[type[Row], str] = {
     Job: "Job",
-    Debt: "Debt",
+    PendingCompensation: "Debt",
     Segment: "Segment",
     HeldSignal: "HeldSignal",
     Key: "Key",

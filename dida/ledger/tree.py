@@ -10,14 +10,26 @@ from typing import Any
 from dida.ledger import calendar
 from dida.ledger.flows import Flows
 from dida.ledger.history import History
-from dida.ledger.rows import CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, WAITING, Issued, Job, Memo
+from dida.ledger.rows import (
+    CANCELLED,
+    COMPENSATING,
+    DONE,
+    ENDED,
+    FAILED,
+    PARKED,
+    QUEUED,
+    WAITING,
+    Job,
+    Marker,
+    RecordedCommand,
+)
 from dida.wire.durable import Tree
 from dida.wire.flows import SHOWN, Event
 
 MAX_NAMED = 3
 MAX_UNREAD = 10
 """The most names of unread signals in a reply."""
-_Item = tuple[Issued | Memo, Event | Issued | None, str]
+_Item = tuple[RecordedCommand | Marker, Event | RecordedCommand | None, str]
 """A call, wait or compensation, what has ended it, and its phase."""
 
 
@@ -41,7 +53,7 @@ def waiting_for(flows: Flows, job: Job) -> str:
     )
 
 
-def _awaited(flows: Flows, job: Job, it: Issued) -> str:
+def _awaited(flows: Flows, job: Job, it: RecordedCommand) -> str:
     if it.kind == "call":
         child, name = flows.all.get(it.run), it.name[:SHOWN]
         if child and child.phase == QUEUED and (own := flows.backlogs[child.queue].holders(child, flows.lineage(job))):
@@ -91,7 +103,7 @@ def _step(job: Job, history: History) -> dict[str, Any]:
 
 
 def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:
-    ends: dict[int, Event | Issued] = {each.target: each for each in history.commands if each.kind == "drop"}
+    ends: dict[int, Event | RecordedCommand] = {each.target: each for each in history.commands if each.kind == "drop"}
     ends.update((event.target, event) for event in history.events)
     ends.update((each.target, each) for each in history.commands if each.kind == "take" and not each.value)
     for number, it in enumerate(history.commands):
@@ -102,18 +114,20 @@ def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:
             else:
                 phase = {"drop": CANCELLED, "error": FAILED, "timeout": FAILED if it.name else DONE}.get(end.kind, DONE)
             yield it, end, child.phase if child else phase
-    for memo in history:
-        if isinstance(memo, Memo) and memo.kind == "compensation":
-            child = flows.all.get(memo.id)
-            yield memo, None, child.phase if child else DONE
-    for memo in history.earlier():
-        child = flows.all.get(memo.id)
-        yield memo, None, child.phase if child else DONE if memo.kind == "result" else FAILED
+    for marker in history:
+        if isinstance(marker, Marker) and marker.kind == "compensation":
+            child = flows.all.get(marker.id)
+            yield marker, None, child.phase if child else DONE
+    for marker in history.earlier():
+        child = flows.all.get(marker.id)
+        yield marker, None, child.phase if child else DONE if marker.kind == "result" else FAILED
 
 
-def _shown(flows: Flows, it: Issued | Memo, end: Event | Issued | None, phase: str) -> dict[str, Any]:
+def _shown(
+    flows: Flows, it: RecordedCommand | Marker, end: Event | RecordedCommand | None, phase: str
+) -> dict[str, Any]:
     shown: dict[str, Any] = {"kind": it.kind, "name": it.name[:200], "phase": phase, "end": end and end.time}
-    if isinstance(it, Memo):
+    if isinstance(it, Marker):
         shown |= {"run": it.id, "input": it.input[: SHOWN + 1]}
         if it.kind != "compensation":
             shown |= {"kind": "call", "before_retry": True, "output": it.value[:SHOWN] + "…" * (len(it.value) > SHOWN)}

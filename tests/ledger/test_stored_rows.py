@@ -7,7 +7,7 @@ import pytest
 from dida.errors import DidaError
 from dida.ledger import retention, table
 from dida.ledger.effects import Release
-from dida.ledger.rows import PARKED, TAGS, Debt, Failure, Key, Row
+from dida.ledger.rows import PARKED, TAGS, Failure, Key, PendingCompensation, Row
 from dida.wire.durable import Retry
 from tests.support.ledgers import StoredLedger, store
 
@@ -43,7 +43,7 @@ def test_every_kind_of_row_keeps_its_released_tag():
     assert " ".join(TAGS.values()) == "Job Debt Segment HeldSignal Key Queue Schedule Bundle BundlePart Rollout"
     stored = {"Debt/a": '{"id":"a","operator":"refund","input":"1","queue":"default"}'}
     rows = table.Table(stored | {"leader": "{}", "staged/0": "{", "+1/Job/b": "}"})
-    rows.put(rows[Debt]["a"])
+    rows.put(rows[PendingCompensation]["a"])
     assert rows.flush()[0] == stored
 
 
