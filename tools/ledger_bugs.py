@@ -7,14 +7,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dida.ledger import ledger as ledger_module
+from dida.ledger.cancellation import Cancellation
 from dida.ledger.children import Children
+from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Launch, Release
-from dida.ledger.flows import Flows
 from dida.ledger.history import History
 from dida.ledger.jobs import Jobs
 from dida.ledger.leadership import Leadership
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import Backlog
+from dida.ledger.retries import Retries
 from dida.ledger.rows import COMPENSATING, Schedule
 from dida.ledger.schedules import Schedules
 from dida.replication.executed import ReplyCache
@@ -77,7 +80,7 @@ def _after_loading(change: Any, load: Any, jobs: Jobs) -> None:
 
 def _timers_are_lost(load: Any, jobs: Jobs) -> None:
     load(jobs)
-    jobs._timers.clear()
+    jobs.timers.clear()
 
 
 def _cursor_begins_now(init: Any, schedules: Schedules, jobs: Jobs) -> None:
@@ -96,45 +99,46 @@ def _keys_are_lost(load: Any, jobs: Jobs) -> None:
     jobs.retention.runs.clear()
 
 
-def _new_journal(retry: Any, jobs: Jobs, job: Any, fresh: bool) -> None:
-    retry(jobs, job, True)
+def _new_journal(retry: Any, retries: Retries, job: Any, fresh: bool) -> None:
+    retry(retries, job, True)
 
 
-def _from_the_start(retry: Any, jobs: Jobs, job: Any, fresh: bool) -> None:
-    retry(jobs, job, fresh)
+def _from_the_start(retry: Any, retries: Retries, job: Any, fresh: bool) -> None:
+    retry(retries, job, fresh)
     job.steps = ()
 
 
-def _wake_ups_are_lost(load: Any, flows: Flows) -> None:
-    load(flows)
-    flows.runnable.clear()
+def _wake_ups_are_lost(load: Any, jobs: Jobs) -> None:
+    load(jobs)
+    jobs.flows.runnable.clear()
 
 
-def _flow_timers_are_lost(launch: Any, flows: Flows, job: Any, inherited: bool = False) -> None:
-    launch(flows, job, inherited)
+def _flow_timers_are_lost(launch: Any, jobs: Jobs, job: Any, inherited: bool = False) -> None:
+    launch(jobs, job, inherited)
     if inherited and job.flow:
-        flows._timers.difference_update(flows._timers_of(job))
+        jobs.timers.difference_update(jobs.flows._timers_of(job))
 
 
-def _signal_without_id(signal: Any, flows: Flows, job: Any, name: str, value: str, id: str) -> None:
-    signal(flows, job, name, value, str(flows.around.now()))
+def _signal_without_id(send: Any, jobs: Jobs, job: Any, name: str, value: str, id: str) -> None:
+    send(jobs, job, name, value, str(jobs.around.now()))
 
 
-def _debts_are_lost(load: Any, flows: Flows) -> None:
-    load(flows)
-    flows.debts.clear()
+def _compensations_are_lost(load: Any, jobs: Jobs) -> None:
+    load(jobs)
+    jobs.compensations.pending.clear()
 
 
-def _paid_twice(pay: Any, flows: Flows, owner: Any, origin: str) -> None:
-    debt = flows.debts[owner.id][origin][-1]
-    pay(flows, owner, origin)
-    flows.table.put(replace(debt, id=f"{debt.id}x"))
+def _stays_pending(start: Any, compensations: Compensations, owner: Any, origin: str, *after: float) -> Any:
+    row = compensations.pending[owner.id][origin][-1]
+    due = start(compensations, owner, origin, *after)
+    compensations._table.put(replace(row, id=f"{row.id}x"))
+    return due
 
 
-def _children_are_not_awaited(compensate: Any, flows: Flows, job: Any) -> None:
-    if job.phase == COMPENSATING and job.id not in flows.debts:
-        flows._finish(job, job.outcome)
-    compensate(flows, job)
+def _children_are_not_awaited(advance: Any, compensations: Compensations, job: Any) -> None:
+    if job.phase == COMPENSATING and job.id not in compensations.pending:
+        compensations._jobs.finish(job, job.outcome)
+    advance(compensations, job)
 
 
 def _loaded(change: Any) -> Any:
@@ -164,15 +168,15 @@ LEDGER_BUGS = tuple(
         ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
         ("a successor has a full bucket", _loaded(lambda backlog: setattr(backlog, "_last_start", 0.0)), FAILOVERS),
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
-        ("a retry takes a new journal", around(Jobs, "retry", _new_journal), FAILOVERS),
-        ("a retry repeats finished steps", around(Jobs, "retry", _from_the_start), FAILOVERS),
-        ("wake-ups are not inherited", around(Flows, "_load", _wake_ups_are_lost), FAILOVERS),
-        ("timers of flows are not inherited", around(Flows, "launch", _flow_timers_are_lost), FAILOVERS),
-        ("signals have no ids", around(Flows, "signal", _signal_without_id), FAILOVERS),
+        ("a retry takes a new journal", around(Retries, "retry", _new_journal), FAILOVERS),
+        ("a retry repeats finished steps", around(Retries, "retry", _from_the_start), FAILOVERS),
+        ("wake-ups are not inherited", around(Jobs, "_load", _wake_ups_are_lost), FAILOVERS),
+        ("timers of flows are not inherited", around(Jobs, "launch", _flow_timers_are_lost), FAILOVERS),
+        ("signals have no ids", around(ledger_module, "send_signal", _signal_without_id), FAILOVERS),
         ("a restart drops unread signals", ((History, "carried_over", lambda history: []),), FAILOVERS),
-        ("compensations are not inherited", around(Flows, "_load", _debts_are_lost), FAILOVERS),
-        ("a compensation stays owed", around(Flows, "_pay", _paid_twice), FAILOVERS),
-        ("the loser of a race is not undone", ((Flows, "_disown", lambda *rest: None),), FAILOVERS),
-        ("a flow ends before its children", around(Flows, "_compensate", _children_are_not_awaited), FAILOVERS),
+        ("compensations are not inherited", around(Jobs, "_load", _compensations_are_lost), FAILOVERS),
+        ("a compensation stays owed", around(Compensations, "_start", _stays_pending), FAILOVERS),
+        ("the loser of a race is not undone", ((Cancellation, "abandon", lambda *rest: None),), FAILOVERS),
+        ("a flow ends before its children", around(Compensations, "advance", _children_are_not_awaited), FAILOVERS),
     )
 )

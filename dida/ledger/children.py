@@ -61,11 +61,11 @@ class Children:
                 position=len(job.steps),
                 previous=job.steps[-1].output if job.steps else "",
                 term=ledger.term,
-                root=ledger.jobs.root(job) if job.parent else "",
+                root=ledger.jobs.families.root(job) if job.parent else "",
                 began=job.began,
                 limited=bool(ledger.jobs.backlogs[job.queue].settings.rate),
                 updates=job.updates,
-                scheduled=ledger.jobs.scheduled_at(job),
+                scheduled=ledger.jobs.families.scheduled_at(job),
             ),
         )
         self._runs.add_waiting(run)

@@ -1,4 +1,4 @@
-"""The life of a durable run: queued, then one step after the other, each recorded before the next one is launched."""
+"""The life cycle of a durable run: it is queued, and then each step is recorded before the next one is launched."""
 
 from __future__ import annotations
 
@@ -10,22 +10,39 @@ from sortedcontainers import SortedSet
 
 from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
-from dida.ledger.effects import Changed, Interrupt, Launch, Release, Surroundings
+from dida.ledger.cancellation import Cancellation
+from dida.ledger.compensations import Compensations
+from dida.ledger.effects import Changed, Launch, Release, Surroundings
+from dida.ledger.families import Families
+from dida.ledger.flows import Flows
 from dida.ledger.labels import LabelledSteps
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.retention import Retention
-from dida.ledger.rows import CANCELLED, DEFAULT_QUEUE, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Failure, Job, Queue
+from dida.ledger.rows import (
+    CANCELLED,
+    COMPENSATING,
+    DEFAULT_QUEUE,
+    DONE,
+    ENDED,
+    FAILED,
+    PARKED,
+    QUEUED,
+    RUNNING,
+    Failure,
+    Job,
+    Queue,
+)
 from dida.ledger.table import Table
 
 MAX_RUNNING = 5000
 """The most runs that hold a slot, over all queues."""
 NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
-AT_ONCE = 1000
+BATCH_SIZE = 1000
 """The most timers that fire in one batch."""
 
 
 class Jobs:
-    """The durable runs of a ledger, and their queues."""
+    """Moves durable runs from phase to phase, and calls on its parts for flows, compensations and cancellation."""
 
     def __init__(self, table: Table, around: Surroundings) -> None:
         self.table = table
@@ -53,8 +70,12 @@ class Jobs:
         self.retention = Retention(table, around.keep)
         queues = {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}
         self.backlogs = {name: Backlog(queue, around.now()) for name, queue in queues.items()}
-        self._timers = SortedSet()
-        """Of (time, run), and of (time, run, command) for flows."""
+        self.timers = SortedSet()
+        """A delayed run has the entry (time, run), and a flow's timer has the entry (time, run, command)."""
+        self.families = Families(self.all)
+        self.compensations = Compensations(self)
+        self.cancellation = Cancellation(self)
+        self.flows = Flows(self)
         self._load()
 
     def _load(self) -> None:
@@ -65,11 +86,13 @@ class Jobs:
             if job.client_id:
                 self.retention.runs[job.client_id] = job.id
             if job.phase not in ENDED:
-                self._opened(job)
+                self.activate(job)
             if job.phase == PARKED:
                 self.parked.add(job)
         for job in sorted((job for job in jobs if job.phase in ENDED), key=lambda job: job.ended):
             self._retain(job)
+        for parent in filter(None, map(self.all.get, self.families.children)):
+            self.flows.review(parent)
 
     def backlog(self, name: str) -> Backlog:
         """Return a queue. Raises BadRequest."""
@@ -91,10 +114,18 @@ class Jobs:
         job.start = job.start or round(self.around.wall(), 3)
         if job.client_id:
             self.retention.runs[job.client_id] = job.id
-        self._enter(job, QUEUED)
-        self._opened(job)
+        self.enter(job, QUEUED)
+        self.activate(job)
 
-    def _opened(self, job: Job) -> None:
+    def add_child(self, parent: Job, child: Job) -> None:
+        """Queue a call or a compensation, which uses the same code as its parent."""
+        child.parent, child.code, child.traceparent = parent.id, parent.code, parent.traceparent
+        child.application = child.application or parent.application
+        self.add(child)
+
+    def activate(self, job: Job) -> None:
+        """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
+        self.families.add(job)
         self.open += 1
         self.scheduled[job.schedule] += 1
         backlog = self.backlogs[job.queue]
@@ -107,11 +138,12 @@ class Jobs:
             backlog.returning[job] = None
         elif job.not_before and job.not_before > self.around.wall():
             backlog.queued[job] = 0
-            self._timers.add((job.not_before, job.id))
+            self.timers.add((job.not_before, job.id))
         else:
             backlog.offer(job)
 
-    def _enter(self, job: Job, phase: str) -> None:
+    def enter(self, job: Job, phase: str) -> None:
+        """Store a run's new phase, and announce it once that is committed."""
         job.phase = phase
         (self.parked.add if phase == PARKED else self.parked.discard)(job)
         self.table.put(job)
@@ -120,10 +152,14 @@ class Jobs:
     def tick(self) -> float:
         """Start what may start. Return the seconds until more may, without another input."""
         now, wall, room = self.around.now(), self.around.wall(), 0 if self.halted else self.around.room()
-        for _ in range(AT_ONCE):
-            if not self._timers or self._timers[0][0] > wall:
+        for _ in range(BATCH_SIZE):
+            if not self.timers or self.timers[0][0] > wall:
                 break
-            self._fire(*self._timers.pop(0))
+            time, id, *command = self.timers.pop(0)
+            if command:
+                self.flows.on_timer(self.all[id], time, *command)
+            else:
+                self.backlogs[self.all[id].queue].offer(self.all[id])
         seen, self._labels_seen = self._labels_seen, (self.code, self.around.catalog.label_changes)
         for backlog in self.backlogs.values():
             if backlog.awaits_labels and seen != self._labels_seen:
@@ -134,12 +170,15 @@ class Jobs:
             for job in islice(backlog.take(room, now, self.labels), max(0, free)):
                 free -= 1
                 job.began, job.code = job.began or wall, self.code if job.code is None else job.code
-                self._enter(job, RUNNING)
+                self.enter(job, RUNNING)
                 self.launch(job)
         for job in self.retention.expire(wall, self.crowded):
-            self._dropped(job)
+            self.compensations.forget(job)
+            self.flows.forget(job)
+            if job.updates:
+                self.table.effects.append(Release(job.child))
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
-        return min([self._timers[0][0] - wall if self._timers else NEVER, *waits])
+        return min([self.timers[0][0] - wall if self.timers else NEVER, *waits])
 
     def _continue_started(self, backlog: Backlog) -> None:
         while backlog.resuming and backlog.regain(job := next(iter(backlog.resuming))):
@@ -148,21 +187,25 @@ class Jobs:
             if self.labels.lacking(job := next(iter(backlog.returning))):
                 backlog.offer(job)
             elif backlog.regain(job):
-                self._enter(job, RUNNING)
+                self.enter(job, RUNNING)
                 self.launch(job)
             else:
                 break
             backlog.returning.pop(job, None)
 
-    def _fire(self, time: float, id: str) -> None:
-        self.backlogs[self.all[id].queue].offer(self.all[id])
-
     def launch(self, job: Job, inherited: bool = False) -> None:
-        """Have the job's current step executed."""
+        """Start or continue a run's current step. `inherited` means that it may have been launched before."""
+        if job.phase in (PARKED, COMPENSATING):
+            self.backlogs[job.queue].running.discard(job)
+        if job.phase == COMPENSATING:
+            return
+        if job.flow or (not inherited and self.around.catalog.is_flow(job.operator, job.code or "")):
+            self.flows.launch(job)
+            return
         self.labels.on_launch(job)
         self.table.effects.append(Launch(job, job.child, inherited))
         if job.cancelling:
-            self._interrupt(job)
+            self.cancellation.interrupt(job)
 
     def on_saved(self, change: Changed) -> None:
         """Note that a change of phase is committed."""
@@ -170,16 +213,6 @@ class Jobs:
             self.unsaved[change.job] -= 1
             if not self.unsaved[change.job]:
                 del self.unsaved[change.job]
-
-    def _retain(self, job: Job) -> None:
-        self.retention.add(job)
-
-    def _interrupt(self, job: Job) -> None:
-        self.table.effects.append(Interrupt(job.child))
-
-    def _dropped(self, job: Job) -> None:
-        if job.updates:
-            self.table.effects.append(Release(job.child))
 
     def on_step(self, job: Job, step: Step, stop: bool, journalled: bool) -> None:
         """Record the job's current step as finished, and go on."""
@@ -189,14 +222,14 @@ class Jobs:
         job.defaults, job.attempts = "", (0, 0)
         self.labels.on_end(job)
         if stop or len(job.steps) == len(job.operators):
-            self._end(job, DONE)
+            self.end(job, DONE)
         elif job.cancelling:
-            self._end(job, CANCELLED)
+            self.end(job, CANCELLED)
         elif not self.labels.lacking(job) and self.backlogs[job.queue].regain(job):
             self.table.put(job)
             self.launch(job)
         else:
-            job.phase = QUEUED  # not announced with `_enter`, which would count it as another run
+            job.phase = QUEUED  # not announced with `enter`, which would count it as another run
             self.table.put(job)
             self.backlogs[job.queue].release(job)
             self.backlogs[job.queue].returning[job] = None
@@ -205,15 +238,35 @@ class Jobs:
         """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""
         job.epoch, job.updates = epoch, max(job.updates, updates)
         if not job.updates:  # nothing for a retry to resume
-            self._abandon_journal(job)
+            self.abandon_journal(job)
         job.failure = failure
-        self._end(job, CANCELLED if job.cancelling else FAILED)
+        self.end(job, CANCELLED if job.cancelling else FAILED)
 
-    def _abandon_journal(self, job: Job) -> None:
+    def abandon_journal(self, job: Job) -> None:
+        """Release the journal of the current step, so that its next execution starts a new one."""
         self.table.effects.append(Release(job.child))
         job.generation, job.epoch, job.updates = job.generation + 1, 0, 0
 
-    def _end(self, job: Job, phase: str) -> None:
+    def end(self, job: Job, phase: str) -> None:
+        """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
+        if job.flow:
+            self.flows.suspend(job)
+        if phase == DONE:
+            self.compensations.pass_to_parent(job)
+            self.cancellation.abandon_children(job)
+            for child in self.families.pass_to_parent(job):
+                self.table.put(child)
+        if phase == DONE or not (job.id in self.families.children or job.id in self.compensations.pending):
+            self.finish(job, phase)
+            return
+        self.compensations.begin(job, phase)
+        for child in self.families.children_of(job):
+            if not child.undoing:
+                self.cancellation.request(child)
+        self.compensations.advance(job)
+
+    def finish(self, job: Job, phase: str) -> None:
+        """Record the outcome of a run that has nothing left to wait for, and tell its schedule or its parent."""
         if phase == CANCELLED:
             job.failure = Failure(f"cancelled, at {job.operator} at position {len(job.steps)}")
         job.ended, job.cancelling = self.around.wall(), False
@@ -221,48 +274,23 @@ class Jobs:
         self.open -= 1
         self.scheduled[job.schedule] -= 1
         self.unsaved[job] += 1
-        self._timers.discard((job.not_before, job.id))
+        self.timers.discard((job.not_before, job.id))
         self.backlogs[job.queue].remove(job)
-        self._enter(job, phase)
+        self.enter(job, phase)
         self._retain(job)
         if job.schedule:
             self.on_scheduled_end(job)
+        if not job.parent:
+            return
+        self.families.remove(job)
+        self.compensations.note_failure(job)
+        if parent := self.all.get(job.parent):
+            self.flows.on_child_ended(parent, job)
+            self.compensations.advance(parent)
 
-    def cancel(self, job: Job) -> bool:
-        """Cancel a run; a running one ends when its step is fenced. Return False if it has ended."""
-        if job.phase in ENDED:
-            return False
-        self._cancel(job)
-        return True
-
-    def _cancel(self, job: Job) -> None:
-        if job.phase == QUEUED:
-            self._end(job, CANCELLED)
+    def _retain(self, job: Job) -> None:
+        if job.id in self.compensations.failed or (job.undoing and job.failure):
+            self.retention.hold(job)
         else:
-            job.cancelling = True
-            self.table.put(job)
-            self._interrupt(job)
-
-    def check_retry(self, job: Job, fresh: bool, continue_: bool = False) -> None:
-        """Raise BadRequest or Unavailable if a run cannot be retried with these flags."""
-        if job.phase not in (FAILED, CANCELLED):
-            raise BadRequest(f"run {job.id} is {job.phase}: only a failed or cancelled run can be retried")
-        self.backlog(job.queue)
-        self.check_room()
-
-    def retry(self, job: Job, fresh: bool) -> None:
-        """Queue a run that has passed `check_retry` again, at its failed step and for the current code."""
-        self._requeue(job, fresh)
-
-    def _revive(self, job: Job) -> None:
-        self.retention.remove(job)
-        job.queue = job.queue if job.queue in self.backlogs else DEFAULT_QUEUE
-
-    def _requeue(self, job: Job, fresh: bool) -> None:
-        if fresh and job.updates:
-            self._abandon_journal(job)
-        self._revive(job)
-        job.failure, job.code, job.began, job.ended = None, None, 0.0, 0.0
-        job.defaults, job.attempts = "" if fresh else job.defaults, (0, 0)
-        self._enter(job, QUEUED)
-        self._opened(job)
+            history = self.flows.histories.get(job.id)
+            self.retention.add(job, history.bytes + history.inbox.bytes if history else 0)

@@ -174,7 +174,7 @@ class Leadership:
             began = self._around.now()
             idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._around.now())
             if ledger.table.effects or self._around.now() >= self._confirmed + HEARTBEAT:
-                if ledger.jobs.runnable:
+                if ledger.jobs.flows.runnable:
                     yield Sleep(LINGER, light=True)
                     began = self._allow_for_stall(ledger, began, LINGER)
                     ledger.tick()

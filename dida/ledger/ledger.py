@@ -15,14 +15,17 @@ from dida.chains.run_ids import LENGTH, computed
 from dida.chains.run_record import RunRecord
 from dida.errors import BadRequest, DidaError
 from dida.ledger import calendar
+from dida.ledger.cancellation import MAX_PURGED
+from dida.ledger.commands import Commands
 from dida.ledger.conditions import etag, holds
 from dida.ledger.deployments import Deployments
 from dida.ledger.effects import Surroundings
-from dida.ledger.families import MAX_PURGED
-from dida.ledger.flows import Flows
+from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER, Backlog
+from dida.ledger.retries import Retries
 from dida.ledger.rows import DEFAULT_QUEUE, Job, Queue, Schedule
 from dida.ledger.schedules import Schedules
+from dida.ledger.signals import send_signal
 from dida.ledger.table import Table
 from dida.ledger.tree import tree
 from dida.ledger.turns import Turns
@@ -76,8 +79,10 @@ class Ledger:
         self.lost = lost
         self.storage: Mapping[str, Any] = {}
         """What the storage said with the last commit."""
-        self.jobs = Flows(table, around)
-        self.turns = Turns(self.jobs, term)
+        self.jobs = Jobs(table, around)
+        self.retries = Retries(self.jobs)
+        self.commands = Commands(self.jobs, self.retries)
+        self.turns = Turns(self.jobs, self.commands, term)
         self._signals = count()
         self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)
@@ -111,21 +116,21 @@ class Ledger:
             case Run():
                 return self._run(request)
             case Cancel():
-                return Ok() if self.jobs.cancel(self.job(request.run)) else Ok(("ended",))
+                return Ok() if self.jobs.cancellation.cancel(self.job(request.run)) else Ok(("ended",))
             case Retryable():
-                self.jobs.check_retry(job := self.job(request.run), request.fresh, request.continue_)
+                self.retries.check(job := self.job(request.run), request.fresh, request.continue_)
                 return Ok((job.id,))
             case Retry():
                 job = self.job(request.run)
                 if not request.id or job.retry_id != request.id:
-                    self.jobs.check_retry(job, request.fresh, request.continue_)
-                    self.jobs.retry(job, request.fresh)
+                    self.retries.check(job, request.fresh, request.continue_)
+                    self.retries.retry(job, request.fresh)
                     job.retry_id = request.id
                     self.table.put(job)
                 return Ok((job.id,))
             case Signal():
                 job, key = self.job(request.run), request.id or f"{self.term}:{next(self._signals)}"
-                return Ok((), {"run": job.id, "id": self.jobs.signal(job, request.name, request.value, key)})
+                return Ok((), {"run": job.id, "id": send_signal(self.jobs, job, request.name, request.value, key)})
             case Tree():
                 return Ok((), tree(self.jobs, self.job(request.run), request))
             case Permit():
@@ -238,7 +243,7 @@ class Ledger:
             backlogs[it.name] = Backlog(Queue(it.name), -NEVER)
         backlog = self.jobs.backlog(it.name)
         if it.action == "purge":
-            purged = self.jobs.purge(backlog)
+            purged = self.jobs.cancellation.purge(backlog)
             return Ok((), {"purged": purged, **({"more": True} if purged == MAX_PURGED else {})})
         if it.action == "delete":
             self._delete(backlog)

@@ -15,6 +15,7 @@ from dida.wire.runs import CallInfo
 DEFAULT_QUEUE = "default"
 QUEUED, RUNNING, DONE, FAILED, CANCELLED = "queued", "running", "done", "failed", "cancelled"
 WAITING, PARKED, COMPENSATING = "waiting", "parked", "compensating"
+ACTIVE = (RUNNING, WAITING)
 ENDED = (DONE, FAILED, CANCELLED)
 
 

@@ -8,8 +8,8 @@ from itertools import chain, islice
 from typing import Any
 
 from dida.ledger import calendar
-from dida.ledger.flows import Flows
 from dida.ledger.history import History
+from dida.ledger.jobs import Jobs
 from dida.ledger.rows import (
     CANCELLED,
     COMPENSATING,
@@ -29,36 +29,37 @@ from dida.wire.flows import SHOWN, Event
 MAX_NAMED = 3
 MAX_UNREAD = 10
 """The most names of unread signals in a reply."""
-_Item = tuple[RecordedCommand | Marker, Event | RecordedCommand | None, str]
+_End = Event | RecordedCommand | None
+_Item = tuple[RecordedCommand | Marker, _End, str]
 """A call, wait or compensation, what has ended it, and its phase."""
 
 
-def waiting_for(flows: Flows, job: Job) -> str:
+def waiting_for(jobs: Jobs, job: Job) -> str:
     """Return in words what an open flow is waiting for."""
     if job.phase == PARKED and job.failure:
         return f"a retry: {job.failure.reason}"
     if job.phase == COMPENSATING:
-        child = next(iter(flows.children[job.id]))
+        child = next(iter(jobs.families.children[job.id]))
         return f"the compensation {child.operator}" if child.undoing else f"{child.operator} to end"
-    if why := flows.refusals.get(job):
+    if why := jobs.flows.refusals.get(job):
         return f"a worker to run {job.operator}: {why}"
-    history = flows.histories[job.id]
-    named = list(dict.fromkeys(_awaited(flows, job, each) for each in islice(history.open.values(), MAX_NAMED)))
+    history = jobs.flows.histories[job.id]
+    named = list(dict.fromkeys(_awaited(jobs, job, each) for each in islice(history.open.values(), MAX_NAMED)))
     text = ", ".join(named) + (f" and {len(history.open) - len(named)} more" if len(history.open) > len(named) else "")
     rejected = next(reversed(history.signals.values()), "")
     if text and rejected and isinstance(rejected, str):
         return f"{text} (the last signal was rejected: {rejected})"
-    return (
-        text if history.seen == len(history.events) or job.id in flows.children else f"a worker to run {job.operator}"
-    )
+    is_waiting = history.seen == len(history.events) or job.id in jobs.families.children
+    return text if is_waiting else f"a worker to run {job.operator}"
 
 
-def _awaited(flows: Flows, job: Job, it: RecordedCommand) -> str:
+def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
     if it.kind == "call":
-        child, name = flows.all.get(it.run), it.name[:SHOWN]
-        if child and child.phase == QUEUED and (own := flows.backlogs[child.queue].holders(child, flows.lineage(job))):
+        child, name = jobs.all.get(it.run), it.name[:SHOWN]
+        lineage = jobs.families.lineage(job)
+        if child and child.phase == QUEUED and (own := jobs.backlogs[child.queue].holders(child, lineage)):
             name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
-        elif child and (label := flows.labels.label_of(child)) and not flows.around.labelled_threads(label):
+        elif child and (label := jobs.labels.label_of(child)) and not jobs.around.labelled_threads(label):
             name += f" (which needs a worker with the label {label})"
         return name
     return (f"signal {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
@@ -70,18 +71,18 @@ def awaited_signals(history: History) -> list[dict[str, str]]:
     return [{"name": each.name, "type": each.value} for each in islice(waits, 10)]
 
 
-def tree(flows: Flows, job: Job, request: Tree) -> dict[str, Any]:
+def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
     """Return the reply to `tree`: one page of one level."""
-    history = flows.histories.get(job.id)
-    items = list(_items(flows, job, history)) if history else []
+    history = jobs.flows.histories.get(job.id)
+    items = list(_items(jobs, job, history)) if history else []
     wanted = (n for n in range(request.from_, len(items)) if request.phase in (None, items[n][2]))
     numbers = list(islice(wanted, request.limit + 1))
     return {
         "run": job.id,
         "total": len(items),
         "counts": dict(Counter(phase for _, _, phase in items)),
-        "owed": sum(map(len, flows.debts.get(job.id, {}).values())),
-        "children": [{"number": number, **_shown(flows, *items[number])} for number in numbers[: request.limit]],
+        "owed": sum(map(len, jobs.compensations.pending.get(job.id, {}).values())),
+        "children": [{"number": number, **_shown(jobs, *items[number])} for number in numbers[: request.limit]],
         **({"next": numbers[-1]} if len(numbers) > request.limit else {}),
         **(_unread(history) | _step(job, history) if history else {}),
     }
@@ -102,13 +103,13 @@ def _step(job: Job, history: History) -> dict[str, Any]:
     return {} if at is None else {"step": {"position": at, "operator": job.operators[at]}}
 
 
-def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:
-    ends: dict[int, Event | RecordedCommand] = {each.target: each for each in history.commands if each.kind == "drop"}
+def _items(jobs: Jobs, job: Job, history: History) -> Iterator[_Item]:
+    ends: dict[int, _End] = {each.target: each for each in history.commands if each.kind == "drop"}
     ends.update((event.target, event) for event in history.events)
     ends.update((each.target, each) for each in history.commands if each.kind == "take" and not each.value)
     for number, it in enumerate(history.commands):
         if it.kind in ("call", "wait"):
-            end, child = ends.get(number), flows.all.get(it.run)
+            end, child = ends.get(number), jobs.all.get(it.run)
             if end is None:
                 phase = CANCELLED if job.phase in (*ENDED, COMPENSATING) else WAITING
             else:
@@ -116,16 +117,14 @@ def _items(flows: Flows, job: Job, history: History) -> Iterator[_Item]:
             yield it, end, child.phase if child else phase
     for marker in history:
         if isinstance(marker, Marker) and marker.kind == "compensation":
-            child = flows.all.get(marker.id)
+            child = jobs.all.get(marker.id)
             yield marker, None, child.phase if child else DONE
     for marker in history.earlier():
-        child = flows.all.get(marker.id)
+        child = jobs.all.get(marker.id)
         yield marker, None, child.phase if child else DONE if marker.kind == "result" else FAILED
 
 
-def _shown(
-    flows: Flows, it: RecordedCommand | Marker, end: Event | RecordedCommand | None, phase: str
-) -> dict[str, Any]:
+def _shown(jobs: Jobs, it: RecordedCommand | Marker, end: _End, phase: str) -> dict[str, Any]:
     shown: dict[str, Any] = {"kind": it.kind, "name": it.name[:200], "phase": phase, "end": end and end.time}
     if isinstance(it, Marker):
         shown |= {"run": it.id, "input": it.input[: SHOWN + 1]}
@@ -139,8 +138,8 @@ def _shown(
         shown["reason"] = f"{end.name}: {end.value[:200]}" if end.kind == "error" else "timed out"
     elif end and end.kind == "result":
         shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
-    if child := flows.all.get(shown.get("run", "")):
-        shown |= {"start": child.start, "began": child.began, "end": child.ended, "flow": child.id in flows.histories}
+    if child := jobs.all.get(shown.get("run", "")):
+        shown.update(start=child.start, began=child.began, end=child.ended, flow=child.id in jobs.flows.histories)
         if child.failure and "reason" not in shown:
             shown["reason"] = child.failure.reason[:200]
     return {name: value for name, value in shown.items() if value or name == "name"}

@@ -10,9 +10,11 @@ from collections.abc import Collection, Iterator
 from itertools import count
 
 from dida.chains.catalog import Places
+from dida.ledger.commands import Commands
 from dida.ledger.effects import Changed
-from dida.ledger.flows import Flows, Session
+from dida.ledger.flows import Session
 from dida.ledger.history import difference
+from dida.ledger.jobs import Jobs
 from dida.ledger.rows import RUNNING, Job
 from dida.wire.flows import SEMANTICS, Turn, Turned, page
 
@@ -27,30 +29,30 @@ RESUME = "fix the code and run dida retry, or start the flow over with dida retr
 class Turns:
     """The turns of one term."""
 
-    def __init__(self, flows: Flows, term: int) -> None:
+    def __init__(self, jobs: Jobs, commands: Commands, term: int) -> None:
         self.in_flight: dict[str, tuple[str, Turn]] = {}
         """By run: the worker and the request."""
         self.stalled: dict[Job, None] = {}
         """Runnable flows that no worker can take for now."""
-        self._flows = flows
+        self._jobs, self._flows, self._commands = jobs, jobs.flows, commands
         self._term = term
         self._numbers = count()
         self._losses: dict[str, int] = {}
 
     def due(self, workers: Places) -> Iterator[tuple[str, Turn]]:
         """Yield the turns to send now, with their workers. Each must be followed by `on_reply` or `on_lost`."""
-        flows = self._flows
-        while workers and flows.runnable and not flows.halted and len(self.in_flight) < IN_FLIGHT:
+        jobs, flows = self._jobs, self._flows
+        while workers and flows.runnable and not jobs.halted and len(self.in_flight) < IN_FLIGHT:
             job, _ = flows.runnable.popitem(last=False)
             if job.id in self.in_flight:
                 continue
-            session, history, catalog = flows.sessions.get(job), flows.histories[job.id], flows.around.catalog
+            session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.around.catalog
             if session is None or session.worker not in workers:
                 able = catalog.with_flow(job.operator, job.code or "", workers)
                 if history.start and history.start.semantics:
                     able = [id for id in able if catalog.semantics.get(id, SEMANTICS) >= history.start.semantics]
                 if not able:
-                    flows.backlogs[job.queue].running.discard(job)
+                    jobs.backlogs[job.queue].running.discard(job)
                     self.stalled[job] = None
                     continue
                 number = next(self._numbers)
@@ -67,7 +69,7 @@ class Turns:
                 input,
                 code,
                 file,
-                flows.scheduled_at(job),
+                jobs.families.scheduled_at(job),
                 deadline=DEADLINE,
             )
             self.in_flight[job.id] = session.worker, turn
@@ -86,7 +88,7 @@ class Turns:
         if self.in_flight.get(turn.run, ("", None))[1] is not turn:
             return None
         del self.in_flight[turn.run]
-        if (job := self._flows.all.get(turn.run)) is None:
+        if (job := self._jobs.all.get(turn.run)) is None:
             return None
         session = self._flows.sessions.get(job)
         if session is None or session.id != turn.session:
@@ -121,16 +123,18 @@ class Turns:
             flows.fail(job, reply.problem or reply.fatal)
         else:
             session.turns, session.events = session.turns + 1, session.events + len(turn.events)
-            flows.note(job, reply)
+            for number, defaults in reply.defaults:
+                flows.histories[job.id].keep_defaults(number, defaults)
+            flows.warn(job, reply.warnings)
             self._take(job, session, reply)
-            flows.table.effects.append(Changed(job, RUNNING))
+            self._jobs.table.effects.append(Changed(job, RUNNING))
         flows.review(job)
 
     def _take(self, job: Job, session: Session, reply: Turned) -> None:
         flows, history = self._flows, self._flows.histories[job.id]
         for command in reply.commands:
             if session.commands >= len(history.commands):
-                flows.apply(job, command, session.worker)
+                self._commands.apply(job, command, session.worker)
             elif differs := difference(history.commands[session.commands], command):
                 self._diverged(job, session, differs)
             elif command.kind == "call" and session.commands in history.open:
@@ -144,10 +148,10 @@ class Turns:
             history.mark_seen(max(history.seen, session.events))
             unfinished, session.unfinished = session.unfinished, {}
             for number, call in unfinished.items():  # only now is it certain that the code still makes these calls
-                flows.call_again(job, number, call)
+                self._commands.call_again(job, number, call)
             if job.fresh and session.events == len(history.events):
                 job.fresh = False
-                flows.table.put(job)
+                self._jobs.table.put(job)
         elif session.events == len(history.events):
             self._diverged(job, session, difference(history.commands[session.commands], None))
 

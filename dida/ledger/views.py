@@ -11,9 +11,8 @@ from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
 from dida.chains.run_record import Lineage, RunRecord
 from dida.ledger import calendar
-from dida.ledger.flows import ACTIVE
 from dida.ledger.ledger import Ledger
-from dida.ledger.rows import CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, WAITING, Job
+from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, WAITING, Job
 from dida.ledger.tree import awaited_signals, waiting_for
 from dida.wire.runs import GOING_ON, PHASES, ListRuns
 
@@ -78,8 +77,8 @@ class Views:
             run.chain[position] = replace(run.chain[position], attempt=child.chain[0].attempt)
         more = {"queue_key": job.queue_key, "priority": job.priority, "schedule": job.schedule}
         more |= {"phase": RUNNING if unsaved else job.phase, "waiting_for": self._obstacle(job, child)}
-        history = self._ledger.jobs.histories.get(job.id)
-        unpaid = list(islice(self._ledger.jobs.unpaid.get(job.id, ()), 100))
+        history = self._ledger.jobs.flows.histories.get(job.id)
+        unpaid = list(islice(self._ledger.jobs.compensations.failed.get(job.id, ()), 100))
         more |= {
             "flow": history is not None,
             "parent": job.parent,
@@ -94,7 +93,7 @@ class Views:
         if job.phase in ENDED:
             parent = self._ledger.jobs.all.get(job.parent)
             caller = (parent.id, parent.began, min(len(parent.steps), len(parent.operators) - 1)) if parent else None
-            run.lineage = Lineage(self._ledger.jobs.root(job), job.began, bool(job.retry_id), caller)
+            run.lineage = Lineage(self._ledger.jobs.families.root(job), job.began, bool(job.retry_id), caller)
             run.state = DONE if job.phase == DONE else FAILED
             run.ms = round(max(0.0, job.ended - job.began) * 1000, 3) if job.began else 0.0
         if failure is not None and job.phase in ENDED:

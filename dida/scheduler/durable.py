@@ -23,6 +23,7 @@ from dida.ledger.effects import Changed, Interrupt, Launch, Release
 from dida.ledger.leadership import POLL
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import DONE, ENDED, FAILED, QUEUED
+from dida.ledger.signals import is_unread
 from dida.ledger.table import Table
 from dida.ledger.views import Views
 from dida.metrics import Metric, gauge
@@ -130,7 +131,7 @@ class Durable:
 
     async def _signal(self, ledger: Ledger, run: str, stored: Deferred[Reply]) -> Reply:
         reply, ends = await stored, self._reactor.seconds() + VERDICT
-        while ledger.jobs.is_unread(run, reply.object["id"]):
+        while is_unread(ledger.jobs, run, reply.object["id"]):
             if run not in ledger.turns.in_flight or self._reactor.seconds() >= ends:
                 break
             await self._turns.waiting.wait(run, ends - self._reactor.seconds())
@@ -219,7 +220,7 @@ class Durable:
         job, code, now = end.job, end.job.code or "", self._reactor.seconds()
         ms = 1000 * (job.ended - (job.began or job.ended))
         self._activity.on_run(end.phase, ms, now)
-        if self._ledger and job.id in self._ledger.jobs.histories:
+        if self._ledger and job.id in self._ledger.jobs.flows.histories:
             for step in job.steps:
                 if self._runs.catalog.is_flow(step.operator, code):
                     self._activity.on_step(step.operator, code, step.ms, False, now)

@@ -30,7 +30,7 @@ class TurnSender:
     def send(self) -> bool:
         """Return True if a turn was sent. Its reply wakes the ledger, so its events and commands can share a batch."""
         ledger = self._election.state.ledger
-        if ledger is None or not ledger.jobs.runnable:
+        if ledger is None or not ledger.jobs.flows.runnable:
             return False
         due = list(ledger.turns.due(self._workers.reachable))
         for worker, turn in due:

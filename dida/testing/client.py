@@ -23,6 +23,7 @@ from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning
 from dida.ledger.ledger import check_plain_retry
+from dida.ledger.signals import is_unread
 from dida.security.client import Access
 from dida.testing.app import app_for
 from dida.testing.chains import START, LocalRun, Operator, driven
@@ -142,7 +143,7 @@ class LocalSystem(Driver):
                 return self._settled(reply)
             case Signal():
                 sent = self._settled(ledger.answer(request)).object
-                self.durable.ledger.jobs.is_unread(sent["run"], sent["id"])
+                is_unread(self.durable.ledger.jobs, sent["run"], sent["id"])
                 return Ok()
             case _ if isinstance(request, DURABLE):
                 return self._settled(ledger.answer(request))

@@ -29,7 +29,7 @@ class Approval:
         self.apply(Command("wait", name="approved"))
 
     def apply(self, command):
-        self.stored.jobs.apply(self.job, command, "w1")
+        self.stored.ledger.commands.apply(self.job, command, "w1")
         self.stored.advance(1)
 
     def finish(self):

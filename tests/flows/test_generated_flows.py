@@ -102,6 +102,7 @@ def test_a_failed_flow_undoes_each_successful_call_once_whatever_happens(first):
             done = [each for each in log(d) if each[0] != "-"]
             assert Counter(log(d)) == dict.fromkeys([*done, *(f"-{each}" for each in done)], 1), seed
             jobs = d.system.durable.ledger.jobs
-            assert (jobs.open, jobs.debts, jobs.children, jobs.tick()) == (0, {}, {}, float("inf")), seed
+            left = jobs.open, jobs.compensations.pending, jobs.families.children, jobs.tick()
+            assert left == (0, {}, {}, float("inf")), seed
             undone += len(done)
     assert undone > 20

@@ -65,7 +65,7 @@ def test_unread_signals_survive_a_restart_and_read_ones_do_not(d):
     for n in range(3):
         run.signal("n", n)
     assert run.value() == [0, 1, 2]
-    assert len(d.system.durable.ledger.jobs.histories[run.id].commands) == 1
+    assert len(d.system.durable.ledger.jobs.flows.histories[run.id].commands) == 1
 
 
 def test_finally_takes_effect_once_however_often_the_flow_is_suspended_or_evicted(d):

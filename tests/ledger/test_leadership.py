@@ -158,7 +158,7 @@ def test_a_stall_does_not_bunch_the_starts_of_a_rate_limited_queue(stall):
     for input in "ab":
         leader.ledger.answer(Run(input, ("a",), queue="slow"))
     if stall == "linger":
-        leader.ledger.jobs.runnable[None] = None
+        leader.ledger.jobs.flows.runnable[None] = None
     while not leader.ledger.jobs.backlogs["slow"].started:
         storage.now = leader.wakes
         leader.step()

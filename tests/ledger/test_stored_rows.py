@@ -127,7 +127,7 @@ def test_parked_flows_are_known_to_the_next_leader():
     it = StoredLedger()
     run = it.submit()
     it.advance()
-    it.jobs._enter(it.jobs.all[run], PARKED)
+    it.jobs.enter(it.jobs.all[run], PARKED)
     it.advance()
     it.fail_over()
     assert [job.id for job in it.jobs.parked] == [run]
