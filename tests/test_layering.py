@@ -27,7 +27,6 @@ TIME_OF_DAY = {
     "dida.cli.upkeep",  # certificates are due for renewal at a time of day
     "dida.client.membership",
     "dida.scheduler.node",
-    "dida.scheduler.admission",
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.worker.server.driver",
@@ -63,7 +62,7 @@ def name_of(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-PURE = ("chains", "console", "ledger", "replication", "simulate", "wire")
+PURE = ("chains", "console", "ledger", "replication", "scheduling", "simulate", "wire")
 """The packages of `dida` that only compute; so do the modules that lie in `dida` itself, the values."""
 
 
@@ -202,7 +201,18 @@ def test_the_plugins_folder_is_no_package_of_ours(folder: str) -> None:
 NODES = {
     "storage": {"pcs", "protocols", "replication", "services", "storage", "wire"},
     "worker": {"chains", "client", "flows", "functions", "pcs", "protocols", "services", "wire", "worker"},
-    "scheduler": {"chains", "client", "functions", "ledger", "pcs", "protocols", "scheduler", "services", "wire"},
+    "scheduler": {
+        "chains",
+        "client",
+        "functions",
+        "ledger",
+        "pcs",
+        "protocols",
+        "scheduler",
+        "scheduling",
+        "services",
+        "wire",
+    },
     "pcs": {"chains", "pcs", "protocols", "services", "wire"},
 }
 """Node to the packages of `dida` that it loads. (The module of the options of all nodes is in `pcs`.)"""

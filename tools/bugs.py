@@ -19,7 +19,7 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from dida.chains import journal
+from dida.chains import adoption, endings, journal
 from dida.chains.journal import History, Kept
 from dida.chains.runs import Runs
 from dida.chains.worker import attempts
@@ -58,6 +58,7 @@ from dida.wire.messages import Error, Journal, Ok
 from tools.deliberate import Bug
 from tools.disk_bugs import DISK_BUGS
 from tools.ledger_bugs import LEDGER_BUGS
+from tools.scheduler_bugs import SCHEDULER_BUGS
 from tools.transaction_bugs import TRANSACTION_BUGS
 
 MOST = 2000
@@ -684,7 +685,7 @@ def _the_first_outcome_counts(
     return ON_ENDED(self, id, chain, after, now, ago, epoch=self[id].epoch)
 
 
-ON_ENDED = Runs.on_ended
+ON_ENDED = endings.on_ended
 
 
 def _without_journals(self: ReplyCache, dumped: Any, expired: Any, now: float) -> None:
@@ -727,7 +728,7 @@ def _all_is_in_hand(self: Runs, request: Any, now: float, ago: float = 0.0, late
     return ON_ADOPT(self, request, now, ago)
 
 
-ON_ADOPT = Runs.on_adopt
+ON_ADOPT = adoption.adopt
 
 
 def _silence_is_refusal(self: Handoff) -> Any:
@@ -1024,7 +1025,7 @@ BUGS = (
     ),
     Bug("reads are not in the journal", ((History, "read", lambda *rest: None),), RUNS),
     Bug("what earlier steps left is not in the journal", ((journal, "_kept_by", _outputs_do_not_travel),), RUNS),
-    Bug("the outcome that comes first counts", ((Runs, "on_ended", _the_first_outcome_counts),), BUSY),
+    Bug("the outcome that comes first counts", ((endings, "on_ended", _the_first_outcome_counts),), BUSY),
     Bug("updates of a run do not depend on each other", ((execution_module, "merged", lambda one, other: {}),), RUNS),
     Bug("a joiner does not know the journals", ((ReplyCache, "load", _without_journals),), RUNS),
     Bug("a joiner does not know the promises", ((ReplyCache, "load", _without_promises),), RUNS),
@@ -1045,7 +1046,7 @@ BUGS = (
     ),
     Bug(
         "a step of a worker that is gone is in hand for ever",
-        ((Runs, "on_adopt", _all_is_in_hand),),
+        ((adoption, "adopt", _all_is_in_hand),),
         RUNS
         | {"runs": "60", "faults": "6", "pause": "0.5", "disks": "no"}
         | dict.fromkeys(("replicas", "write_concern", "keys", "shards"), "1")
@@ -1058,6 +1059,7 @@ BUGS = (
     *DISK_BUGS,
     *TRANSACTION_BUGS,
     *LEDGER_BUGS,
+    *SCHEDULER_BUGS,
 )
 
 

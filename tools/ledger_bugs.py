@@ -11,7 +11,7 @@ from dida.ledger import ledger as ledger_module
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.children import Children
 from dida.ledger.compensations import Compensations
-from dida.ledger.effects import Launch, Release
+from dida.ledger.effects import Acknowledge, Launch, Release
 from dida.ledger.history import History
 from dida.ledger.jobs import Jobs
 from dida.ledger.leadership import Leadership
@@ -21,8 +21,7 @@ from dida.ledger.retries import Retries
 from dida.ledger.rows import COMPENSATING, Schedule
 from dida.ledger.schedules import Schedules
 from dida.replication.executed import ReplyCache
-from dida.simulate.leader import Candidate
-from dida.wire.messages import Fenced
+from dida.scheduling.machine import SchedulerMachine
 from tools.deliberate import Bug, around
 from tools.transaction_bugs import BANK
 
@@ -37,29 +36,16 @@ def _unchecked(commit: Any, state: Leadership, writes: Any, **changes: Any) -> A
     yield from commit(state, writes, **changes)
 
 
-def _before_the_commit(kind: type, wake: Any, candidate: Candidate) -> None:
-    if candidate.children and (ledger := candidate.state.ledger):
-        for effect in [each for each in ledger.table.effects if isinstance(each, kind)]:
-            ledger.table.effects.remove(effect)
-            candidate._perform(effect)
-    wake(candidate)
+def _before_the_commit(kind: type, pause: Any, machine: SchedulerMachine) -> None:
+    if term := machine.term:
+        for effect in [each for each in term.ledger.table.effects if isinstance(each, kind)]:
+            term.ledger.table.effects.remove(effect)
+            term.on_commit(effect)
+    pause(machine)
 
 
 def _first_epoch(launch: Any, children: Children, effect: Launch, workers: Any) -> Any:
     return launch(children, replace(effect, inherited=False), workers)
-
-
-def _unfenced(candidate: Candidate, children: Children, run: Any) -> None:
-    """The journal is read correctly, but nothing is promised."""
-    world = candidate.world
-    updates = [
-        each
-        for cluster in world.clusters
-        for node in cluster.nodes.values()
-        if node.replica
-        for each in node.replica.state.executed.updates_of(run.id, 0)
-    ]
-    children.on_fenced(run, run.epoch, [Fenced(updates=tuple({each.number: each for each in updates}.values()))])
 
 
 def _ids_are_forgotten(forget: Any, cache: ReplyCache, name: str, ended: bool = True) -> None:
@@ -86,7 +72,7 @@ def _timers_are_lost(load: Any, jobs: Jobs) -> None:
 def _cursor_begins_now(init: Any, schedules: Schedules, jobs: Jobs) -> None:
     init(schedules, jobs)
     for schedule in jobs.table[Schedule].values():
-        while schedule.next and schedule.next < jobs.around.wall():
+        while schedule.next and schedule.next < jobs.environment.wall():
             schedule.next += 1
 
 
@@ -120,7 +106,7 @@ def _flow_timers_are_lost(launch: Any, jobs: Jobs, job: Any, inherited: bool = F
 
 
 def _signal_without_id(send: Any, jobs: Jobs, job: Any, name: str, value: str, id: str) -> None:
-    send(jobs, job, name, value, str(jobs.around.now()))
+    send(jobs, job, name, value, str(jobs.environment.now()))
 
 
 def _compensations_are_lost(load: Any, jobs: Jobs) -> None:
@@ -146,19 +132,18 @@ def _loaded(change: Any) -> Any:
 
 
 def _early(kind: type) -> Any:
-    return around(Candidate, "_wake", partial(_before_the_commit, kind))
+    return around(SchedulerMachine, "on_pause", partial(_before_the_commit, kind))
 
 
 LEDGER_BUGS = tuple(
     Bug(f"ledger: {name}", patches, plan)
     for name, patches, plan in (
         ("the leader row is not checked", around(Leadership, "_commit", _unchecked), FAILOVERS),
-        ("acknowledged before the commit", _early(partial), FAILOVERS),
+        ("acknowledged before the commit", _early(Acknowledge), FAILOVERS),
         ("dispatched before the commit", _early(Launch), FAILOVERS),
         ("forgotten before the commit", _early(Release), FAILOVERS),
         ("a successor uses the first epoch", around(Children, "launch", _first_epoch), FAILOVERS),
         ("outcomes do not depend on writes", ((Ledger, "depend", lambda *rest: None),), LAGGING),
-        ("a failed step is not fenced", ((Candidate, "_fence", _unfenced),), FAILOVERS),
         ("a forgotten id is accepted", around(ReplyCache, "forget", _ids_are_forgotten), FAILOVERS),
         ("open steps are not inherited", around(Jobs, "_load", _nothing_inherited), FAILOVERS),
         ("delays are not inherited", around(Jobs, "_load", _timers_are_lost), FAILOVERS),

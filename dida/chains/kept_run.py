@@ -11,7 +11,7 @@ from dida.chains.run_record import FOREVER, Carried, RunRecord
 from dida.errors import BadRequest
 from dida.wire import grammar
 from dida.wire.messages import FIRST, Epoch, Timestamp
-from dida.wire.runs import GOING_ON, CallInfo
+from dida.wire.runs import GOING_ON, CallInfo, final_phase
 
 
 class KeptRun(Struct, frozen=True, omit_defaults=True):
@@ -61,7 +61,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         input=run.input,
         chain=tuple((step.operator, step.worker) for step in run.chain),
         start=run.start,
-        life=run.life,
+        life=run.incarnation,
         code=run.code,
         call=run.call,
         defaults=tuple(run.defaults.items()),
@@ -129,7 +129,8 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         application=kept.application,
         traceparent=kept.traceparent,
         start=kept.start,
-        life=kept.life,
+        incarnation=kept.life,
+        cancelled=final_phase(kept.state, kept.reason) == "cancelled",  # the stored format has only the reason
         code=kept.code,
         call=kept.call,
         defaults=dict(kept.defaults),

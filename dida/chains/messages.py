@@ -322,6 +322,8 @@ class Failed(Request, frozen=True, kw_only=True):
     """Of what it has raised."""
     error: tuple[str, str] | None = None
     """The type's name and the message of that, from a child."""
+    unresumable: bool = False
+    """True if the step cannot go on from its journal: only a fresh retry can help."""
     settled: bool = False
     """True if all storage calls of the step were answered, so that `mark` counts all its updates."""
     permission: ClassVar[Permission] = Permission.NODE

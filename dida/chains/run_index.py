@@ -11,7 +11,8 @@ from typing import Protocol
 from dida.chains.ended_runs import EndedRuns
 from dida.chains.kept_run import KeptRun, restored
 from dida.chains.run_ids import RunIds
-from dida.chains.run_record import RunRecord, summary
+from dida.chains.run_record import RunRecord
+from dida.chains.run_view import RunView, summary
 from dida.errors import NO_SUCH_RUN, DidaError
 from dida.records import is_child
 from dida.wire.runs import FAILED, ListRuns
@@ -27,21 +28,21 @@ MAX_CURSORS = 1000
 class DurableRuns(Protocol):
     """Snapshots of the runs in the ledger."""
 
-    def get(self, name: str) -> RunRecord | None:
+    def get(self, name: str) -> RunView | None:
         """Return the run with that id or short id."""
 
-    def with_key(self, key: str) -> RunRecord | None:
+    def with_key(self, key: str) -> RunView | None:
         """Return the run that has this idempotency key."""
 
-    def newest_first(self, first: RunRecord | None, wanted: ListRuns | None) -> Iterator[RunRecord]:
+    def newest_first(self, first: RunView | None, wanted: ListRuns | None) -> Iterator[RunView]:
         """Return those that are no newer than `first`; it may leave out some that are not `wanted`."""
 
 
 class RunIndex:
     """All open runs and the newest ended ones: `keep` in all, fewer if they are large. Successes go first."""
 
-    def __init__(self, life: str, keep: int, max_bytes: int, max_looked: int) -> None:
-        self.life = life
+    def __init__(self, incarnation: str, keep: int, max_bytes: int, max_looked: int) -> None:
+        self.incarnation = incarnation
         self.ids = RunIds()
         self.dropped = 0
         self.keep = keep
@@ -63,18 +64,22 @@ class RunIndex:
 
     def __getitem__(self, id: str) -> RunRecord:
         """Return the run; no-such-run if it is unknown or was dropped. `r7` is enough for a run of this incarnation."""
-        run = self._all.get(id) or self._all.get(f"{id}-{self.life}") or self.ids.in_short(id)
+        run = self._all.get(id) or self._all.get(f"{id}-{self.incarnation}") or self.ids.in_short(id)
         if run is None:
             raise DidaError(NO_SUCH_RUN, id)
         return run
 
-    def shown(self, name: str) -> RunRecord | None:
+    def get(self, id: str) -> RunRecord | None:
+        """Return the run with that whole id."""
+        return self._all.get(id)
+
+    def shown(self, name: str) -> RunView | None:
         """Return the plain or durable run that a client means."""
         if name in self._all and not is_child(name):
-            return self._all[name]
-        plain = self._all.get(f"{name}-{self.life}") or self.ids.in_short(name)
+            return RunView.of(self._all[name])
+        plain = self._all.get(f"{name}-{self.incarnation}") or self.ids.in_short(name)
         durable = self.durable.get(name) if self.durable else None
-        return max(filter(None, (plain, durable)), key=lambda run: run.start, default=None)
+        return RunView.of(plain) if plain and not (durable and durable.start > plain.start) else durable
 
     def add_waiting(self, run: RunRecord) -> None:
         """Add a child that no worker has yet."""
@@ -86,6 +91,16 @@ class RunIndex:
             self._ended.discard(run)
             del self._all[run.id]
             self.ids.release(run)
+
+    def discard_waiting(self, run: RunRecord) -> None:
+        """Forget a waiting run, so that the record which a worker has reported can take its place."""
+        del self._all[run.id], self._going_on[run.id]
+        self.ids.release(run)
+
+    def reweigh(self, run: RunRecord) -> None:
+        """Note that the outcome of an ended run has changed."""
+        if run in self._ended:
+            self._ended.add(run, run.bytes, run.state == FAILED)
 
     def __contains__(self, id: str) -> bool:
         """Return True if the run with that whole id is known."""
@@ -102,42 +117,37 @@ class RunIndex:
         """Return all known runs, newest first."""
         return (run for run in reversed(self._all.values()) if run.parent is None)
 
-    def cursor(self, name: str) -> RunRecord | None:
+    def cursor(self, name: str) -> RunView | None:
         """Return the run at which a listing continues. If it was dropped since, that is a stand-in with its start."""
-        if (run := self.shown(name)) or name not in self._cursors:
-            return run
-        return RunRecord(
-            id="", input="", chain=[], started=0.0, ends=0.0, since={}, after={}, start=self._cursors[name]
-        )
+        return self.shown(name) or (RunView("", self._cursors[name]) if name in self._cursors else None)
 
-    def page(
-        self,
-        wanted: Callable[[RunRecord], bool],
-        limit: int,
-        first: RunRecord | None = None,
-        hint: ListRuns | None = None,
-    ) -> tuple[list[RunRecord], RunRecord | None]:
-        """Return the newest `limit` of the `wanted` runs, from `first` on, and the first run of the next page.
+    def _page(
+        self, wanted: Callable[[RunView], bool], request: ListRuns, first: RunView | None
+    ) -> tuple[list[RunView], RunView | None]:
+        """Return the newest of the `wanted` runs, from `first` on, and the first run of the next page.
 
         It looks at no more than `max_looked` runs, so there may be fewer though there are more.
         """
-        found: list[RunRecord] = []
-        runs = self.newest_first()
+        found: list[RunView] = []
+        plain = self.newest_first()
         if first is not None and not first.id:
-            runs = dropwhile(lambda run: run.start > first.start, runs)
+            plain = dropwhile(lambda run: run.start > first.start, plain)
         elif first is not None:  # among runs of the same millisecond, plain ones come first
-            runs = dropwhile(lambda run: run.start >= first.start if first.more else run is not first, runs)
-        if hint is not None and hint.key is not None:
-            durable = self.durable.with_key(hint.key) if self.durable else None
-            runs = filter(None, [self.ids.with_key(hint.key) or durable])
+            plain = dropwhile(lambda run: run.start >= first.start if first.durable else run.id != first.id, plain)
+        runs: Iterator[RunView] = map(RunView.of, plain)
+        if request.key is not None:
+            keyed, durable = (
+                self.ids.with_key(request.key),
+                self.durable.with_key(request.key) if self.durable else None,
+            )
+            runs = filter(None, [RunView.of(keyed) if keyed else durable])
         elif self.durable is not None:
-            others = self.durable.newest_first(first, hint)
-            runs = merge(runs, others, key=lambda run: -run.start)
+            runs = merge(runs, self.durable.newest_first(first, request), key=lambda run: -run.start)
         for looked, run in enumerate(runs):
             if looked == self.max_looked:
                 return found, run
             if wanted(run):
-                if len(found) == limit:
+                if len(found) == request.limit:
                     return found, run
                 found.append(run)
         return found, None
@@ -189,21 +199,21 @@ class RunIndex:
         older = first is not None and run.start + run.ms / 1000 < first.start + first.ms / 1000
         self._ended.add(run, run.bytes, failed, oldest=older)
 
-    def listing(self, request: ListRuns, first: RunRecord | None) -> dict[str, object]:
+    def listing(self, request: ListRuns, first: RunView | None) -> dict[str, object]:
         """Return the object of the reply to `runs`."""
 
-        def wanted(run: RunRecord) -> bool:
+        def wanted(run: RunView) -> bool:
             return (
                 request.state in (None, run.state)
                 and request.phase in (None, run.phase)
-                and request.queue in (None, run.more.get("queue"))
+                and request.queue in (None, run.durable and run.durable.queue)
                 and request.application in (None, run.application)
                 and (request.since is None or run.start >= request.since)
                 and (request.record is None or bool(run.wrote(request.record)))
                 and (request.operator is None or any(step.operator == request.operator for step in run.chain))
             )
 
-        found, following = self.page(wanted, request.limit, first, request)
+        found, following = self._page(wanted, request, first)
         if following is not None:
             self._cursors[following.id] = following.start
             self._cursors.move_to_end(following.id)

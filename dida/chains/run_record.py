@@ -1,20 +1,18 @@
-"""One run, as the scheduler keeps it, and what it shows of it. The table of all runs is `dida.chains.runs`."""
+"""The state of one execution: a plain run, or one step of a durable run. Clients see `dida.chains.run_view`."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from attrs import define, field
 
 from dida.chains.messages import Completed, Execute, Parent
 from dida.chains.records import Assignment, KnownValue, Step, steps
-from dida.functions.warnings import MAX_WARNINGS
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch
-from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo, final_phase
+from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 
 FOREVER = float("inf")
 SLACK = 0.2
@@ -25,12 +23,8 @@ GRACE = 1.0
 """Time after the loss of a worker until its steps are executed by others, in seconds."""
 MAX_SHOWN = 80
 """The most characters of an input or an operator's name in the list of all runs."""
-MAX_OPERATORS_SHOWN = 10
-"""The most operators of a chain there."""
 MAX_VALUES = 50
 """The most values of a run that are kept to be shown."""
-MAX_REASON = 500
-"""The most characters of the reason of a failure there."""
 
 
 class Carried(NamedTuple):
@@ -47,21 +41,9 @@ class Carried(NamedTuple):
         return cls(message.number, message.bytes, message.kept, message.known)
 
 
-class Lineage(NamedTuple):
-    """A durable run's place in its trace."""
-
-    root: str
-    """The outermost flow's run, or its own."""
-    began: float = 0.0
-    """When it last left its queue."""
-    retried: bool = False
-    caller: tuple[str, float, int] | None = None
-    """The run, `began` and position of the flow that called it."""
-
-
 @define(eq=False)
 class RunRecord:
-    """One run."""
+    """A plain run, or a step of a durable run if it has a `parent`."""
 
     id: str
     input: str
@@ -112,11 +94,11 @@ class RunRecord:
     """Of the client's trace."""
     start: float = 0.0
     """Its start in seconds since 1970 on the scheduler's clock, for people."""
-    life: str = ""
+    incarnation: str = ""
     """The incarnation of the scheduler that started it."""
     adopted: bool = False
     """True if another incarnation of the scheduler has started it."""
-    apart: int | None = None
+    isolate_at: int | None = None
     """The position of the step that may have killed a worker."""
     epoch: Epoch = FIRST
     """The newest execution that is known here; only its reports count."""
@@ -130,7 +112,7 @@ class RunRecord:
     """The time at which the current step became the current one, as far as it is known here."""
     resent: float = 0.0
     """The time at which the worker was lost that had to forward the current step; the scheduler has sent it since."""
-    unsent: str = ""
+    redispatch_reason: str = ""
     """The reason why no worker has taken the current step so far, if the scheduler must send it."""
     why: dict[int, str] = field(factory=dict)
     """Position to the reason for the worker."""
@@ -156,11 +138,9 @@ class RunRecord:
     """The type's name and the message of the exception that failed it."""
     untouched: bool = False
     """True if its failed step is known to have changed no record."""
-    more: Mapping[str, Any] = MappingProxyType({})
-    """Further members of replies, if it is the snapshot of a durable run."""
-    lineage: Lineage | None = None
-    began: float = 0.0
-    """When a durable run last left its queue, in seconds since 1970; 0 if it has not."""
+    cancelled: bool = False
+    unresumable: bool = False
+    """True if its step has failed because it cannot go on from its journal."""
     failed_attempt: int = 0
     """The number of the attempt that failed it; 0 if that is unknown."""
     _first_open: int = 0
@@ -190,16 +170,11 @@ class RunRecord:
             or any(touch.how != "read" for step in self.steps for touch in step.records)
         )
 
-    def wrote(self, key: str) -> list[Version]:
-        """Return the versions of a record that it has made, as far as that is known here."""
-        touches = (touch for step in self.steps for touch in step.records if touch.key == key)
-        return [touch.version for touch in touches if touch.how not in ("read", "refused", "stale")]
-
     def keep_values(self, known: Iterable[KnownValue]) -> None:
         """Keep the beginnings of some values, for people."""
         for each in known:
             if len(self.values) < MAX_VALUES:
-                self.values[each.key, each.version] = _cut(each.value, MAX_SHOWN)
+                self.values[each.key, each.version] = cut(each.value, MAX_SHOWN)
 
     @property
     def executed(self) -> list[Step]:
@@ -210,16 +185,9 @@ class RunRecord:
     @property
     def phase(self) -> str:
         """Its state in more detail."""
-        if self.more:
-            return str(self.more["phase"])
         if self.state == GOING_ON or self.unsaved:
             return "queued" if self.waits or (self.queued is not None and self.queued is self.current) else "running"
-        return final_phase(self.state, self.reason)
-
-    @property
-    def output(self) -> str:
-        """The output of the last operator."""
-        return self.steps[-1].output if self.steps else ""
+        return "cancelled" if self.cancelled and self.state == FAILED else self.state
 
     @property
     def current(self) -> Assignment | None:
@@ -227,6 +195,10 @@ class RunRecord:
         while self._first_open in self.confirmed:
             self._first_open += 1
         return self.chain[self._first_open] if self._first_open < len(self.chain) else None
+
+    def describe(self, step: Assignment) -> str:
+        """Return the operator, position and worker of a step, for a message."""
+        return f"{step.operator} at position {self.parent.position if self.parent else step.position} on {step.worker}"
 
     def retry_at(self, position: int) -> tuple[int, int]:
         """Return the number of the attempt that was last announced for a step, and how many have failed."""
@@ -245,7 +217,7 @@ class RunRecord:
     def is_lost(self, lost_at: Mapping[str, float], there: Collection[str], now: float) -> bool:
         """Return True if the current step's worker was lost with it: at a time of `lost_at`, or it is not `there`."""
         step = self.current
-        if step is None or self.unsent or self.waits:
+        if step is None or self.redispatch_reason or self.waits:
             return False
         when = lost_at.get(step.worker)
         if when is not None and self.progress <= when + SLACK:
@@ -256,119 +228,13 @@ class RunRecord:
         """Return the time of a loss after which nobody may have the current step: of its worker, or of the one
         before it."""
         step = self.current
-        if step is None or self.unsent or self.waits:
+        if step is None or self.redispatch_reason or self.waits:
             return None
         near = self.chain[max(0, step.position - 1) : step.position + 1]
         when = max((lost_at[each.worker] for each in near if each.worker in lost_at), default=self.resent)
         return when if when > self.resent and when >= self.progress - DOUBT else None
 
 
-def _told(step: Step) -> dict[str, object]:
-    """Return a step as a member of a reply."""
-    members = {
-        "operator": step.operator,
-        "worker": step.worker,
-        "output": step.output,
-        "ms": step.ms,
-        "start": step.start,
-        "attempt": step.attempt,
-        "why": step.why,
-        "records": step.records,
-    }
-    return members | {"printed": step.printed} if step.printed else members
-
-
-def _named(run: RunRecord) -> dict[str, object]:
-    """What its client has named, and what only some runs have."""
-    names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
-    if run.retried and run.state == GOING_ON and run.retried[0] not in run.confirmed:
-        names["last_error"] = run.retried[2]
-    return {**{member: name for member, name in names.items() if name}, **run.more}
-
-
-def summary(run: RunRecord) -> dict[str, object]:
-    """Return a run as `runs` lists it: short, however long its input and chain are."""
-    return {
-        "run": run.id,
-        "state": run.state if not run.unsaved else GOING_ON,
-        "phase": run.phase,
-        "input": _cut(run.input, MAX_SHOWN),
-        "operators": [_cut(each.operator, MAX_SHOWN) for each in run.chain[:MAX_OPERATORS_SHOWN]],
-        "size": len(run.chain),
-        "start": run.start,
-        "ms": run.ms,
-        **({"reason": _cut(run.reason, MAX_REASON)} if run.state == FAILED and not run.unsaved else {}),
-        **_named(run),
-    }
-
-
-def brief(run: RunRecord) -> dict[str, object]:
-    """Return a run as `changes` lists it: the same, with its steps, of each the worker, start and milliseconds, and the
-    operator; and the step that is being executed, or has failed, by its position and worker."""
-    executed: Sequence[Step | Assignment] = run.steps
-    if not executed:
-        executed = [each for each in run.chain if each.position in run.confirmed]
-    steps = [[each.worker, each.start, each.ms, _cut(each.operator, MAX_SHOWN)] for each in executed]
-    current = run.current if run.state == GOING_ON else None
-    if run.failed_at is not None:
-        current = run.chain[run.failed_at]
-    at = {"at": [current.position, current.worker]} if current is not None else {}
-    return summary(run) | {"steps": steps[-MAX_OPERATORS_SHOWN:], **at}
-
-
-def outcome(run: RunRecord, detail: bool = False) -> dict[str, object]:
-    """Return the object of a `result` reply; with `detail` also the start and values."""
-    members: dict[str, object] = {
-        "run": run.id,
-        "input": run.input,
-        "steps": [_told(step) for step in run.executed],
-        "ms": run.ms,
-        "after": run.after,
-        "rounds": run.round,
-        **_named(run),
-    }
-    if warnings := [*run.more.get("warnings", ()), *(text for step in run.executed for text in step.warnings)]:
-        members["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
-    if detail:
-        members |= {"start": run.start, "phase": run.phase}
-    if detail and run.began:
-        members["began"] = run.began
-    if detail and run.failed_attempt:
-        members["attempt"] = run.failed_attempt
-    if detail and run.state != DONE:
-        members["remaining"] = [step.operator for step in run.chain if step.position not in run.confirmed]
-    if detail and run.values:
-        members["values"] = [[key, version, value] for (key, version), value in run.values.items()]
-    if run.state == GOING_ON and run.reported is not None and run.reported[0] not in run.confirmed:
-        members["progress"] = {"done": run.reported[1], "total": run.reported[2]}
-    if run.gone:
-        members["lost"] = run.gone
-    if run.failed_at is not None:
-        failed = run.chain[run.failed_at]
-        members |= {"position": failed.position, "operator": failed.operator, "worker": failed.worker}
-        if printed := run.printed.get(run.failed_at):
-            members["printed"] = printed
-        if run.traceback:
-            members["traceback"] = run.traceback
-    return members
-
-
-def in_progress(run: RunRecord, now: float) -> dict[str, object]:
-    """Return the details of an unfinished run. `current` is there while a worker has a step of it."""
-    members = {"state": GOING_ON, **outcome(run, detail=True)}
-    if (step := run.current) is not None and step.worker and not run.waits and run.phase in ("queued", "running"):
-        members["current"] = {
-            "position": step.position,
-            "operator": step.operator,
-            "worker": step.worker,
-            "attempt": max(step.attempt, run.retry_at(step.position)[0]),
-            "ms": round(max(0.0, now - run.progress) * 1000, 3),
-        }
-    if not run.more and (run.waits or run.unsent or run.phase == "queued"):
-        members["waiting_for"] = "a worker" if run.waits or run.unsent else "a free thread"
-    return members
-
-
-def _cut(text: str, most: int) -> str:
+def cut(text: str, most: int) -> str:
     """Return at most so many characters of a text."""
     return text if len(text) <= most else text[: most - 1] + "…"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from dida.chains import endings, placement
 from dida.chains.catalog import Places
 from dida.chains.journal import outcome_of
 from dida.chains.messages import Parent
@@ -33,8 +34,8 @@ class Children:
 
     def launch(self, launch: Launch, workers: Places) -> RunRecord:
         """Create a child. Unless it `waits`, for a worker or for the workers' reports, it must be sent now."""
-        job, ledger, now = launch.job, self._ledger, self._ledger.around.now()
-        left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.around.wall()
+        job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
+        left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.environment.wall()
         run = RunRecord(
             id=launch.child,
             input=job.input,
@@ -47,7 +48,7 @@ class Children:
             after={},
             traceparent=job.traceparent,
             start=job.start,
-            life=self._runs.life,
+            incarnation=self._runs.incarnation,
             waits=True,
             code=job.code or "",
             call=job.call,
@@ -69,8 +70,8 @@ class Children:
             ),
         )
         self._runs.add_waiting(run)
-        if not (launch.inherited or job.cancelling) and self._runs.can_begin(run, workers):
-            self._runs.begin_again(run, workers, now)
+        if not (launch.inherited or job.cancelling) and placement.can_begin(self._runs, run, workers):
+            placement.begin_again(self._runs, run, workers, now)
         return run
 
     def interrupt(self, child: str, gently: bool = False) -> RunRecord | None:
@@ -78,12 +79,13 @@ class Children:
         run = self._runs.children.get(child)
         if run is None or (gently and not (run.waits and run.sealed)):
             return None
-        return self._runs.on_failed(child, "cancelled", self._ledger.around.now())
+        run.cancelled = True
+        return endings.on_failed(self._runs, child, "cancelled", self._ledger.environment.now())
 
     def resume(self, workers: Places) -> Iterator[RunRecord]:
         """Yield waiting children that must be sent now, or have failed. Call it once all workers have reported."""
-        runs, now = self._runs, self._ledger.around.now()
-        for run in [run for run in runs.children.values() if run.waits or run.unsent]:
+        runs, now = self._runs, self._ledger.environment.now()
+        for run in [run for run in runs.children.values() if run.waits or run.redispatch_reason]:
             name = run.chain[0].operator
             job = self.job_of(run)
             if job and runs.catalog.of(run.code).label_of(name) and self._awaits_label(run, job, workers):
@@ -94,8 +96,8 @@ class Children:
             if job and runs.catalog.is_flow(name, run.code):  # no worker had said so when it was launched
                 runs.abandon(run, now)
                 self._ledger.jobs.launch(job)
-            elif runs.can_begin(run, workers):
-                runs.begin_again(run, workers, now)
+            elif placement.can_begin(runs, run, workers):
+                placement.begin_again(runs, run, workers, now)
                 yield run
             elif not runs.catalog.of(run.code).missing([name], workers) or (
                 not run.code and runs.catalog.loading & workers.keys()
@@ -105,14 +107,14 @@ class Children:
                 UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
             ):
                 hint = runs.catalog.of(run.code).hint(name, workers)
-                runs.on_failed(run.id, f"no worker has the operator {name}: {hint}", now)
+                endings.on_failed(runs, run.id, f"no worker has the operator {name}: {hint}", now)
                 yield run
 
     def _awaits_label(self, run: RunRecord, job: Job, workers: Places) -> bool:
         """Return True while a child must wait. It has no slot while no worker has its label."""
         backlog, catalog = self._ledger.jobs.backlogs[job.queue], self._runs.catalog
         if not catalog.with_label(catalog.of(run.code).label_of(run.chain[0].operator), workers):
-            self._runs.withdraw(run)
+            placement.withdraw(self._runs, run)
             backlog.release(job)
         elif run.waits and not backlog.regain(job):
             backlog.resuming[job] = None
@@ -121,7 +123,7 @@ class Children:
     def close(self) -> None:
         """Leave all children to the next leader."""
         for run in list(self._runs.children.values()):
-            self._runs.abandon(run, self._ledger.around.now())
+            self._runs.abandon(run, self._ledger.environment.now())
 
     def job_of(self, run: RunRecord) -> Job | None:
         """Return the job that is waiting for this child, if one is."""
@@ -159,7 +161,6 @@ class Children:
             ledger.table.put(job)
             ledger.table.effects.append(Launch(job, job.child))
         else:
-            stuck = job.updates and "executed again" in run.reason
-            reason = run.reason + (FRESH_HINT if stuck else "")
+            reason = run.reason + (FRESH_HINT if job.updates and run.unresumable else "")
             failure = Failure(reason, at.worker, run.printed.get(0, ""), run.traceback, run.error, run.failed_attempt)
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))

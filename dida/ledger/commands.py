@@ -119,7 +119,7 @@ class Commands:
     def _refusal(self, job: Job, child: Job) -> str:
         if sum(1 for _ in self._jobs.families.lineage(job)) >= MAX_DEPTH:
             return f"flows are nested {MAX_DEPTH} deep: use a loop or flow.restart"
-        if self._jobs.open >= self._jobs.around.max_backlog + MAX_CHILDREN:
+        if self._jobs.open >= self._jobs.environment.max_backlog + MAX_CHILDREN:
             return f"the backlog is full ({self._jobs.open} runs): start fewer calls at once"
         if (backlog := self._jobs.backlogs.get(child.queue)) is None:
             return NO_QUEUE.format(child.queue)

@@ -95,7 +95,7 @@ class Compensations:
         job.undoing, job.serial, job.owner, job.application = True, True, owner.id, options.application
         job.priority = owner.priority if options.priority is None else options.priority
         job.not_before = max(
-            self._jobs.around.wall() + options.delay if options.delay else 0.0, after and after + 0.001
+            self._jobs.environment.wall() + options.delay if options.delay else 0.0, after and after + 0.001
         )
         job.queue_key = "" if self._would_deadlock(owner, queue, options.queue_key) else options.queue_key
         self._jobs.add_child(owner, job)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import partial
 from itertools import takewhile
 from typing import Any
 
 from dida.errors import BadRequest, Unavailable
+from dida.ledger.effects import Deployed
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import ENDED, Bundle, BundlePart, Rollout
 from dida.wire.bundles import version_of
@@ -25,17 +25,17 @@ class Deployments:
     """The bundles of one ledger. It keeps `Jobs.code` and the catalog up to date."""
 
     def __init__(self, jobs: Jobs) -> None:
-        self._jobs, self._table, self._around = jobs, jobs.table, jobs.around
+        self._jobs, self._table, self._environment = jobs, jobs.table, jobs.environment
         self.bundles = self._table[Bundle]
         self.rollout = self._table[Rollout].get("current") or Rollout("current")
         uploaded = {id.partition("/")[0] for id in self._table[BundlePart]}
-        self._uploads = dict.fromkeys(uploaded - self.bundles.keys(), self._around.now())
+        self._uploads = dict.fromkeys(uploaded - self.bundles.keys(), self._environment.now())
         """Versions that are not deployed yet, with the time of their last part."""
         self._unused: set[str] = set()
         for bundle in self.bundles.values():
-            self._around.catalog.on_bundle(bundle.id, bundle.manifest)
+            self._environment.catalog.on_bundle(bundle.id, bundle.manifest)
         jobs.code = self.current
-        self._around.catalog.on_deployed(self.current, self.rollout.changed)
+        self._environment.catalog.on_deployed(self.current, self.rollout.changed)
 
     @property
     def current(self) -> str:
@@ -51,14 +51,14 @@ class Deployments:
             raise Unavailable("the storage is nearly full, so it takes no new code: raise --max-memory")
         if version not in self._uploads and len(self._uploads) >= MAX_UPLOADS:
             self.discard(min(self._uploads, key=self._uploads.__getitem__))
-        self._uploads[version] = self._around.now()
+        self._uploads[version] = self._environment.now()
         self._table.put(BundlePart(f"{version}/{index}", data))
 
     def keep(self, version: str) -> None:
         """Note that a version is still about to be deployed."""
         self._unused.discard(version)
         if version in self._uploads:
-            self._uploads[version] = self._around.now()
+            self._uploads[version] = self._environment.now()
 
     def parts(self, version: str) -> list[bytes]:
         """Return the parts of a version, up to the first one that is missing."""
@@ -82,7 +82,7 @@ class Deployments:
 
     def change(self, request: Deploy, manifest: Manifest | None = None) -> None:
         """Deploy a checked bundle, roll back, or clear. Raises BadRequest."""
-        rollout, now = self.rollout, round(self._around.wall(), 3)
+        rollout, now = self.rollout, round(self._environment.wall(), 3)
         if request.id in rollout.requests:
             return
         version = request.version or ""
@@ -90,7 +90,7 @@ class Deployments:
             manifest = manifest or Manifest()
             self._table.put(Bundle(version, self.verify(version), now, manifest))
             self._uploads.pop(version, None)
-            self._around.catalog.on_bundle(version, manifest)
+            self._environment.catalog.on_bundle(version, manifest)
         if request.action == "rollback":
             if len(rollout.history) < 2:
                 raise BadRequest("there is no earlier deployment to roll back to: --clear uses the workers' folders")
@@ -102,7 +102,7 @@ class Deployments:
         rollout.changed, self._jobs.code = now, self.current
         self._table.put(rollout)
         # Plain runs do not wait for a commit, so they must not see the version before it is stored.
-        self._table.effects.append(partial(self._around.catalog.on_deployed, self.current, now))
+        self._table.effects.append(Deployed(self.current, now))
 
     def collect(self, in_use: Iterable[str]) -> None:
         """Drop abandoned uploads, and bundles that were not needed at this call or the last. `in_use`: outside jobs."""
@@ -111,11 +111,11 @@ class Deployments:
             unused.difference_update(in_use, (job.code for job in self._jobs.all.values() if job.phase not in ENDED))
         for version in unused & self._unused:
             self._table.remove(self.bundles[version])
-            self._around.catalog.on_bundle(version, None)
+            self._environment.catalog.on_bundle(version, None)
             self.discard(version)
         self._unused = unused
         for version, time in list(self._uploads.items()):
-            if self._around.now() > time + UPLOAD_TIMEOUT:
+            if self._environment.now() > time + UPLOAD_TIMEOUT:
                 self.discard(version)
 
     def describe(self, version: str) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from dida.ledger.rows import Job
 
 
 @define
-class Surroundings:
+class LedgerEnvironment:
     """The clocks, in seconds, and the workers and limits of a scheduler."""
 
     now: Callable[[], float]
@@ -52,8 +52,22 @@ class Release(Struct, frozen=True):
     child: str
 
 
+class Acknowledge(Struct, frozen=True, eq=False):
+    """Everything that was changed before this effect was added is committed: whoever waits for that may go on."""
+
+
+class Deployed(Struct, frozen=True):
+    """The version has become the current one at that time of day."""
+
+    version: str
+    time: float
+
+
 class Changed(Struct, frozen=True):
     """The job has entered that phase: clients may hear of it."""
 
     job: Job
     phase: str
+
+
+LedgerEffect = Launch | Interrupt | Release | Acknowledge | Deployed | Changed

@@ -77,7 +77,7 @@ class Flows:
 
     def now(self) -> float:
         """Return the time for a new history entry, in seconds since 1970."""
-        return round(self._jobs.around.wall(), 6)
+        return round(self._jobs.environment.wall(), 6)
 
     def record(self, job: Job, event: Event) -> None:
         """Append an event to a flow's history, which makes the flow runnable."""
@@ -123,7 +123,7 @@ class Flows:
             value=input.text if input else "",
             name="restart" if input else "",
             id=f"{job.id}/{job.generation}",
-            semantics=self._jobs.around.catalog.common_semantics(),
+            semantics=self._jobs.environment.catalog.common_semantics(),
             form=input.form if input else job.call.form if job.call and not job.steps else "",
         )
         history.replace([*history.carried_over(), *earlier, start])

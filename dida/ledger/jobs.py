@@ -12,7 +12,7 @@ from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.compensations import Compensations
-from dida.ledger.effects import Changed, Launch, Release, Surroundings
+from dida.ledger.effects import Changed, Launch, LedgerEnvironment, Release
 from dida.ledger.families import Families
 from dida.ledger.flows import Flows
 from dida.ledger.labels import LabelledSteps
@@ -44,9 +44,9 @@ BATCH_SIZE = 1000
 class Jobs:
     """Moves durable runs from phase to phase, and calls on its parts for flows, compensations and cancellation."""
 
-    def __init__(self, table: Table, around: Surroundings) -> None:
+    def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
         self.table = table
-        self.around = around
+        self.environment = environment
         self.all = table[Job]
         """In the order of arrival."""
         self.code = ""
@@ -64,12 +64,12 @@ class Jobs:
         self.parked: set[Job] = set()
         self.unsaved: Counter[Job] = Counter()
         """Jobs whose end is not committed yet."""
-        self.labels = LabelledSteps(around, lambda: self.code)
+        self.labels = LabelledSteps(environment, lambda: self.code)
         self._labels_seen = ("", 0)
         """The deployment and the version of the catalog by which runs were set aside for labels."""
-        self.retention = Retention(table, around.keep)
+        self.retention = Retention(table, environment.keep)
         queues = {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}
-        self.backlogs = {name: Backlog(queue, around.now()) for name, queue in queues.items()}
+        self.backlogs = {name: Backlog(queue, environment.now()) for name, queue in queues.items()}
         self.timers = SortedSet()
         """A delayed run has the entry (time, run), and a flow's timer has the entry (time, run, command)."""
         self.families = Families(self.all)
@@ -102,7 +102,7 @@ class Jobs:
 
     def check_room(self) -> None:
         """Raise Unavailable if no new run is accepted."""
-        if self.open >= self.around.max_backlog:
+        if self.open >= self.environment.max_backlog:
             raise Unavailable(f"the backlog is full ({self.open} runs): try again later, or raise --max-backlog")
         if self.crowded:
             raise Unavailable("the storage is nearly full, so it takes no new durable runs: raise --max-memory")
@@ -111,7 +111,7 @@ class Jobs:
         """Queue a new run. Raises BadRequest."""
         self.backlog(job.queue)
         job.number = self.number = self.number + 1
-        job.start = job.start or round(self.around.wall(), 3)
+        job.start = job.start or round(self.environment.wall(), 3)
         if job.client_id:
             self.retention.runs[job.client_id] = job.id
         self.enter(job, QUEUED)
@@ -136,7 +136,7 @@ class Jobs:
             backlog.hold(job)
             backlog.release(job)
             backlog.returning[job] = None
-        elif job.not_before and job.not_before > self.around.wall():
+        elif job.not_before and job.not_before > self.environment.wall():
             backlog.queued[job] = 0
             self.timers.add((job.not_before, job.id))
         else:
@@ -151,7 +151,7 @@ class Jobs:
 
     def tick(self) -> float:
         """Start what may start. Return the seconds until more may, without another input."""
-        now, wall, room = self.around.now(), self.around.wall(), 0 if self.halted else self.around.room()
+        now, wall, room = self.environment.now(), self.environment.wall(), 0 if self.halted else self.environment.room()
         for _ in range(BATCH_SIZE):
             if not self.timers or self.timers[0][0] > wall:
                 break
@@ -160,7 +160,7 @@ class Jobs:
                 self.flows.on_timer(self.all[id], time, *command)
             else:
                 self.backlogs[self.all[id].queue].offer(self.all[id])
-        seen, self._labels_seen = self._labels_seen, (self.code, self.around.catalog.label_changes)
+        seen, self._labels_seen = self._labels_seen, (self.code, self.environment.catalog.label_changes)
         for backlog in self.backlogs.values():
             if backlog.awaits_labels and seen != self._labels_seen:
                 backlog.reorder()
@@ -199,7 +199,7 @@ class Jobs:
             self.backlogs[job.queue].running.discard(job)
         if job.phase == COMPENSATING:
             return
-        if job.flow or (not inherited and self.around.catalog.is_flow(job.operator, job.code or "")):
+        if job.flow or (not inherited and self.environment.catalog.is_flow(job.operator, job.code or "")):
             self.flows.launch(job)
             return
         self.labels.on_launch(job)
@@ -269,7 +269,7 @@ class Jobs:
         """Record the outcome of a run that has nothing left to wait for, and tell its schedule or its parent."""
         if phase == CANCELLED:
             job.failure = Failure(f"cancelled, at {job.operator} at position {len(job.steps)}")
-        job.ended, job.cancelling = self.around.wall(), False
+        job.ended, job.cancelling = self.environment.wall(), False
         self.labels.on_end(job)
         self.open -= 1
         self.scheduled[job.schedule] -= 1

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
-from dida.ledger.effects import Surroundings
+from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.rows import Job
 
 
 class LabelledSteps:
     """`code` returns the current deployment, which a run gets when it starts."""
 
-    def __init__(self, environment: Surroundings, code: Callable[[], str]) -> None:
+    def __init__(self, environment: LedgerEnvironment, code: Callable[[], str]) -> None:
         self._environment = environment
         self._code = code
         self._running: dict[Job, str] = {}

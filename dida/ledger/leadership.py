@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.errors import DidaError
-from dida.ledger.effects import Changed, Surroundings
+from dida.ledger.effects import Changed, LedgerEffect, LedgerEnvironment
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import LEADER, STAGED, Table, Writes, parts
 from dida.timestamps import Timestamp, merge_into
@@ -72,7 +72,7 @@ class RoleChanged(Struct, frozen=True):
 
 
 T = TypeVar("T")
-Work = Generator[Request | Sleep | RoleChanged | list[object], Any, T]
+Work = Generator[Request | Sleep | RoleChanged | list[LedgerEffect], Any, T]
 """Yields a storage request and gets its `ok` or `no`, or is thrown its error. A list holds committed effects."""
 
 
@@ -83,7 +83,7 @@ class _Deposed(Exception):
 class Leadership:
     """One scheduler's part in the ledger. `life` differs from process to process."""
 
-    def __init__(self, url: str, life: str, around: Surroundings) -> None:
+    def __init__(self, url: str, life: str, environment: LedgerEnvironment) -> None:
         self.ledger: Ledger | None = None
         """Only while this scheduler leads."""
         self.leader: Leader | None = None
@@ -91,7 +91,7 @@ class Leadership:
         """Why the storage does not take the current request."""
         self._url = url
         self._life = life
-        self._around = around
+        self._environment = environment
         self._version: Version | None = None
         self._confirmed = float("-inf")
         """When the last successful commit was sent."""
@@ -102,7 +102,7 @@ class Leadership:
     @property
     def certain(self) -> bool:
         """True if it leads, and no standby can have waited long enough to take over."""
-        return self.ledger is not None and self._around.now() < self._confirmed + TAKEOVER - HEARTBEAT
+        return self.ledger is not None and self._environment.now() < self._confirmed + TAKEOVER - HEARTBEAT
 
     def run(self) -> Work[None]:
         """Stand by and lead in turns, for ever. Raises DidaError if the storage cannot hold a ledger."""
@@ -121,17 +121,17 @@ class Leadership:
             yield Sleep(POLL)
 
     def _stand_by(self) -> Work[None]:
-        since, alive = self._around.now(), False
+        since, alive = self._environment.now(), False
         while True:
-            asked, before = self._around.now(), self.leader
+            asked, before = self._environment.now(), self.leader
             self.leader, self._version = yield from self._read()
-            now = self._around.now()
+            now = self._environment.now()
             if self.leader is None or self.leader.url == self._url:  # this process has its predecessor's port
                 return
             if self.leader != before or now - asked > HEARTBEAT:  # if the storage stalled, so did the leader
                 since = now
             alive |= before not in (None, self.leader)
-            if now - since >= TAKEOVER + self.leader.busy and not (alive and self._around.splittable):
+            if now - since >= TAKEOVER + self.leader.busy and not (alive and self._environment.splittable):
                 return
             if before is None or before.term != self.leader.term:
                 yield RoleChanged()
@@ -140,7 +140,7 @@ class Leadership:
     def _take_over(self) -> Work[Ledger]:
         old = self.leader or Leader("", "", 0, ())
         urls = (*(url for url in old.urls if url != self._url), self._url)[-MAX_URLS:]
-        term = max(old.term + 1, int(self._around.wall() * 1000))
+        term = max(old.term + 1, int(self._environment.wall() * 1000))
         self.leader = Leader(self._url, self._life, term, urls, staged=old.staged)
         merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
         yield RoleChanged()
@@ -153,7 +153,7 @@ class Leadership:
             records = {key: text for key, text in (records | batch).items() if text is not None}
         if len(records) > ROWS_PER_SECOND:
             yield from self._commit({}, busy=len(records) / ROWS_PER_SECOND)
-        return Ledger(Table(records), self._around, term, self._after, self._lost)
+        return Ledger(Table(records), self._environment, term, self._after, self._lost)
 
     def _load(self) -> Work[dict[str, str]]:
         records: dict[str, str] = {}
@@ -162,7 +162,7 @@ class Leadership:
             page = yield from self._ask(LedgerList(limit=10_000, from_=start, after=dict(self._after)))
             records.update((key, versions[0][1]) for key, versions in page.object["records"].items())
             start = page.object.get("next")
-            if self._around.now() >= self._confirmed + HEARTBEAT:
+            if self._environment.now() >= self._confirmed + HEARTBEAT:
                 yield from self._commit({})
         return records
 
@@ -171,9 +171,9 @@ class Leadership:
         self.ledger, ledger.storage = ledger, self._storage
         yield RoleChanged()
         while True:
-            began = self._around.now()
-            idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._around.now())
-            if ledger.table.effects or self._around.now() >= self._confirmed + HEARTBEAT:
+            began = self._environment.now()
+            idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._environment.now())
+            if ledger.table.effects or self._environment.now() >= self._confirmed + HEARTBEAT:
                 if ledger.jobs.flows.runnable:
                     yield Sleep(LINGER, light=True)
                     began = self._allow_for_stall(ledger, began, LINGER)
@@ -190,7 +190,7 @@ class Leadership:
 
     def _allow_for_stall(self, ledger: Ledger, since: float, usual: float) -> float:
         """Keep rate-limited starts apart if their batch is later than `usual`. Return the time."""
-        now = self._around.now()
+        now = self._environment.now()
         if now > since + usual:
             for backlog in ledger.jobs.backlogs.values():
                 backlog.postpone(since, now - since - usual)
@@ -217,7 +217,7 @@ class Leadership:
         assert self.leader is not None
         row, sent = (
             replace(self.leader, beat=self.leader.beat + 1, after=dict(self._after), **changes),
-            self._around.now(),
+            self._environment.now(),
         )
         writes = {LEADER: msgspec.json.encode(row).decode(), **writes}
         reply = yield from self._ask(LedgerCommit({LEADER: self._version}, writes, after=row.after))

@@ -19,7 +19,7 @@ from dida.ledger.cancellation import MAX_PURGED
 from dida.ledger.commands import Commands
 from dida.ledger.conditions import etag, holds
 from dida.ledger.deployments import Deployments
-from dida.ledger.effects import Surroundings
+from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.retries import Retries
@@ -71,15 +71,17 @@ class Ledger:
     from it, so no row needs a timestamp of its own. `lost` are the streams that it leaves out.
     """
 
-    def __init__(self, table: Table, around: Surroundings, term: int, after: Timestamp, lost: set[str]) -> None:
+    def __init__(
+        self, table: Table, environment: LedgerEnvironment, term: int, after: Timestamp, lost: set[str]
+    ) -> None:
         self.table = table
-        self.around = around
+        self.environment = environment
         self.term = term
         self.after = after
         self.lost = lost
         self.storage: Mapping[str, Any] = {}
         """What the storage said with the last commit."""
-        self.jobs = Jobs(table, around)
+        self.jobs = Jobs(table, environment)
         self.retries = Retries(self.jobs)
         self.commands = Commands(self.jobs, self.retries)
         self.turns = Turns(self.jobs, self.commands, term)
@@ -90,7 +92,7 @@ class Ledger:
     def tick(self) -> float:
         """Do what is due. Return the seconds until something may be."""
         self.jobs.crowded, self.jobs.halted = "crowded" in self.storage, "brimming" in self.storage
-        return min(self.schedules.tick(self.around.wall()), self.jobs.tick())
+        return min(self.schedules.tick(self.environment.wall()), self.jobs.tick())
 
     def depend(self, after: Timestamp) -> None:
         """Let the next batch depend on these updates."""
@@ -134,7 +136,7 @@ class Ledger:
             case Tree():
                 return Ok((), tree(self.jobs, self.job(request.run), request))
             case Permit():
-                backlog, now = self.jobs.backlog(self.job(request.run).queue), self.around.now()
+                backlog, now = self.jobs.backlog(self.job(request.run).queue), self.environment.now()
                 if request.within is not None and (seconds := backlog.until_start(now)) > request.within:
                     return Ok((str(seconds),), {"again": True})
                 return Ok((str(backlog.reserve(now)),))
@@ -178,7 +180,7 @@ class Ledger:
         return reply
 
     def _warning(self) -> dict[str, str]:
-        warning = MEMORY_ONLY if self.storage.get("memory") else SPLITTABLE * self.around.splittable
+        warning = MEMORY_ONLY if self.storage.get("memory") else SPLITTABLE * self.environment.splittable
         return {"warning": warning} if warning else {}
 
     def _run(self, it: Run) -> Ok:
@@ -187,7 +189,7 @@ class Ledger:
         if known is None:
             self.jobs.check_room()
             if it.id and it.retry:  # the key may have had a run before, whose id the storage and others still know
-                id += computed(f"{self.around.wall()} {self.jobs.number} ", "", (), "")[-SUFFIX:]
+                id += computed(f"{self.environment.wall()} {self.jobs.number} ", "", (), "")[-SUFFIX:]
             self.jobs.add(
                 Job(
                     id,
@@ -201,7 +203,7 @@ class Ledger:
                     queue_key=it.queue_key,
                     priority=it.priority,
                     deadline=it.run_deadline,
-                    not_before=self.around.wall() + it.delay if it.delay else 0.0,
+                    not_before=self.environment.wall() + it.delay if it.delay else 0.0,
                     call=it.call,
                 )
             )
@@ -253,7 +255,7 @@ class Ledger:
                 if getattr(it, name) is not None:
                     setattr(backlog.settings, name, getattr(it, name))
             if it.rate is not None:
-                backlog.set_rate(it.rate, self.around.now())
+                backlog.set_rate(it.rate, self.environment.now())
             backlog.reorder()
         else:
             backlog.settings.paused = it.action == "pause"
@@ -273,7 +275,7 @@ class Ledger:
         self.table.remove(backlog.settings)
 
     def _shown(self, backlog: Backlog) -> dict[str, Any]:
-        queue, now = backlog.settings, self.around.wall()
+        queue, now = backlog.settings, self.environment.wall()
         oldest = next((max(job.start, job.not_before) for job, ready in backlog.queued.items() if ready), now)
         for job in backlog.returning:
             oldest = min(oldest, job.steps[-1].start + job.steps[-1].ms / 1000)

@@ -48,7 +48,7 @@ class Schedules:
 
     def change(self, request: ChangeSchedule) -> None:
         """Apply a request. Raises BadRequest, and then nothing has changed."""
-        schedule, now = self._all.get(request.name), self._jobs.around.wall()
+        schedule, now = self._all.get(request.name), self._jobs.environment.wall()
         self._due = 0.0
         if request.action == "set":
             schedule = self._set(schedule, request, now)

@@ -17,7 +17,7 @@ def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str) -> str:
         return id
     if job.phase in (*ENDED, COMPENSATING):
         raise BadRequest(f"run {job.id} has already ended ({job.phase}), so it takes no signals")
-    if not job.flow and all(jobs.around.catalog.is_flow(each, code) is False for each in job.operators):
+    if not job.flow and all(jobs.environment.catalog.is_flow(each, code) is False for each in job.operators):
         raise BadRequest(f"run {job.id} is not a flow, so it takes no signals")
     if history and history.bytes + history.inbox.bytes + len(value) > 0.9 * MAX_BYTES:
         raise BadRequest(f"run {job.id} {TOO_LONG}")

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from dida.errors import BadRequest
+from dida.ledger.effects import LedgerEffect
 from dida.ledger.rows import TAGS, Row
 from dida.versions import Version
 
@@ -38,7 +39,7 @@ class Table:
     """
 
     def __init__(self, records: Mapping[str, str]) -> None:
-        self.effects: list[object] = []
+        self.effects: list[LedgerEffect] = []
         self._rows: dict[type[Row], dict[str, Any]] = {kind: {} for kind in TAGS}
         self._dirty: dict[tuple[type[Row], str], None] = {}
         self._long: dict[str, int] = {}
@@ -74,7 +75,7 @@ class Table:
         del self._rows[type(row)][row.id]
         self._dirty[type(row), row.id] = None
 
-    def flush(self) -> tuple[Writes, list[object]]:
+    def flush(self) -> tuple[Writes, list[LedgerEffect]]:
         """Return the changes since the last flush, and the effects that may happen once all of them are committed."""
         writes: Writes = {}
         for kind, id in self._dirty:

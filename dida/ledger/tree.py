@@ -59,7 +59,7 @@ def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
         lineage = jobs.families.lineage(job)
         if child and child.phase == QUEUED and (own := jobs.backlogs[child.queue].holders(child, lineage)):
             name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
-        elif child and (label := jobs.labels.label_of(child)) and not jobs.around.labelled_threads(label):
+        elif child and (label := jobs.labels.label_of(child)) and not jobs.environment.labelled_threads(label):
             name += f" (which needs a worker with the label {label})"
         return name
     return (f"signal {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")

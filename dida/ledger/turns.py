@@ -46,7 +46,7 @@ class Turns:
             job, _ = flows.runnable.popitem(last=False)
             if job.id in self.in_flight:
                 continue
-            session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.around.catalog
+            session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.environment.catalog
             if session is None or session.worker not in workers:
                 able = catalog.with_flow(job.operator, job.code or "", workers)
                 if history.start and history.start.semantics:

@@ -15,17 +15,15 @@ from twisted.internet.task import deferLater
 
 from dida import errors
 from dida.chains.catalog import BundleCatalog, Catalog
-from dida.chains.losses import without
 from dida.chains.run_ids import computed
-from dida.chains.run_record import RunRecord
-from dida.chains.runs import Runs
+from dida.chains.run_view import RunView
 from dida.errors import BadRequest, DidaError, NoSuchRun, Unavailable
-from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
-from dida.protocols.lines import Answer, ok
+from dida.protocols.lines import Answer
 from dida.records import is_class_name
 from dida.scheduler.waiting import WaitingRoom
 from dida.scheduler.workers import Workers
+from dida.scheduling.machine import SchedulerMachine
 from dida.wire import grammar
 from dida.wire.runs import Run
 
@@ -40,31 +38,24 @@ LEAST_PATIENCE = 0.8
 
 
 class Admission:
-    """The admission of one scheduler's runs. `begin` sends a new run to its first worker."""
+    """The admission of one scheduler's runs. `submit` gives a request to the machine."""
 
     def __init__(
         self,
         reactor: Any,
         deadlines: Deadlines,
-        runs: Runs,
+        machine: SchedulerMachine,
         workers: Workers,
         max_line: int,
-        begin: Callable[[RunRecord], None],
-        obstacle: Callable[[], str],
-        durable: Callable[[Run], Answer] = lambda request: None,
-        check_code: Callable[[], None] = lambda: None,
+        submit: Callable[[Run], Answer],
     ) -> None:
-        """`begin` sends a new run to its worker; `obstacle` says why none may be started now, if that is so.
-        `durable` submits a run to the ledger, or returns None if it is a plain one. `check_code` raises unless the
-        current deployment is known."""
-        self._check_code = check_code
-        self._durable = durable
         self._reactor = reactor
-        self._runs = runs
+        self._runs = runs = machine.runs
+        self._known = machine.known
+        self._check_code = machine.election.check_code
         self._workers = workers
         self._max_line = max_line
-        self._begin = begin
-        self._obstacle = obstacle
+        self._submit = submit
         self._for_worker = WaitingRoom(deadlines, runs.keep, "too many runs wait for a worker")
         self._for_reports = WaitingRoom(deadlines, MAX_QUESTIONS, "too many requests wait for the workers' reports")
 
@@ -81,7 +72,7 @@ class Admission:
             return self._start(request)
         return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * PART))
 
-    def find(self, run: str, seconds: float) -> RunRecord | Deferred[RunRecord]:
+    def find(self, run: str, seconds: float) -> RunView | Deferred[RunView]:
         """Return the run; wait for an unknown one while workers may still report it. Raises no-such-run."""
         if found := self._runs.shown(run):
             return found
@@ -89,11 +80,9 @@ class Admission:
             raise NoSuchRun(run)
         return Deferred.fromCoroutine(self._find(run, self._now() + max(seconds * PART, LEAST_PATIENCE)))
 
-    def on_adopted(self, run: RunRecord) -> None:
+    def on_adopted(self, run: str) -> None:
         """Reply to the requests that wait for a run that a worker has reported."""
-        if not run.start:
-            run.start = round(time_of_day() - (self._now() - run.started), 3)
-        self._for_reports.call(run.id)
+        self._for_reports.call(run)
 
     def on_workers(self) -> None:
         """Look at the waiting requests: other workers can be reached than before, or all have reported."""
@@ -108,13 +97,6 @@ class Admission:
         self._for_worker.close(problem)
 
     # --- one line -------------------------------------------------------------------------------
-
-    def _known(self, request: Run) -> str | None:
-        """Return the id of the run that the same request has started; id-in-use if another request has its client
-        id."""
-        if request.id is None:
-            return None
-        return self._runs.ids.known(request.id, request.input, request.operator, request.application)
 
     def _needs_no_reports(self, request: Run) -> bool:
         """Return True if nobody can report any more that the request was received before."""
@@ -172,7 +154,7 @@ class Admission:
             hint = self._catalog.hint(name, self._workers.reachable)
             raise DidaError(errors.NO_SUCH_OPERATOR, name, hint)
 
-    async def _find(self, run: str, ends: float) -> RunRecord:
+    async def _find(self, run: str, ends: float) -> RunView:
         while not (found := self._runs.shown(run)):
             if self._workers.all_reported or self._now() >= ends:
                 raise NoSuchRun(run)
@@ -180,38 +162,11 @@ class Admission:
         return found
 
     def _start(self, request: Run) -> Answer:
-        known = self._known(request)  # it may have been started meanwhile
-        if known is not None:
-            return ok(known, repeated=True) if request.mark else ok(known)
         if len(request.input) + 300 * len(request.operator) > self._max_line // 8:
             size = len(grammar.encode(request)) + 400 * len(request.operator) + 1000
             if size > self._max_line:
                 raise DidaError(errors.LINE_TOO_LONG, "the input is too long for requests between workers: send less")
-        if (answer := self._durable(request)) is not None:
-            return answer
-        self._check_code()
-        if obstacle := self._obstacle():
-            raise Unavailable(obstacle)
-        if not self._workers.reachable:
-            raise Unavailable("no worker can be reached: start one with --scheduler URL, or name it with --worker")
-        lost = self._runs.losses.among(request.client, request.after)
-        run = self._runs.on_run(
-            request.input,
-            request.operator,
-            without(request.after, lost) if lost else request.after,
-            self._workers.reachable,
-            self._now(),
-            client_id=request.id or "",
-            application=request.application,
-            again=request.id is not None and request.retry,
-            traceparent=request.traceparent,
-            deadline=request.run_deadline,
-            call=request.call,
-        )
-        run.client = request.client
-        run.start = round(time_of_day(), 3)
-        self._begin(run)
-        return ok(run.id, lost=lost) if lost else ok(run.id)
+        return self._submit(request)
 
     def _now(self) -> float:
         now: float = self._reactor.seconds()

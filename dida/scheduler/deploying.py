@@ -17,13 +17,15 @@ from twisted.logger import Logger
 from dida import errors
 from dida.chains.messages import HOP_TIMEOUT
 from dida.chains.runs import Runs
+from dida.client.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.ledger.deployments import MAX_UPLOADS
 from dida.metrics import Metric, gauge
-from dida.scheduler.durable import Durable
-from dida.scheduler.election import Election
+from dida.scheduler.driver import Driver
 from dida.scheduler.presence import ANNOUNCE_EVERY
 from dida.scheduler.workers import Workers
+from dida.scheduling.election import Election
+from dida.scheduling.machine import SchedulerMachine
 from dida.wire.app import APP, APP_FILE
 from dida.wire.bundles import has_requirements, names_in, pack, parts_of, version_of
 from dida.wire.deployments import (
@@ -53,10 +55,12 @@ class Deploying:
     """Its methods raise NotLeading unless this scheduler leads."""
 
     _reactor: Any
-    _election: Election
-    _durable: Durable
+    _machine: SchedulerMachine
+    _driver: Driver
     _workers: Workers
-    _runs: Runs
+    _storage: StorageClient
+    _election: Election = Factory(lambda self: self._machine.election, takes_self=True)
+    _runs: Runs = Factory(lambda self: self._machine.runs, takes_self=True)
     _checking: list[str] = Factory(list)
     _installing: dict[str, None] = Factory(dict)
     """The versions whose installation has neither succeeded nor failed yet."""
@@ -76,14 +80,14 @@ class Deploying:
         ledger = self._election.ledger()
         if isinstance(request, Upload):
             ledger.deployments.upload(request.version, request.index, _decoded(request.data))
-            return await self._durable.hold(ledger, request, Ok())
+            return await self._driver.run(self._machine.requests.committed(request, Ok()))
         parts = ledger.deployments.parts(request.version)
         if request.index >= len(parts):
             raise BadRequest(f"bundle {request.version} is not stored: dida retry moves a run to the current code")
         return Ok((b64encode(parts[request.index]).decode(),), {"parts": len(parts)})
 
     async def _listing(self, detail: bool) -> dict[str, Any]:
-        if not await self._election.has_ledger():
+        if not await self._driver.run(self._election.has_ledger()):
             return {"current": None, "deployments": []}
         deployments = self._election.ledger().deployments
         found: dict[str, Any] = {"current": deployments.current or None, "deployments": deployments.listing()}
@@ -123,7 +127,9 @@ class Deploying:
         found = ledger.deployments.describe(current := ledger.deployments.current)
         if warnings:
             found["warning"] = "; ".join(warnings)
-        reply = await self._durable.hold(ledger, request, Ok((current,) if current else (), found))
+        reply = await self._driver.run(
+            self._machine.requests.committed(request, Ok((current,) if current else (), found))
+        )
         _log.info("new runs use {code}", code=f"deployment {current}" if current else "the workers' folders")
         self._workers.ask_for_operators()
         return reply
@@ -199,7 +205,7 @@ class Deploying:
 
     async def _let_standbys_notice(self) -> None:
         """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""
-        storage = self._election.storage
+        storage = self._storage
         for member in storage.replicas.living[:1]:
             with suppress(DidaError):
                 reply = await storage.link(member).ask(System(), HOP_TIMEOUT)

@@ -1,15 +1,12 @@
-"""The scheduler on the line protocol: starts runs, follows them, and replies with their results.
+"""The scheduler on the line protocol. It gives requests and reports to the state machine, `dida.scheduling`.
 
-The table of runs is `dida.chains.runs`, the choice of workers `dida.chains.scheduling`, the links to them
-`dida.scheduler.workers`. A storage client watches which storage nodes are alive.
-
-The verbs of clients are in `dida.scheduler.verbs`.
+The verbs of clients are in `dida.scheduler.verbs`, and `dida.scheduler.driver` performs the machine's effects.
 """
 
 from __future__ import annotations
 
 import os
-from collections import Counter
+import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -19,54 +16,42 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from dida.addresses import Address, NodeAddress, StorageAddress, node_id
-from dida.chains.activity import Activity
 from dida.chains.messages import (
     SCHEDULER,
     AddStorage,
     AddWorker,
     Adopt,
-    CancelStep,
-    Completed,
     Defaults,
-    Ended,
-    Execute,
-    Failed,
-    Holding,
     Leaving,
-    Reassign,
     Register,
     ReportTo,
 )
-from dida.chains.reported import on_outcome, on_report
-from dida.chains.run_record import DOUBT, FOREVER, RunRecord
+from dida.chains.run_view import RunView
 from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
-from dida.errors import DidaError, Unavailable, UserError
-from dida.ledger.effects import Surroundings
+from dida.errors import Unavailable, UserError
 from dida.metrics import Metric, counter, gauge
 from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
-from dida.records import is_child
 from dida.scheduler.admission import Admission
-from dida.scheduler.cancelling import Cancelling
 from dida.scheduler.deploying import Deploying
-from dida.scheduler.dispatch import Dispatch
-from dida.scheduler.durable import Durable
-from dida.scheduler.election import Election
-from dida.scheduler.journals import Journals
+from dida.scheduler.driver import SHUTTING_DOWN, Driver
+from dida.scheduler.metrics import ledger_metrics
 from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
-from dida.scheduler.turns import TurnSender
 from dida.scheduler.verbs import ClientVerbs
-from dida.scheduler.verification import SUPERSEDED, Verification
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
+from dida.scheduling.context import Context
+from dida.scheduling.effects import NewRole, RunEnded
+from dida.scheduling.election import LEADER_CHANGED, NotLeading
+from dida.scheduling.machine import SchedulerMachine
 from dida.wire import grammar
-from dida.wire.messages import NODE, Debug, Epoch, Ok, Reply, Request, Status, System, vocabulary
-from dida.wire.runs import GOING_ON
+from dida.wire.messages import NODE, Debug, Ok, Request, Status, System, vocabulary
+from dida.wire.runs import Run
 from dida.wire.whole import whole
 
 if TYPE_CHECKING:
@@ -78,8 +63,6 @@ NO_STORAGE = (
     "no storage node is known, so operators that use the storage fail:"
     " start the scheduler with --storage R=ID@URL, or send it: storage R ID URL"
 )
-AT_ONCE = 500
-"""The most runs that are started again in one tick."""
 
 _log = Logger()
 
@@ -101,7 +84,7 @@ class SchedulerNode(ClientVerbs):
         debug: bool = False,
         timing: Timing = Timing(),
         keeping: Keeping | None = None,
-        on_end: Callable[[RunRecord], None] | None = None,
+        on_end: Callable[[RunView], None] | None = None,
         max_backlog: int = 1_000_000,
         failover: bool = False,
     ) -> None:
@@ -111,9 +94,8 @@ class SchedulerNode(ClientVerbs):
         self.me = me
         self.runs = runs
         self.max_line = max_line
-        self.debug = debug
         self.storage_client = StorageClient(reactor, storage, on_change=self._storage_changed)
-        report = ReportTo(str(me.address), life=runs.life)
+        report = ReportTo(str(me.address), life=runs.incarnation)
         self.workers = Workers(
             reactor,
             workers,
@@ -126,50 +108,21 @@ class SchedulerNode(ClientVerbs):
             max_line,
         )
         self._reactor = reactor
-        self._storage: tuple[str, ...] = ()
-        self._storage_changed()
+        self._keeping = keeping
+        self.driver = Driver(reactor, self.workers, self.storage_client, keeping, self._on_event)
+        replicas, new_id = self.storage_client.replicas, lambda: secrets.token_hex(3)
+        context = Context(me, runs, self.workers, replicas, self.driver.tasks, self._now, time_of_day, new_id)
+        self.machine = SchedulerMachine(context, failover, keeping is not None, max_backlog)
+        self.machine.plain.debug = debug
+        self.election = self.machine.election
         deadlines = Deadlines(reactor)
         self.results = Results(deadlines, runs.shown, self._now)
-        self._activity = Activity(self._now())
         self._watching = Watching(runs, self._now)
-        self._dispatch = Dispatch(reactor, runs, self.workers, self._request, self._tell)
-        self._journals = Journals(self.storage_client)
-        around = Surroundings(self._now, time_of_day, self._room, runs.catalog, max_backlog, 10 * runs.keep, self._room)
-        self.election = Election(reactor, me, self.storage_client, around, failover)
-        self.election.was_deployed = lambda: any(run.code for run in runs.newest_first())
-        self.durable = Durable(
-            reactor,
-            self.election,
-            runs,
-            self.workers,
-            self._dispatch,
-            self._journals,
-            self.results,
-            TurnSender(deadlines, self.election, self.workers),
-            on_end,
-            self._drop,
-            self._activity,
-        )
-        self._router = Router(reactor, deadlines, self.election, runs, self.workers, self._request, self._drop)
-        self._admission = Admission(
-            reactor,
-            deadlines,
-            runs,
-            self.workers,
-            max_line,
-            self._begin,
-            self._unsaveable,
-            self.durable.submit,
-            self.election.check_code,
-        )
-        self._deploying = Deploying(reactor, self.election, self.durable, self.workers, runs)
-        self._keeping = keeping
+        self._router = Router(reactor, deadlines, self.election, self.workers, self.driver.schedulers)
+        self._admission = Admission(reactor, deadlines, self.machine, self.workers, max_line, self._submit)
+        self._deploying = Deploying(reactor, self.machine, self.driver, self.workers, self.storage_client)
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
-        self._verification = Verification(reactor, runs, self.storage_client)
-        self._cancelling = Cancelling(runs, self.storage_client, self._tell)
-        self._progressed: set[RunRecord] = set()
-        """Runs with steps that have finished since they were saved."""
         self._ticking = LoopingCall(self._tick)
         self._ticking.clock = reactor
 
@@ -187,18 +140,12 @@ class SchedulerNode(ClientVerbs):
         """Close the connections, fail the requests that wait, and save what is not on disk yet."""
         if self._ticking.running:
             self._ticking.stop()
-        self._verification.stop()
-        self._cancelling.stop()
-        self.election.stop()
-        self.durable.stop()
-        self._router.stop()
+        self.machine.stop()
+        self.driver.stop()
         self.storage_client.stop()
         self.workers.stop()
-        stopped = Unavailable("the scheduler is shutting down")
-        self.results.close(stopped)
-        self._admission.close(stopped)
-        self._progressed.update(run for run in self.runs.open if not run.flexible)  # for the time that they have left
-        self._save_progress()
+        for waiting in (self._router, self.results, self._admission):
+            waiting.close(Unavailable(SHUTTING_DOWN))
         return Deferred.fromCoroutine(self._keeping.stop()) if self._keeping is not None else None
 
     # --- verbs for who starts nodes -------------------------------------------------------------
@@ -221,7 +168,7 @@ class SchedulerNode(ClientVerbs):
         return whole(self.storage_client.replicas.living, self.election.schedulers, workers)
 
     def cmd_debug(self, request: Debug) -> Answer:
-        self.debug = request.switch == "on"
+        self.machine.plain.debug = request.switch == "on"
         return Ok()
 
     def cmd_status(self, request: Status) -> Answer:
@@ -238,7 +185,7 @@ class SchedulerNode(ClientVerbs):
             awaited=[worker.id for worker in workers if not worker.reached],
             policy=self.runs.policy.name,
             runs=self.runs.started,
-            going_on=self.runs.going_on + self.durable.open,
+            going_on=self.runs.going_on + self._open_jobs,
             done=self.runs.done,
             failed=self.runs.failed,
             adopted=self.runs.adopted,
@@ -246,7 +193,7 @@ class SchedulerNode(ClientVerbs):
             dropped=self.runs.dropped,
             notes=self._notes + self.election.notes + self._deploying.notes,
             **self.election.status(),
-            debug=self.debug,
+            debug=self.machine.plain.debug,
             **self.about_port(),
         )
 
@@ -255,8 +202,8 @@ class SchedulerNode(ClientVerbs):
         runs = self.runs
         outcomes = [({"outcome": "done"}, runs.done), ({"outcome": "failed"}, runs.failed)]
         yield Metric("runs_total", "Finished runs.", outcomes, counter=True)
-        yield gauge("runs_active", "Active runs.", runs.going_on + self.durable.open)
-        yield from self.durable.metrics()
+        yield gauge("runs_active", "Active runs.", runs.going_on + self._open_jobs)
+        yield from ledger_metrics(self.election)
         yield from self._deploying.metrics()
         took = [({"outcome": state}, durations) for state, durations in runs.durations.items()]
         yield Metric("run_duration_seconds", "Time from the start of a run to its end.", took)
@@ -269,122 +216,48 @@ class SchedulerNode(ClientVerbs):
 
     # --- verbs for workers ----------------------------------------------------------------------
 
-    def cmd_completed(self, request: Completed) -> Answer:
-        if self._keeping is not None:
-            self._progressed.add(self.runs.reported(request.run))
-        return on_report(self.runs, request, self.workers.reachable, self._now())
+    def cmd_completed(self, request: Request) -> Answer:
+        return self._answer(self.machine.on_report(request))
 
-    def cmd_reassign(self, request: Request) -> Answer:
-        run = getattr(request, "run", "")
-        if self._is_stale(run) or (isinstance(request, Reassign) and is_child(run) and not self.election.state.certain):
-            return Ok()
-        return on_report(self.runs, request, self.workers.reachable, self._now())
-
-    cmd_returned = cmd_superseded = cmd_reassign
-
-    def cmd_holding(self, request: Holding) -> Answer:
-        retrying = [(self.runs[id], self.runs[id].retried) for id, *_ in request.retries if id in self.runs]
-        reply = on_report(self.runs, request, self.workers.reachable, self._now())
-        changed = [run for run, before in retrying if run.retried != before]
-        self.durable.on_retries(run for run in changed if run.parent)
-        self._progressed.update(changed)
-        return reply
+    cmd_reassign = cmd_returned = cmd_superseded = cmd_holding = cmd_ended = cmd_failed = cmd_completed
 
     def cmd_defaults(self, request: Defaults) -> Answer:
-        reply, run = on_report(self.runs, request, self.workers.reachable, self._now()), self.runs[request.run]
-        if run.parent is not None:
-            return self.durable.remember(run, request, reply)
-        self._save(run)
-        return self._when_saved(reply, run.id)
+        saved: Answer = self._when_saved(self.cmd_completed(request), request.run)
+        return saved
+
+    def cmd_adopt(self, request: Adopt) -> Answer:
+        reply = self.cmd_completed(request)
+        self._admission.on_adopted(request.request.meta.run)
+        return reply
 
     def cmd_leaving(self, request: Leaving) -> Answer:
         self.workers.leave(request.worker, time_of_day())
         return Ok()
 
-    def cmd_adopt(self, request: Adopt) -> Answer:
-        unknown = request.request.meta.run not in self.runs
-        run = self.runs.on_adopt(request.request, self._now(), request.ago, request.late)
-        if run is not None and run.parent is None:
-            self._admission.on_adopted(run)
-            if unknown:
-                self._save(run)
-        return Ok()
-
-    def cmd_ended(self, request: Ended | Failed) -> Answer:
-        def take(epoch: Epoch) -> Reply:
-            run = on_outcome(self.runs, request, epoch, self._now())
-            self._tell(run)
-            return Ok() if run is not None else SUPERSEDED
-
-        if self._is_stale(request.run):
-            return Ok()
-        return self._verification.take(self.runs.reported(request.run), request.epoch, request.mark, take)
-
-    cmd_failed = cmd_ended
-
-    def _is_stale(self, run: str) -> bool:
-        """Return True for a child that this scheduler does not wait for. Workers keep outcomes for the next leader."""
-        return is_child(run) and run not in self.runs
-
     # --- runs -----------------------------------------------------------------------------------
 
-    def _begin(self, run: RunRecord) -> None:
-        """Send a new run to its first worker."""
-        self._dispatch.send(run)
-        self._save(run)
-        if self.debug:
-            route = " ".join(f"{each.operator}@{each.worker}" for each in run.chain)
-            _log.info("run {run}: input {input!r}, {route}", run=run.id, input=run.input, route=route)
+    def _submit(self, request: Run) -> Answer:
+        return self._answer(self.machine.submit(request, self._unsaveable()))
 
-    def _request(self, run: RunRecord) -> Execute:
-        """Return the request with which a run goes on."""
-        view = self.storage_client.replicas.number
-        return self.runs.request(run, str(self.me.address), self._storage, view, self._now())
+    def _on_event(self, event: RunEnded | NewRole) -> None:
+        if isinstance(event, NewRole):
+            if event.deposed:
+                self.results.close(NotLeading(LEADER_CHANGED))
+            self._router.on_role()
+        elif self._on_end is not None or self.results.waiting(event.run.id):
+            self.results.on_end(view := self.machine.view_of(event.run))
+            if self._on_end is not None:
+                self._on_end(view)
 
-    def _save(self, run: RunRecord) -> None:
-        if self._keeping is not None and run.parent is None:
-            self._keeping.save(run)
-
-    def _drop(self, run: RunRecord) -> None:
-        """Forget a plain run that the ledger or another scheduler has taken over."""
-        if run.state == GOING_ON:
-            self.runs.abandon(run, self._now())
-        self.runs.remove(run)
-        if self._keeping is not None:
-            self._keeping.drop(run.id)
-
-    def _tell(self, run: RunRecord | None) -> None:
-        """Reply to the clients that wait for a run that has ended, when that is on disk."""
-        if run is not None:
-            self._activity.on_end(run, self._now())
-        if run is not None and run.parent is not None:
-            self.durable.on_child_end(run)
-        elif run is not None and self._keeping is not None:
-            run.unsaved = True
-            self._keeping.save(run).addCallback(lambda saved: self._tell_saved(run))
-        elif run is not None:
-            self._tell_saved(run)
-
-    def _tell_saved(self, run: RunRecord) -> None:
-        run.unsaved = False
-        self.runs.changed.note(run.id)
-        if run.updated:
-            self._journals.release(run.id)
-        if self.debug:
-            _log.info("run {run}: {state} {text}", run=run.id, state=run.state, text=run.output or run.reason)
-        self.results.on_end(run)
-        if self._on_end is not None:
-            self._on_end(run)
+    @property
+    def _open_jobs(self) -> int:
+        return self.machine.term.ledger.jobs.open if self.machine.term else 0
 
     # --- nodes ----------------------------------------------------------------------------------
 
     def _now(self) -> float:
         now: float = self._reactor.seconds()
         return now
-
-    def _room(self, label: str = "") -> int:
-        catalog = self.runs.catalog
-        return sum(catalog.threads.get(id, 0) for id in catalog.with_label(label, self.workers.reachable))
 
     @property
     def _notes(self) -> list[str]:
@@ -420,86 +293,23 @@ class SchedulerNode(ClientVerbs):
         return [*storage, *(worker.link for worker in self.workers if worker.there)]
 
     def _storage_changed(self) -> None:
-        self._storage = tuple(str(each) for each in self.storage_client.replicas.living)
+        self.machine.dispatcher.on_storage_change()
 
     @property
     def ready(self) -> bool:
         """True once every declared worker was reached, or did not come within the start deadline."""
         return self.workers.ready
 
-    def _save_progress(self) -> None:
-        """Save finished steps, so that a restart resumes behind them. Short runs end before this costs anything."""
-        progressed, self._progressed = self._progressed, set()
-        for run in progressed:
-            if run.state == GOING_ON:
-                self._save(run)
-
     def _tick(self) -> None:
         now = self._now()
         try:
-            for run in self.runs.tick(now, final=False):
-                (self._tell if run.parent else self._cancelling.settle)(run)
-                if run.queued is not None or any(worker.silent for worker in self.workers):
-                    self.workers.tell(CancelStep(run.id))  # other steps meet the same deadline on their worker
             self.workers.tick()
             self._warn()
             self._presence.tick(now)
             self._router.tick(now)
-            if self.election.standby:
-                self._activity.reset(now)
-            self.durable.tick()
+            self.machine.tick()
             self._deploying.tick(now)
-            self._begin_waiting(now)
             self._watching.look()
-            self._execute_again(now)
-            self._journals.tick(self.runs.open, now)
-            self._save_progress()
+            self.driver.journals.tick(self.runs.open, now)
         except Exception:  # noqa: BLE001 - a LoopingCall whose call raised never calls again
             _log.failure("the periodic work of the scheduler ended in a bug")
-
-    def _begin_waiting(self, now: float) -> None:
-        """Start the runs again that an earlier incarnation had accepted, and that no worker has."""
-        workers = self.workers
-        if self._keeping is None or not (workers.ready and workers.all_reported and workers.reachable):
-            return
-        begun = 0
-        for run in self.runs.waiting:
-            if run.ends == FOREVER:
-                run.started, run.limit, run.ends = now, self.runs.deadline, now + self.runs.deadline
-            if begun < AT_ONCE and self.runs.can_begin(run, workers.reachable):
-                begun += 1
-                self._each(run, self._start_again)
-
-    def _start_again(self, run: RunRecord) -> None:
-        self.runs.begin_again(run, self.workers.reachable, self._now())
-        self._dispatch.send(run)
-
-    def _execute_again(self, now: float) -> None:
-        """Have the steps of lost workers executed by others."""
-        lost_at, there = self.workers.lost_at, self.workers.there
-        losses = len(there) < len(self.workers) or any(
-            when > now - max(self.runs.deadline, 2 * DOUBT) for when in lost_at.values()
-        )
-        if losses:
-            lost = [
-                run for run in self.runs.lost(lost_at, there, now) if not self.workers.is_awaited(run.current, run.code)
-            ]
-            at_once = Counter(run.turn for run in lost)
-            for run in lost:
-                self._each(run, lambda run: self.runs.on_lost(run, self.workers.reachable, now, at_once[run.turn] - 1))
-        if losses or self.runs.doubts:
-            self.runs.doubtful(lost_at, now, lambda run: self.workers.is_awaited(run.current, run.code))
-        for run in self.runs.unsent:
-            if run.parent is None or self.election.state.certain:  # a deposed leader must not outbid its successor
-                self._each(run, self._dispatch.send)
-
-    def _each(self, run: RunRecord, look: Callable[[RunRecord], RunRecord | None]) -> None:
-        """Look at one of many runs; fail it if it can't go on, so that the others do."""
-        try:
-            self._tell(look(run))
-        except Exception as problem:  # noqa: BLE001 - whatever it is, it is about this run
-            why = str(problem)
-            if not isinstance(problem, DidaError):
-                _log.failure("looking at run {run} ended in a bug", run=run.id)
-                why = "a bug at the scheduler; its log has the details"
-            self._tell(self.runs.on_failed(run.id, f"cannot continue: {why}", self._now()))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -13,17 +12,16 @@ from twisted.python.failure import Failure
 
 from dida import errors
 from dida.addresses import Address
-from dida.chains.messages import HOP_TIMEOUT, Adopt, Execute
-from dida.chains.run_record import DOUBT, RunRecord
-from dida.chains.runs import Runs
+from dida.chains.messages import HOP_TIMEOUT
 from dida.errors import DidaError, Unavailable, UnknownOutcome, Unreachable
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer
 from dida.protocols.link_pool import ConnectionPool
-from dida.scheduler.election import Election, NotLeading
 from dida.scheduler.waiting import WaitingRoom
 from dida.scheduler.workers import Workers
-from dida.wire.messages import Error, Ok, Reply, Request, System
+from dida.scheduling.election import Election, NotLeading
+from dida.scheduling.requests import repeatable
+from dida.wire.messages import Error, Reply, Request, System
 from dida.wire.runs import Result, Run
 
 MAX_WAITING = 10_000
@@ -33,39 +31,27 @@ LEAST_PATIENCE = 0.5
 SYNC_EVERY = 1.0
 
 
-def repeatable(request: Request) -> bool:
-    """Return False for a request that could have an id, and has none."""
-    return bool(getattr(request, "id", True))
-
-
 class Router:
-    """`request` builds a plain run's request, and `drop` forgets such a run once the leader has it."""
+    """`pool` has the connections to other schedulers."""
 
     def __init__(
-        self,
-        reactor: Any,
-        deadlines: Deadlines,
-        election: Election,
-        runs: Runs,
-        workers: Workers,
-        request: Callable[[RunRecord], Execute],
-        drop: Callable[[RunRecord], None],
+        self, reactor: Any, deadlines: Deadlines, election: Election, workers: Workers, pool: ConnectionPool
     ) -> None:
         self._now = reactor.seconds
         self._election = election
-        self._runs = runs
         self._workers = workers
-        self._request = request
-        self._drop = drop
-        self._pool = ConnectionPool(reactor)
+        self._pool = pool
         self._waiting = WaitingRoom(deadlines, MAX_WAITING, "too many requests are waiting for a leader: try again")
         self._synced = float("-inf")
-        election.on_role += [self._pool.stop, self._waiting.call_all]
 
-    def stop(self) -> None:
-        """Fail the requests that are waiting."""
+    def on_role(self) -> None:
+        """Route the requests again that are waiting, or are with the former leader."""
         self._pool.stop()
-        self._waiting.close(Unavailable("the scheduler is shutting down"))
+        self._waiting.call_all()
+
+    def close(self, problem: DidaError) -> None:
+        """Fail the requests that are waiting."""
+        self._waiting.close(problem)
 
     def route(self, request: Request, here: Callable[[Any], Answer]) -> Answer:
         """Answer with `here`, or through the leader. If `here` raises NotLeading, wait for a leader and try again."""
@@ -111,22 +97,14 @@ class Router:
         return replace(reply, object={**reply.object, "leader": leader})
 
     def tick(self, now: float) -> None:
-        """As a standby, learn the leader's workers, and give it the plain runs that they now report there."""
+        """As a standby, learn the leader's workers."""
         leader = self._election.state.leader
         if leader is None or not self._election.standby or now < self._synced + SYNC_EVERY:
             return
         self._synced, to = now, Address.parse(leader.url)
         self._pool.send(to.host, to.port, System(), HOP_TIMEOUT, self._learn_workers)
-        for run in list(self._runs.open) if self._election.url in leader.urls else ():
-            if run.life != self._runs.life and run.current and not run.waits:
-                adopt = Adopt(request=self._request(run), late=DOUBT)
-                self._pool.send(to.host, to.port, adopt, HOP_TIMEOUT, partial(self._handed_over, run))
 
     def _learn_workers(self, reply: Reply | DidaError) -> None:
         for worker in reply.object.get("workers", ()):
             with suppress(DidaError):
                 self._workers.register(worker["id"], Address.parse(worker["url"]))
-
-    def _handed_over(self, run: RunRecord, reply: Reply | DidaError) -> None:
-        if isinstance(reply, Ok):
-            self._drop(run)

@@ -4,35 +4,32 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any, cast
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from dida import errors
-from dida.chains.activity import Activity
-from dida.chains.messages import (
-    CancelStep,
-)
-from dida.chains.run_record import RunRecord
+from dida.chains.run_view import RunView
 from dida.chains.runs import Runs
 from dida.errors import DidaError, NoSuchRun, Unavailable
-from dida.ledger.ledger import check_plain_retry
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.tls import is_private
 from dida.scheduler.admission import Admission
-from dida.scheduler.cancelling import Cancelling
 from dida.scheduler.deploying import Deploying
-from dida.scheduler.durable import Durable
-from dida.scheduler.election import Election
+from dida.scheduler.driver import Driver
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Workers
+from dida.scheduling.election import Election
+from dida.scheduling.machine import Answer as MachineAnswer
+from dida.scheduling.machine import SchedulerMachine
 from dida.wire.deployments import LOOPBACK_ONLY
-from dida.wire.durable import Retry, Retryable, Signal, Tree
+from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.messages import Ok, Reply, Request
-from dida.wire.runs import DONE, GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
+from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
 
 if TYPE_CHECKING:
     from dida.scheduler.keeping import Keeping
@@ -47,40 +44,40 @@ class ClientVerbs(NodeCommands, ABC):
     workers: Workers
     results: Results
     election: Election
-    durable: Durable
+    machine: SchedulerMachine
+    driver: Driver
     _admission: Admission
-    _cancelling: Cancelling
     _deploying: Deploying
     _keeping: Keeping | None
     _router: Router
-    _activity: Activity
     _watching: Watching
 
     @abstractmethod
     def _now(self) -> float: ...
+
+    def _answer(self, answer: MachineAnswer) -> Answer:
+        return cast(Answer, self.driver.run(answer) if isinstance(answer, GeneratorType) else answer)
 
     def cmd_run(self, request: Run) -> Answer:
         return self._router.route(request, self._run)
 
     def _run(self, request: Run) -> Any:
         if self.election.unsure:
-            return Deferred.fromCoroutine(self.election.probe()).addCallback(lambda _: self._admit(request))
+            return self.driver.run(self.election.find_out()).addCallback(lambda _: self._admit(request))
         return self._admit(request)
 
     def _admit(self, request: Run) -> Any:
         ends = self._now() + request.wait
-        answer = self._admission.admit(request)
-        if isinstance(answer, Deferred):
-            answer.addCallback(self._when_saved)
-        else:
-            answer = self._when_saved(answer)
+        answer = self._when_saved(self._admission.admit(request))
         if not request.wait:
             return answer
 
         return answer.addCallback(self._outcome, ends) if isinstance(answer, Deferred) else self._outcome(answer, ends)
 
-    def _when_saved(self, started: Any, run: str = "") -> Answer:
+    def _when_saved(self, started: Any, run: str = "") -> Any:
         """Return the reply that a run was started (or another one about `run`), once that is on disk."""
+        if isinstance(started, Deferred):
+            return started.addCallback(self._when_saved, run)
         if self.runs.catalog.current and not run:
             started = self._deploying.with_warning(started)
         saved = self._keeping.saved(run or started.words[0]) if self._keeping is not None else None
@@ -99,12 +96,12 @@ class ClientVerbs(NodeCommands, ABC):
     def cmd_result(self, request: Result) -> Answer:
         return self._about(request, lambda run, request, seconds: self.results.of(run, seconds, request.detail))
 
-    def _about(self, request: _AboutRun, answer: Callable[[RunRecord, Any, float], Answer]) -> Answer:
+    def _about(self, request: _AboutRun, answer: Callable[[RunView, Any, float], Answer]) -> Answer:
         """Answer a request about a run; `answer` is called with the run, the request and the seconds that are left."""
         ends = self._now() + request.deadline
 
-        def found(run: RunRecord) -> Any:
-            if run.more:
+        def found(run: RunView) -> Any:
+            if run.durable:
                 self.election.ledger()
             return answer(run, request, max(0.0, ends - self._now()))
 
@@ -113,53 +110,39 @@ class ClientVerbs(NodeCommands, ABC):
             return found(run) if run else Deferred.fromCoroutine(self._find(request.run, ends)).addCallback(found)
 
         own = self.runs.shown(request.run) if self.election.standby and not isinstance(request, Retry) else None
-        if own and (own.state != GOING_ON or own.life == self.runs.life):
+        if own and (own.state != GOING_ON or self.runs[own.id].incarnation == self.runs.incarnation):
             return cast(Answer, found(own))
         return self._router.route(request, here)
 
-    async def _find(self, name: str, ends: float) -> RunRecord:
+    async def _find(self, name: str, ends: float) -> RunView:
         """Return a run that workers may still report, or that may be in a ledger which is not loaded yet."""
         try:
             if self.election.active:
                 self.election.ledger()
             found = self._admission.find(name, max(0.0, ends - self._now()))
-            return found if isinstance(found, RunRecord) else await found
+            return found if isinstance(found, RunView) else await found
         except NoSuchRun:
-            if await self.election.has_ledger():
+            if await self.driver.run(self.election.has_ledger()):
                 self.election.ledger()
             if run := self.runs.shown(name):
                 return run
             raise
 
-    def cmd_retry(self, request: Retry) -> Answer:
-        return self._about(request, lambda run, request, seconds: self.durable.retry(run, request))
+    def cmd_cancel(self, request: Cancel | Retry | Signal | Tree) -> Answer:
+        def answer(run: RunView, request: Any, seconds: float) -> Any:
+            return self._when_saved(self._answer(self.machine.on_request(run, request, seconds)), run.id)
 
-    def cmd_retryable(self, request: Retryable) -> Answer:
-        def check(run: RunRecord, request: Retryable, seconds: float) -> Answer:
-            if run.more:
-                return self.election.ledger().answer(request)
-            check_plain_retry(run, request)
-            return ok(run.id)
+        return self._about(request, answer)
 
-        return self._about(request, check)
-
-    def cmd_signal(self, request: Signal) -> Answer:
-        return self._about(request, lambda run, request, seconds: self.durable.signal(run, request))
-
-    def cmd_tree(self, request: Tree) -> Answer:
-        def tree(run: RunRecord, request: Tree, seconds: float) -> Answer:
-            empty = ok(run=run.id, total=0, counts={}, owed=0, children=[])
-            return self.election.ledger().answer(request) if run.more else empty
-
-        return self._about(request, tree)
+    cmd_retry = cmd_retryable = cmd_signal = cmd_tree = cmd_cancel
 
     def cmd_queue(self, request: Request) -> Answer:
-        return self._router.route(request, self.durable.answer)
+        return self._router.route(request, lambda request: self._answer(self.machine.requests.change(request)))
 
     cmd_schedule = cmd_queue_if = cmd_schedule_if = cmd_queue
 
     def cmd_queues(self, request: Request) -> Answer:
-        return self._router.route(request, lambda request: Deferred.fromCoroutine(self.durable.read(request)))
+        return self._router.route(request, lambda request: self._answer(self.machine.requests.read(request)))
 
     cmd_schedules = cmd_permit = cmd_queues
 
@@ -174,21 +157,6 @@ class ClientVerbs(NodeCommands, ABC):
             raise errors.Forbidden(LOOPBACK_ONLY)
         return self.cmd_deployments(request)
 
-    def cmd_cancel(self, request: Cancel) -> Answer:
-        return self._about(request, self._cancelled)
-
-    def _cancelled(self, run: RunRecord, request: Cancel, seconds: float) -> Answer:
-        if run.more:
-            return self.durable.answer(request)
-        if was_open := run.state == GOING_ON:
-            self._cancelling.cancel(run, self._now(), seconds)
-            self.workers.tell(CancelStep(run.id))
-
-        def reply(settled: None) -> Any:
-            return self._when_saved(Ok() if was_open and run.state != DONE else Ok(("ended",)), run.id)
-
-        return self._cancelling.settled(run).addCallback(reply)
-
     def cmd_runs(self, request: ListRuns) -> Answer:
         return self._router.route(request, self._list)
 
@@ -200,18 +168,18 @@ class ClientVerbs(NodeCommands, ABC):
         if first := self.runs.cursor(request.from_):
             return self._listed(request, first)
         run = self._admission.find(request.from_, request.deadline)
-        if isinstance(run, RunRecord):
+        if isinstance(run, RunView):
             return self._listed(request, run)
         return run.addCallback(lambda run: self._listed(request, run))
 
-    def _listed(self, request: ListRuns, first: RunRecord | None) -> Reply:
-        return Ok((), self.runs.listing(request.at(self.election.around.wall()), first))
+    def _listed(self, request: ListRuns, first: RunView | None) -> Reply:
+        return Ok((), self.runs.listing(request.at(self.election.environment.wall()), first))
 
     def cmd_changes(self, request: Changes) -> Answer:
         return self._router.route(request, self._watching.watch)
 
     def cmd_stats(self, request: Stats) -> Answer:
-        return self._router.route(request, lambda request: Ok((), self._activity.report(self._now())))
+        return self._router.route(request, lambda request: Ok((), self.machine.context.activity.report(self._now())))
 
     def cmd_workers(self, request: ListWorkers) -> Answer:
         loads = self.runs.policy.loads

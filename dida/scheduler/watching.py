@@ -7,7 +7,7 @@ from collections.abc import Callable
 from attrs import frozen
 from twisted.internet.defer import Deferred
 
-from dida.chains.run_record import brief
+from dida.chains.run_view import brief
 from dida.chains.runs import Runs
 from dida.protocols.lines import Answer, ok
 from dida.wire.messages import Reply
@@ -59,7 +59,11 @@ class Watching:
         if number is not None and number > changed.number:
             number = None  # it is another scheduler's
         found = changed.after(number or 0)
-        runs = [brief(run) for run in map(self._runs.shown, found[: request.limit]) if run and "parent" not in run.more]
+        runs = [
+            brief(run)
+            for run in map(self._runs.shown, found[: request.limit])
+            if run and not (run.durable and run.durable.parent)
+        ]
         gap = number is None or len(found) > request.limit or changed.has_gap(number)
         ended = {"done": self._runs.done, "failed": self._runs.failed}
         return ok(number=changed.number, runs=runs, **ended, **({"gap": True} if gap else {}))

@@ -200,10 +200,9 @@ class Workers:
     def __len__(self) -> int:
         return len(self._all)
 
-    def find(self, id: str, address: Address) -> Worker | None:
-        """Return the worker of that id if it is at that address."""
-        worker = self._all.get(id)
-        return worker if worker is not None and worker.address == address else None
+    def has(self, step: Assignment) -> bool:
+        """Return True if the step's worker is known at the step's address."""
+        return step.worker in self._all and self._all[step.worker].address == Address(step.host, step.port)
 
     @property
     def there(self) -> set[str]:
@@ -215,14 +214,10 @@ class Workers:
         """The time of the last loss of each worker that was lost."""
         return {worker.id: worker.lost for worker in self if worker.lost is not None}
 
-    def is_awaited(self, step: Assignment | None, code: str = "") -> bool:
-        """Return True if the step's worker is connected but silent, and no other worker could execute the step.
-
-        It may only be busy, and to send it the step again would execute that twice.
-        """
-        if step is None or (worker := self._all.get(step.worker)) is None:
-            return False
-        return worker.silent and not self._catalog.of(code).able(step.operator, self.reachable)
+    @property
+    def silent(self) -> set[str]:
+        """The workers that are connected and do not reply."""
+        return {worker.id for worker in self if worker.silent}
 
     def add(self, id: str, address: Address, named: bool = True) -> None:
         """Add a worker, or change its address. BadRequest if another worker is at that address.

@@ -10,7 +10,7 @@ from twisted.logger import Logger
 
 from dida import __version__
 from dida.chains.records import Step
-from dida.chains.run_record import Lineage, RunRecord
+from dida.chains.run_view import Lineage, RunView
 from dida.protocols.tracing import context_of, flush, hashed_id, new_provider, step_traceparent
 
 _log = Logger()
@@ -45,47 +45,47 @@ def node_provider(node: str, reactor: Any, **options: Any) -> Any:
     return None
 
 
-def tracing(node: str, reactor: Any) -> Callable[[RunRecord], None] | None:
+def tracing(node: str, reactor: Any) -> Callable[[RunView], None] | None:
     """Return a function that exports the spans of a run that has ended; None if tracing is off."""
     provider = node_provider(node, reactor, id_generator=_PresetIds())
     return partial(_export, provider, provider.get_tracer("dida", __version__)) if provider else None
 
 
-def _export(provider: Any, tracer: Any, run: RunRecord) -> None:
+def _export(provider: Any, tracer: Any, run: RunView) -> None:
     from opentelemetry.trace import StatusCode, set_span_in_context
 
     lineage, ids = run.lineage or Lineage(run.id), provider.id_generator
     parent = run.traceparent
     if lineage.caller:
         parent = step_traceparent(provider, parent, lineage.root, lineage.caller)
-    ids.trace, ids.span = hashed_id(16, lineage.root), hashed_id(8, run.id, lineage.began)
-    clock = lineage.began or run.start
+    ids.trace, ids.span = hashed_id(16, lineage.root), hashed_id(8, run.id, run.began)
+    clock = run.began or run.start
     start, end = clock if lineage.retried else run.start, clock + run.ms / 1000
     about: dict[str, Any] = {"dida.run": run.id, "dida.application": run.application}
     whole = tracer.start_span(run.application or "run", context_of(parent), attributes=about, start_time=_ns(start))
 
-    steps = run.executed[: run.failed_at]
-    if run.failed_at is not None:
-        failed = run.chain[run.failed_at]
+    failure, failed = run.failure, run.failed_step
+    steps = list(run.steps[: failed.position if failed else None])
+    if failed:
         steps.append(Step(failed.operator, failed.worker, "", 0.0, attempt=failed.attempt))
     for position, step in enumerate(steps):
         if lineage.retried and 0 < step.start < start:
             continue  # exported when the run failed
-        ids.span, clock = hashed_id(8, run.id, lineage.began, position), step.start or clock
+        ids.span, clock = hashed_id(8, run.id, run.began, position), step.start or clock
         about = {"dida.worker": step.worker, "dida.attempt": step.attempt, "dida.position": position}
         span = tracer.start_span(step.operator, set_span_in_context(whole), attributes=about, start_time=_ns(clock))
         clock += step.ms / 1000
-        if run.failed_at is not None and step is steps[-1]:
+        if failure and failed and step is steps[-1]:
             clock = max(clock, end)
-            span.set_status(StatusCode.ERROR, run.reason)
-            if run.traceback:
-                about = {"exception.message": run.reason, "exception.stacktrace": run.traceback}
-                if run.error:  # only durable runs have it
-                    about["exception.type"], about["exception.message"] = run.error
+            span.set_status(StatusCode.ERROR, failure.reason)
+            if failure.traceback:
+                about = {"exception.message": failure.reason, "exception.stacktrace": failure.traceback}
+                if failure.error:  # only durable runs have it
+                    about["exception.type"], about["exception.message"] = failure.error
                 span.add_event("exception", about, _ns(clock))
         span.end(_ns(clock))
-    if run.reason:
-        whole.set_status(StatusCode.ERROR, run.reason)
+    if failure:
+        whole.set_status(StatusCode.ERROR, failure.reason)
     whole.end(_ns(max(clock, end)))
 
 

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 
 from dida.chains.messages import Execute
-from dida.chains.worker.effects import Report
-from dida.errors import BadRequest, Unavailable
+from dida.chains.run_record import RunRecord
 from dida.simulate.audit import FRESH, QUEUES, SCHEDULE, Audit
 from dida.simulate.flows import FLOWS, SIGNALS
-from dida.simulate.followers import Followers
-from dida.simulate.leader import STORAGE, Candidate
 from dida.simulate.node import Node
 from dida.simulate.operators import PROGRAMS, Done
 from dida.simulate.process import Process
 from dida.simulate.runs import LOSS, SimulatedRuns
+from dida.simulate.scheduler import STORAGE, Scheduler
 from dida.wire.durable import ChangeSchedule, Retry, Signal
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.runs import Cancel, Run
@@ -27,12 +24,11 @@ AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 class DurableRuns(SimulatedRuns):
     """In place of the plain runs of a simulation."""
 
-    unanswered = 0
     _thinking_until = 0.0
 
-    def _new_schedulers(self) -> Sequence[Candidate]:
-        self.audit, self.followers = Audit(self), Followers(self)
-        self.candidates = [Candidate(name, self, self.audit, self.followers) for name in ("sc1", "sc2")]
+    def _new_schedulers(self) -> Sequence[Scheduler]:
+        self.audit = Audit(self)
+        self.candidates = [Scheduler(name, self, failover=True) for name in ("sc1", "sc2")]
         return self.candidates
 
     @property
@@ -40,8 +36,6 @@ class DurableRuns(SimulatedRuns):
         return self.plan.durable
 
     def begin(self) -> None:
-        for candidate in self.candidates:
-            candidate.start()
         for queue in QUEUES:
             self._submit(queue)
         self._submit(SCHEDULE, lambda reply: self._end_schedule())
@@ -52,10 +46,6 @@ class DurableRuns(SimulatedRuns):
         self.cut.clear()
         super().settle()
 
-    @property
-    def answered(self) -> bool:
-        return not self.unfinished()
-
     def end(self) -> None:
         """Let the operators that are still thinking make their calls, and stop the heartbeats."""
         self.cluster.run(self._thinking_until + LOSS)
@@ -63,7 +53,7 @@ class DurableRuns(SimulatedRuns):
             candidate.alive = False
 
     def unfinished(self) -> list[str]:
-        return self.audit.open + ["a client's request"] * self.unanswered
+        return self.audit.open + super().unfinished()
 
     def thinking_time(self) -> float:
         """Some steps take long enough to outlast their leader."""
@@ -76,41 +66,13 @@ class DurableRuns(SimulatedRuns):
 
     # --- clients --------------------------------------------------------------------------------
 
-    def _submit(self, request: Request, then: Callable[[Ok], None] = lambda reply: None, delay: float = 0.0) -> None:
-        """Repeat a request, to both schedulers, until one acknowledges it."""
-        waiting = True
-        self.unanswered += 1
-
-        def answered(reply: Ok) -> None:
-            nonlocal waiting
-            if waiting and (self.calm or self.rng.random() > 0.1):  # else the reply is lost
-                waiting = False
-                self.unanswered -= 1
-                self.cluster.say(f"{request} is answered {reply.words}")
-                then(reply)
-
-        def arrive(candidate: Candidate) -> None:
-            try:
-                candidate.submit(request, answered)
-            except Unavailable:
-                pass
-            except BadRequest:
-                if not isinstance(request, Run):  # which waits for its queue to be created
-                    answered(Ok())
-
-        def send() -> None:
-            if waiting:
-                for candidate in self.candidates:
-                    candidate.do(candidate.life, partial(arrive, candidate))
-                self.cluster.at(LOSS, send)
-
-        self.cluster.at(delay, send)
-
     def _end_schedule(self) -> None:
         self._submit(ChangeSchedule("pause", SCHEDULE.name), delay=0.0 if self.calm else 0.8 * self.plan.faults)
 
-    def _start(self, number: int) -> None:
+    def _start(self, number: int, programs: Sequence[str] = ()) -> None:
         rng = self.rng
+        if rng.random() < 0.2:  # the audit accounts for every transfer
+            super()._start(number, [name for name in PROGRAMS if name != "transfer"])
         chain = tuple(rng.choices([*PROGRAMS, *["transfer"] * 3], k=rng.randint(1, 3)))
         flow = rng.choice(["saga", *FLOWS]) if rng.random() < 0.3 else ""
         request = Run(
@@ -150,26 +112,25 @@ class DurableRuns(SimulatedRuns):
         return super()._choose([node for node in nodes if node.replica and not node.paused] or nodes)
 
     def _victim(self) -> Process:
-        leaders = [each for each in self.candidates if each.state.certain]
+        leaders = [each for each in self.candidates if each.machine.election.state.certain]
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.07 else list(self.workers.values()))
 
     def _depose(self) -> None:
         """Kill or pause the leader, or cut it off from the storage together with some workers."""
         if self.calm:
             return
-        standby, leader = sorted(self.candidates, key=lambda each: each.alive and each.state.certain)
+        standby, leader = sorted(self.candidates, key=lambda each: each.alive and each.machine.election.state.certain)
         fault, seconds = self.rng.choice(("dies", "pauses", "is cut off")), self.rng.choice(AWAY_FOR)
         self.cluster.say(f"{leader.name} {fault} for {seconds} s")
         if fault == "dies":
             self._kill(leader, [seconds])
         elif fault == "pauses":
-            leader.paused = leader.alive
-            self.cluster.at(seconds, partial(self._resume, leader))
+            self._pause(leader, seconds)
         else:
             self.cut.add((leader.name, STORAGE))
             for worker in self.workers:
                 other = self.rng.choice((leader, standby))
-                other.lost_at[worker] = self.cluster.now
+                other.broken_at[worker] = self.cluster.now
                 self.cut |= {(other.name, worker), (worker, other.name)}
             self.cluster.at(seconds, self.cut.clear)
         for job in map(self.audit.jobs.__getitem__, self.audit.open):  # the successor ends steps behind its back
@@ -184,6 +145,12 @@ class DurableRuns(SimulatedRuns):
         self.audit.on_dispatch(request)
         return super().receive(worker, request)
 
-    def report(self, worker: Process, report: Report, log: Sequence[Done] = ()) -> None:
-        self.followers.keep(worker, report, log)
-        super().report(worker, report, log)
+    def take(self, run: RunRecord, log: list[Done]) -> None:
+        if run.parent is None:
+            super().take(run, log)
+        else:
+            self.cluster.say(f"{run.id} DONE in epoch {run.epoch}")
+            self.audit.logs[run.parent.term, run.id] = log
+
+    def on_ledger(self, request: Request, reply: Reply | None) -> None:
+        self.audit.on_request(request) if reply is None else self.audit.on_reply(request, reply)

@@ -92,7 +92,7 @@ class Execution:
                 runs.ask(self.worker, target, lambda: runs.receive(target, request), self.resume)
             case effects.Ask(message):
                 scheduler = runs.scheduler_of(self.worker, self.request)
-                runs.ask(self.worker, scheduler, lambda: scheduler.answer(message), self.resume)
+                runs.ask(self.worker, scheduler, lambda: scheduler.on_report(message), self.resume)
             case effects.Report():
                 runs.report(self.worker, effect, [*self.log, *self.mine])
                 self.resume()
@@ -258,6 +258,7 @@ class Execution:
             self.history.updated(call, version, self.runs.shard_of(call.key), len(self.runs.clusters))
             self.versions[call.key] = version
             self._executed(call, version, None)
+            self.runs.on_update(self.request.meta.run, self.asked)
             if call.verb == "c":  # committed on all members, so the worker does not secure it
                 self.runs.secured.setdefault(self.request.meta.run, set()).add((call.key, str(version)))
             if call.entry is not None:

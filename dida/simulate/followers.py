@@ -1,10 +1,11 @@
-"""What simulated workers do for the ledger, besides executing steps."""
+"""What simulated workers do for schedulers, besides executing steps."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from dida.chains.messages import Ended, Failed, ReportTo
 from dida.chains.worker.effects import Report
@@ -12,9 +13,12 @@ from dida.flows.sessions import Sessions
 from dida.simulate.flows import FLOWS
 from dida.simulate.operators import Done
 from dida.simulate.process import Process
-from dida.simulate.runs import SimulatedRuns
 from dida.wire.flows import Turn
+from dida.wire.grammar import unstructure
 from dida.wire.messages import No, Ok, Reply
+
+if TYPE_CHECKING:
+    from dida.simulate.runs import SimulatedRuns
 
 
 class Followers:
@@ -40,12 +44,13 @@ class Followers:
             return No()
         replay = replay or FLOWS[turn.flow].replay(turn.run, turn.input)
         sessions.keep(turn, replay, turned := replay.turn(turn.events))
-        return Ok((), {"turned": turned})
+        return Ok((), unstructure(turned))
 
     def follow(self, worker: Process, leader: ReportTo) -> Reply:
-        """Answer a leader's introduction as a worker does."""
+        """Answer a scheduler's introduction as a worker does."""
         self._world.states[worker.name].leader.on_report(leader)
-        self._world.adopt(worker, leader.url)
-        for report, log in self._outcomes[worker.incarnation].values():
+        for report in self._world.states[worker.name].on_scheduler(leader.url):
+            self._world.report(worker, report)
+        for report, log in list(self._outcomes[worker.incarnation].values()):
             self._world.report(worker, report, log)
         return Ok()

@@ -7,6 +7,11 @@ from collections.abc import Callable
 
 from attrs import Factory, define
 
+from dida.wire.messages import Reply
+
+Later = Callable[[Callable[[Reply], None]], None]
+"""Stands for a reply that is not ready: it is called with what to do with that."""
+
 
 @define(eq=False)
 class Process:
@@ -16,6 +21,7 @@ class Process:
     life: int = 0
     alive: bool = True
     paused: bool = False
+    paused_at: float = 0.0
     backlog: deque[tuple[int, Callable[[], None]]] = Factory(deque)
 
     @property

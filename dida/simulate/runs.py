@@ -1,7 +1,7 @@
 """Runs in a simulation: chains over the simulated storage, with a scheduler and workers that die and pause.
 
-The rules that keep the effects of a run to those of one execution are those of nodes: the scheduler's table of runs
-(`dida.chains.runs`), the journal (`dida.chains.journal`), the steps of a worker (`dida.chains.worker`). What lies
+The rules that keep the effects of a run to those of one execution are those of nodes: the scheduler's machine
+(`dida.scheduling`), the journal (`dida.chains.journal`), the steps of a worker (`dida.chains.worker`). What lies
 between them, messages and operators, is played here: messages get lost, and are sent again; an operator is a generator
 that yields its storage calls. In the end the updates of each run must be those of the execution whose outcome was
 taken, and what that execution has read must lie between them.
@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.messages import Adopt, Execute, adoption, aged
+from dida.chains.run_ids import computed
 from dida.chains.run_record import RunRecord
 from dida.chains.worker.deltas import Deltas
 from dida.chains.worker.effects import Report
@@ -30,15 +31,18 @@ from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError, Unreachable
 from dida.replication.store import Store
+from dida.scheduling.machine import Answer
+from dida.scheduling.plain import UNSURE
+from dida.simulate.followers import Followers
 from dida.simulate.network import Cluster
 from dida.simulate.node import Node
 from dida.simulate.operators import CHANCE, INITIAL, PROGRAMS, Done
 from dida.simulate.plan import NEVER, Plan
-from dida.simulate.process import Process
+from dida.simulate.process import Later, Process
 from dida.simulate.scheduler import Scheduler
 from dida.wire import grammar
-from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Reply, Request, UpdateIf, Write
-from dida.wire.runs import DONE
+from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
+from dida.wire.runs import DONE, Cancel, Run
 
 WORKERS = 3
 TRY = 1.0
@@ -49,6 +53,7 @@ LOSS = 0.5
 """Time after which the sender of a message that was lost gives up waiting, in seconds."""
 AGAIN = 0.1
 """Pause before a message is sent again, in seconds."""
+NO_ANSWER = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 
 
 def result_of(done: Done) -> str:
@@ -67,7 +72,7 @@ class Told:
     """The updates of the run that the storage had then: key and version."""
 
 
-def _reply(answer: Callable[[], Reply]) -> Reply:
+def _reply(answer: Callable[[], Reply | Later]) -> Reply | Later:
     try:
         return answer()
     except DidaError as problem:
@@ -94,14 +99,16 @@ class SimulatedRuns:
         self.rng = rng
         self.wrong = wrong
         self.calm = False
+        self.unanswered = 0
         self.workers = {f"w{n}": Process(f"w{n}") for n in range(1, WORKERS + 1)}
         self.states = {name: self._new_state(worker) for name, worker in self.workers.items()}
+        self.followers = Followers(self)
         self.schedulers = {each.url: each for each in self._new_schedulers()}
-        self.scheduler = next(iter(self.schedulers.values()))
-        """The one that gets the plain runs."""
         self.cut: set[tuple[str, str]] = set()
         """Directed pairs of names between which nothing passes now."""
         self.told: dict[str, Told] = {}
+        self._cancelled: dict[str, float] = {}
+        """When a client heard that a run was cancelled and fenced. A scheduler that restarts forgets that."""
         self.secured: dict[str, set[tuple[str, str]]] = {}
         """The updates of a run that were there when its writes were on two nodes: both may be lost after that."""
         self._securing: dict[Any, str] = {}
@@ -141,6 +148,8 @@ class SimulatedRuns:
 
     def begin(self) -> None:
         """Start runs, and let processes die."""
+        for scheduler in self.schedulers.values():
+            scheduler.start()
         for number in range(self._count):
             self.cluster.at(self.rng.uniform(0, self.plan.faults * 0.8), lambda n=number: self._start(n))  # type: ignore[misc]
         for _ in range(2 * self._count):
@@ -160,46 +169,73 @@ class SimulatedRuns:
 
     @property
     def answered(self) -> bool:
-        return len(self.told) == len(self.started) and not self.scheduler.table.going_on
+        return not self.unfinished()
 
     def end(self) -> None:
         """Stop whatever would keep the storage from coming to rest."""
 
     def unfinished(self) -> list[str]:
         """Return the runs that have not ended."""
-        return [run.id for run in self.scheduler.table.newest_first() if run.id not in self.told]
+        tables = (scheduler.table for scheduler in self.schedulers.values())
+        plain = [run.id for table in tables for run in table.newest_first() if run.phase in ("queued", "running")]
+        return plain + ["a client's request"] * self.unanswered
 
     def thinking_time(self) -> float:
         """Return the seconds that an operator spends before a storage call."""
         return 0.0
 
-    def _start(self, number: int) -> None:
-        """A client starts a run; it asks again until the scheduler answers."""
-        names = tuple(self.rng.choice(list(PROGRAMS)) for _ in range(self.rng.randint(1, 3)))
+    def _start(self, number: int, programs: Sequence[str] = tuple(PROGRAMS)) -> None:
+        """A client starts a plain run, and now and then cancels it."""
+        names = tuple(self.rng.choice(programs) for _ in range(self.rng.randint(1, 3)))
         if "looks" in names:
             names = (*(name for name in names if name != "acts"), "acts")
-        id = f"c{number}"
+        request = Run("in", names, id=f"p{number}", retry=self.rng.random() < 0.5)
+        self.started[run := computed(f"p{number}", "in", names, "")] = names
 
-        def ask() -> None:
-            if not self.scheduler.places():
-                self.cluster.at(AGAIN, try_it)
-                return
-            if self.scheduler.table.ids.known(id, "in", names, "") is None:
-                again = self.scheduler.life > 0
-                run = self.scheduler.table.on_run(
-                    "in", names, {}, self.scheduler.places(), self.cluster.now, client_id=id, again=again
-                )
-                self.started[run.id] = names
-                self.cluster.say(f"{run.id} STARTS {' '.join(names)}")
-                self.scheduler.dispatch(run)
+        def started(reply: Ok) -> None:
+            if self.rng.random() < 0.15:
+                self._submit(Cancel(run), delay=self.rng.expovariate(50))
 
-        def try_it() -> None:
-            if not self.scheduler.alive:
-                self.cluster.at(AGAIN, try_it)
-            else:
-                self.scheduler.do(self.scheduler.life, ask)
+        self._submit(request, started)
 
-        try_it()
+    def _submit(self, request: Request, then: Callable[[Ok], None] = lambda reply: None, delay: float = 0.0) -> None:
+        """Repeat a request, to all schedulers that are no standby, until one answers it."""
+        waiting = True
+        self.unanswered += 1
+
+        def answered(reply: Reply) -> None:
+            nonlocal waiting
+            if isinstance(reply, Error) and (reply.code in NO_ANSWER or isinstance(request, Run)):
+                return  # a run waits for its queue to be created
+            if waiting and (self.calm or self.rng.random() > 0.1):  # else the reply is lost
+                waiting = False
+                self.unanswered -= 1
+                self.cluster.say(f"{request} is answered {reply.words}")
+                then(reply if isinstance(reply, Ok) else Ok())
+
+        def arrive(scheduler: Scheduler, request: Request) -> None:
+            if not scheduler.machine.election.standby:
+                reply = _reply(lambda: scheduler.answer(self._apply(scheduler, request)))
+                reply(answered) if callable(reply) else answered(reply)
+
+        def send(request: Request) -> None:
+            if waiting:
+                for scheduler in self.schedulers.values():
+                    scheduler.do(scheduler.life, partial(arrive, scheduler, request))
+                plain = isinstance(request, Run) and not request.durable
+                self.cluster.at(LOSS, partial(send, replace(request, retry=True) if plain else request))
+
+        self.cluster.at(delay, partial(send, request))
+
+    def _apply(self, scheduler: Scheduler, request: Request) -> Answer:
+        machine = scheduler.machine
+        if machine.election.active:
+            machine.election.ledger()
+        if isinstance(request, Run):
+            return machine.submit(request)
+        if isinstance(request, Cancel) and (run := scheduler.table.shown(request.run)):
+            return machine.on_request(run, request, request.deadline)
+        return machine.requests.change(request) if machine.election.active else Ok()
 
     def _meddle(self) -> None:
         """Another client changes a record that operators use."""
@@ -217,7 +253,7 @@ class SimulatedRuns:
     # --- processes die --------------------------------------------------------------------------
 
     def _victim(self) -> Process:
-        return self.scheduler if self.rng.random() < 0.2 else self.rng.choice(list(self.workers.values()))
+        return self.rng.choice([*(self.schedulers if self.rng.random() < 0.2 else self.workers).values()])
 
     def _strike(self) -> None:
         """Kill or pause a worker, or the scheduler."""
@@ -226,12 +262,18 @@ class SimulatedRuns:
         process = self._victim()
         if process.alive and not process.paused:
             if self.rng.random() < 0.5:
-                self.cluster.say(f"{process.name} PAUSES")
-                process.paused = True
-                self.cluster.at(self.rng.choice([0.1, 0.5, 2.0, 5.0]), lambda: self._resume(process))
+                seconds = self.rng.choice([0.1, 0.5, 2.0, 5.0])
+                for each in self.workers.values() if self.rng.random() < 0.1 else [process]:
+                    self._pause(each, seconds)
             else:
                 self._kill(process)
         self.cluster.at(self.rng.expovariate(1.5), self._strike)
+
+    def _pause(self, process: Process, seconds: float) -> None:
+        if process.alive and not process.paused:
+            self.cluster.say(f"{process.name} PAUSES")
+            process.paused, process.paused_at = True, self.cluster.now
+            self.cluster.at(seconds, lambda: self._resume(process))
 
     def _resume(self, process: Process) -> None:
         if process.paused:
@@ -243,7 +285,7 @@ class SimulatedRuns:
         process.alive = process.paused = False
         process.backlog.clear()
         for scheduler in self.schedulers.values() if process.name in self.workers else ():
-            scheduler.lost_at[process.name] = self.cluster.now
+            scheduler.broken_at[process.name] = self.cluster.now
         self.cluster.at(self.rng.choice(dead_for), lambda: self._restart(process))
 
     def _restart(self, process: Process) -> None:
@@ -253,14 +295,10 @@ class SimulatedRuns:
         process.alive = True
         self.cluster.say(f"{process.name} STARTS as {process.incarnation}")
         if isinstance(process, Scheduler):
+            self._cancelled.clear()
             process.start()
         else:
             self.states[process.name] = self._new_state(process)
-
-    def adopt(self, worker: Process, url: str) -> None:
-        """A worker reports its steps to a scheduler that has connected."""
-        for report in self.states[worker.name].on_scheduler(url):
-            self.report(worker, report)
 
     # --- the scheduler --------------------------------------------------------------------------
 
@@ -270,7 +308,11 @@ class SimulatedRuns:
         self.cluster.at(0.25, self._tick)
 
     def ask(
-        self, source: Process, target: Process, arrive: Callable[[], Reply], then: Callable[[Reply | DidaError], None]
+        self,
+        source: Process,
+        target: Process,
+        arrive: Callable[[], Reply | Later],
+        then: Callable[[Reply | DidaError], None],
     ) -> None:
         """Send a request, which `arrive` answers. `then` gets the reply, or the reason why there is none."""
         life, there, at, done = source.life, target.life, self.cluster.at, False
@@ -284,14 +326,16 @@ class SimulatedRuns:
         def back(seconds: float, reply: Reply | DidaError) -> None:
             at(seconds, lambda: source.do(life, lambda: answer(reply)))
 
-        def took() -> None:
-            reply = _reply(arrive)
+        def replied(reply: Reply) -> None:
             if fate >= 0.06:  # else the reply gets lost
                 back(0.001, reply)
 
+        def took(take: Callable[[Reply], None] = replied) -> None:
+            reply(take) if callable(reply := _reply(arrive)) else take(reply)
+
         fate = self.rng.random() if not self.calm else 1.0
         if source is target:
-            then(_reply(arrive))
+            took(then)
         elif not target.alive:
             back(0.002, Unreachable())
         elif fate < 0.03 or (source.name, target.name) in self.cut:  # the request gets lost
@@ -304,41 +348,44 @@ class SimulatedRuns:
         """Report to the scheduler until it acknowledges; a scheduler that does not know the run adopts it first."""
         life, since = worker.life, self.cluster.now
 
-        def arrive(scheduler: Scheduler) -> Reply:
-            ago = self.cluster.now - since
-            if scheduler.lacks(report.request.meta.run) and not isinstance(report.message, Adopt):
-                scheduler.answer(adoption(report.message, report.request, ago))
-            return scheduler.answer(aged(report.message, ago), log)
+        def arrive(scheduler: Scheduler) -> Reply | Later:
+            ago, run = self.cluster.now - since, scheduler.table.get(report.request.meta.run)
+            if (run is None or run.waits) and not isinstance(report.message, Adopt):
+                scheduler.on_report(adoption(report.message, report.request, ago))
+            return scheduler.on_report(aged(report.message, ago), log)
 
         def answered(reply: Reply | DidaError) -> None:
-            if isinstance(reply, DidaError):
+            if isinstance(reply, DidaError) or (isinstance(reply, Error) and reply.code in NO_ANSWER):
                 self.cluster.at(AGAIN, lambda: worker.do(life, send))
 
         def send() -> None:
             scheduler = self.scheduler_of(worker, report.request)
             self.ask(worker, scheduler, partial(arrive, scheduler), answered)
 
+        self.followers.keep(worker, report, log)
         send()
 
     def scheduler_of(self, worker: Process, request: Execute) -> Scheduler:
         """Return the scheduler to which a worker reports on that step."""
         return self.schedulers[self.states[worker.name].leader.scheduler_of(request)]
 
-    def take(self, run: RunRecord | None, log: list[Done]) -> None:
+    def take(self, run: RunRecord, log: list[Done]) -> None:
         """Note the outcome that the scheduler has taken."""
-        if run is None:
-            return
-        self.cluster.say(f"{run.id} {run.state.upper()} {run.output if run.state == DONE else run.reason}")
-        if run.id in self.told and self.told[run.id].output != run.output:
-            before = self.told[run.id]
-            if before.state == DONE == run.state:
-                self.wrong.append(f"{run.id} has two outputs: {before.output!r} and {run.output!r}")
-        elif run.id not in self.told:
-            self.told[run.id] = Told(
-                run.state, run.output if run.state == DONE else run.reason, log, self.updates_of(run.id)
-            )
-            if run.updated:
-                self.forget(run.id)
+        text = run.steps[-1].output if run.state == DONE else run.reason
+        self.cluster.say(f"{run.id} {run.state.upper()} {text}")
+        first = self.told.setdefault(run.id, Told(run.state, text, log, self.updates_of(run.id)))
+        if first.state == DONE == run.state and first.output != text:
+            self.wrong.append(f"{run.id} has two outputs: {first.output!r} and {text!r}")
+        if run.cancelled and not text.endswith(UNSURE):
+            self._cancelled[run.id] = self.cluster.now
+
+    def on_update(self, run: str, asked: float) -> None:
+        """Note that the storage has made an update which a run asked for at that time."""
+        if asked > self._cancelled.get(run, NEVER):
+            self.wrong.append(f"{run} has made an update after its cancellation was acknowledged")
+
+    def on_ledger(self, request: Request, reply: Reply | None) -> None:
+        """Note that a scheduler sends a request to the ledger, or has its reply."""
 
     def updates_of(self, run: str) -> list[tuple[str, str]]:
         """Return the updates of a run that members of the newest views have, as key and version."""

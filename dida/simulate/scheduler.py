@@ -1,166 +1,205 @@
-"""A simulated scheduler: drives the real table of runs (`dida.chains.runs`) in virtual time."""
+"""A simulated scheduler: performs the effects of the real state machine (`dida.scheduling`) in virtual time."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol
+from itertools import count
+from typing import TYPE_CHECKING
 
 from dida import errors
-from dida.chains.journal import borne_out
-from dida.chains.messages import Ended, Execute, Failed
-from dida.chains.reported import on_outcome, on_report
+from dida.addresses import Address, NodeAddress
+from dida.chains.messages import CancelStep, Ended, Execute, ReportTo
+from dida.chains.records import Assignment
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
-from dida.errors import DidaError, Unreachable
-from dida.simulate.network import Cluster
-from dida.simulate.operators import Done
-from dida.simulate.process import Process
+from dida.errors import DidaError, Unavailable
+from dida.ledger.effects import Release
+from dida.scheduling import effects
+from dida.scheduling.context import Context, FixedStorage
+from dida.scheduling.machine import Answer, SchedulerMachine
+from dida.scheduling.tasks import Tasks
+from dida.simulate.flows import FLOWS
+from dida.simulate.operators import PROGRAMS, Done
+from dida.simulate.process import Later, Process
 from dida.wire import grammar
-from dida.wire.messages import Epoch, Error, Fence, Fenced, Ok, Reply, Request
-from dida.wire.runs import GOING_ON
+from dida.wire.flows import Turn
+from dida.wire.messages import Error, Fence, Ok, Reply, Request
+from dida.wire.runs import DONE
+
+if TYPE_CHECKING:
+    from dida.simulate.runs import SimulatedRuns
 
 RUN_DEADLINE = 60.0
-
-
-class World(Protocol):
-    """What a scheduler uses of `dida.simulate.runs`."""
-
-    cluster: Cluster
-    workers: dict[str, Process]
-    cut: set[tuple[str, str]]
-
-    def ask(self, source: Process, target: Process, arrive: Callable[[], Reply], then: Callable[..., None]) -> None: ...
-    def storage(
-        self, shard: int, request: Callable[[], Request], then: Callable[..., None], codes: tuple[str, ...]
-    ) -> None: ...
-    def fence(self, request: Fence, then: Callable[..., None], ask: Callable[..., None]) -> None: ...
-    def receive(self, worker: Process, request: Execute) -> Reply: ...
-    def adopt(self, worker: Process, url: str) -> None: ...
-    def take(self, run: RunRecord | None, log: list[Done]) -> None: ...
+STORAGE = "storage"
+"""The name of all storage nodes in a partition."""
+THREADS = 3
+REPORT_TIMEOUT = 0.5
+"""Seconds for which a scheduler waits for the reports of the workers."""
+PING_TIMEOUT = 0.6
+"""Seconds after which a paused worker counts as silent."""
+FINAL = (errors.SUPERSEDED, errors.SESSION_EXPIRED, errors.LOST_UPDATE, errors.NO_SUCH_RECORD)
+"""The storage's errors after which a request is not sent again."""
 
 
 class Scheduler(Process):
-    """One scheduler, through all its lives."""
+    """One scheduler, through all its lives. It is also the machine's `WorkerDirectory`."""
 
-    final: tuple[str, ...] = (errors.SUPERSEDED, errors.SESSION_EXPIRED)
-    """The storage's errors after which a request is not sent again."""
+    ready = True
 
-    def __init__(self, name: str, world: World) -> None:
+    def __init__(self, name: str, world: SimulatedRuns, failover: bool = False) -> None:
         super().__init__(name)
         self.url = f"{name}:1"
         self.world = world
-        self._reset()
+        self._failover = failover
 
-    def _reset(self) -> None:
-        self.lost_at: dict[str, float] = {}
+    def start(self) -> None:
+        """Begin a new life. Its wall clock is wrong by up to a second."""
+        self.broken_at: dict[str, float] = {}
+        """When the connection to each worker last broke."""
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
-
-    @property
-    def certain(self) -> bool:
-        """False while another scheduler may have taken over its runs."""
-        return True
+            self.table.catalog.on_list(id, [*PROGRAMS, *FLOWS], flows=FLOWS)
+            self.table.catalog.threads[id] = THREADS
+        self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()
+        me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"
+        context = Context(me, self.table, self, FixedStorage(), self.tasks, self.now, lambda: self.now() + skew, new_id)
+        self.machine = SchedulerMachine(context, self._failover)
+        self._perform(effects.Introduce(ReportTo(self.url, life=self.incarnation)))
+        self.machine.election.on_presence(Ok((), {"membership": "majority"}))
 
     def now(self) -> float:
         return self.world.cluster.now
 
-    def places(self) -> dict[str, tuple[str, int]]:
-        """Return the workers that it can reach."""
-        workers = self.world.workers.items()
-        return {id: (id, 1) for id, worker in workers if worker.alive and (self.name, id) not in self.world.cut}
-
-    def start(self) -> None:
-        """Begin a new life, and have the workers report their steps."""
-        self._reset()
-        self.table.began = self.now()
-        for worker in self.world.workers.values():
-            worker.do(worker.life, partial(self.world.adopt, worker, self.url))
-
     def tick(self) -> None:
-        """Look for runs that are late, lost or unsent."""
-        now, table, places = self.now(), self.table, self.places()
-        for run in table.tick(now):
-            self.take(run, [])
-        for run in table.lost(self.lost_at, places, now):
-            self.take(table.on_lost(run, places, now), [])
-        table.doubtful(self.lost_at, now)
-        for run in table.unsent if self.certain else ():
-            self.dispatch(run)
+        self._introduce()
+        self.machine.tick()
 
-    def lacks(self, run: str) -> bool:
-        """Return True if it must adopt a run before it can take a report on it."""
-        return run not in self.table or self.table[run].waits
+    # --- the workers ----------------------------------------------------------------------------
 
-    def take(self, run: RunRecord | None, log: list[Done]) -> None:
-        """Pass on the outcome of a run, with the calls of its execution."""
-        self.world.take(run, log)
+    def __len__(self) -> int:
+        return len(self.world.workers)
 
-    def ask_storage(self, shard: int, request: Callable[[], Request], then: Callable[[Reply], None]) -> None:
-        life = self.life
-        self.world.storage(shard, request, lambda reply: self.do(life, lambda: then(reply)), self.final)
+    def has(self, step: Assignment) -> bool:
+        return True
 
-    def dispatch(self, run: RunRecord) -> None:
-        """Send the current step of a run to its worker."""
-        step, table = run.current, self.table
-        if step is None or run.state != GOING_ON:
-            return
-        request = table.request(run, self.url, (), 0, self.now())
-        run.unsent = ""
+    @property
+    def silent(self) -> dict[str, float]:
+        paused = ((id, it.paused_at + PING_TIMEOUT) for id, it in self.world.workers.items() if it.paused)
+        return {id: since for id, since in paused if since <= self.now()}
 
-        def refused(sure: bool) -> None:
-            if run.state != GOING_ON or run.epoch != request.epoch or run.current is not step:
-                return
-            run.unsent = "it did not take it"
-            if self.places():
-                table.on_reassign(
-                    run.id, step.position, (step.worker,), self.places(), self.now(), run.round, sure=sure
-                )
-            elif not sure:
-                table.anew(run)
+    @property
+    def reachable(self) -> dict[str, tuple[str, int]]:
+        alive, silent = (id for id, worker in self.world.workers.items() if worker.alive), self.silent
+        return {id: (id, 1) for id in alive if id not in silent and (self.name, id) not in self.world.cut}
 
-        def answered(reply: Reply | DidaError) -> None:
-            if isinstance(reply, Ok):
-                run.progress = max(run.progress, self.now())
-            else:
-                refused(isinstance(reply, Error | Unreachable))
+    @property
+    def there(self) -> set[str]:
+        return set(self.reachable)
 
-        worker = self.world.workers[step.worker]
-        self.world.ask(self, worker, lambda: self.world.receive(worker, request), answered)
+    @property
+    def lost_at(self) -> dict[str, float]:
+        return self.broken_at | self.silent
 
-    def answer(self, message: Request, log: Sequence[Done] = ()) -> Reply:
-        """Answer a worker as a scheduler does. `log`: the calls of the execution whose outcome the message is."""
-        if isinstance(message, Ended | Failed):
-            self._outcome(message, list(log))
-            return Ok()
-        return on_report(self.table, message, self.places(), self.now())
+    @property
+    def all_reported(self) -> bool:
+        return self.now() >= self._reported_by
 
-    def _outcome(self, request: Ended | Failed, log: list[Done]) -> None:
-        """Take an outcome as a scheduler does."""
+    def _introduce(self) -> None:
+        def answered(incarnation: str, reply: Reply | DidaError) -> None:
+            if not isinstance(reply, Ok):
+                introduced.discard(incarnation)
 
-        def take(epoch: Epoch) -> RunRecord | None:
-            return on_outcome(self.table, request, epoch, self.now())
+        introduced = self._introduced
+        for worker in self.world.workers.values():
+            if worker.incarnation not in introduced:
+                introduced.add(worker.incarnation)
+                arrive = partial(self.world.followers.follow, worker, self._report)
+                self.world.ask(self, worker, arrive, partial(answered, worker.incarnation))
 
-        run = self.table[request.run]
-        if run.sealed or run.state != GOING_ON or request.epoch < run.epoch:
-            self.take(take(request.epoch), log)
-            return
-        epoch, table = self.table.seal(run), self.table
+    def _deliver(self, worker: Process, request: Request) -> Reply:
+        if isinstance(request, Turn):
+            return self.world.followers.turn(worker, request)
+        if isinstance(request, Execute):
+            return self.world.receive(worker, request)
+        if isinstance(request, CancelStep) and not request.gently:  # a running operator goes on, as a thread does
+            self.world.states[worker.name].steps.cancel(request.run)
+        return Ok()
 
-        def known(found: Error | list[Fenced]) -> None:
-            if run.sealed or run.state != GOING_ON or request.epoch < run.epoch:
-                return
-            if isinstance(found, Error):
-                if found.code == errors.SUPERSEDED:
-                    table.on_superseded(run.id, grammar.epoch_in(found.object), self.now())
-                elif found.code != errors.SESSION_EXPIRED and run.id in table and table[run.id] is run:
-                    self._outcome(request, log)  # a scheduler keeps trying until the run's deadline
-                return
-            good = borne_out(request.mark, found)
-            table.on_sealed(run, epoch, self.now(), good)
-            if good:
-                self.take(take(epoch), log)
+    # --- inputs ---------------------------------------------------------------------------------
 
-        self.world.fence(Fence(run.id, epoch=epoch), known, self.ask_storage)
+    def answer(self, answer: Answer) -> Reply | Later:
+        """Return the machine's reply, or how to get it later."""
+        return answer if isinstance(answer, Ok) else partial(self.tasks.start, answer)
+
+    def on_report(self, message: Request, log: Sequence[Done] = ()) -> Reply | Later:
+        """Give the machine a worker's request. `log`: the calls of the execution whose outcome it is."""
+
+        def note(reply: Reply) -> Reply:
+            if isinstance(message, Ended) and run is not None and run.state == DONE and reply == Ok():
+                self.world.take(run, list(log))
+            return reply
+
+        run = self.table.get(getattr(message, "run", ""))
+        answer = self.machine.on_report(message)
+        return (
+            note(answer) if isinstance(answer, Ok) else lambda then: self.tasks.start(answer, lambda it: then(note(it)))
+        )
+
+    # --- effects --------------------------------------------------------------------------------
+
+    def _perform(self, effect: effects.Effect) -> None:
+        world = self.world
+        match effect:
+            case effects.AskWorker(name, request):
+                arrive = partial(self._deliver, world.workers[name], request)
+                world.ask(self, world.workers[name], arrive, partial(self.tasks.resume, effect))
+            case effects.TellWorkers(request):
+                for worker in world.workers.values():
+                    world.ask(self, worker, partial(self._deliver, worker, request), lambda reply: None)
+            case effects.AskScheduler(url, request):
+                world.cluster.say(f"{self.name} HANDS a run over to {url}")
+                leader = world.schedulers[url]
+                world.ask(self, leader, partial(leader.on_report, request), partial(self.tasks.resume, effect))
+            case effects.Introduce(report):
+                self._report, self._introduced, self._reported_by = report, set[str](), self.now() + REPORT_TIMEOUT
+                self._introduce()
+            case effects.Wait(_, seconds) if seconds is not None:
+                self._later(seconds, partial(self.tasks.resume, effect))
+            case effects.AskLedger(request):
+                world.on_ledger(request, None)
+                self._ask_storage(0, lambda: request, partial(self._stored, effect))
+            case effects.FenceRun(run, epoch, seconds):
+                resume = partial(self.tasks.resume, effect)
+                world.fence(Fence(run, epoch=epoch), lambda found: resume(_result(found)), self._ask_storage)
+                self._later(max(0.0, seconds), partial(resume, Unavailable("no reply")))
+            case effects.Respond(then, result) if callable(then) and isinstance(result, Ok | DidaError):
+                then(Error(result.code, result.words) if isinstance(result, DidaError) else result)
+            case effects.Respond(_, Exception() as bug) | effects.Log(_, _, Exception() as bug):
+                raise bug
+            case effects.Log(_, text):
+                world.cluster.say(f"{self.name}: {text}")
+            case effects.RunEnded(RunRecord() as ended) if ended.state != DONE:
+                world.take(ended, [])
+            case Release(run):
+                world.forget(run)
+
+    def _later(self, seconds: float, work: Callable[[], None]) -> None:
+        self.world.cluster.at(seconds, partial(self.do, self.life, work))
+
+    def _ask_storage(self, shard: int, request: Callable[[], Request], then: Callable[[Reply], None]) -> None:
+        if (self.name, STORAGE) in self.world.cut:
+            self._later(REPORT_TIMEOUT, partial(then, Error(errors.UNAVAILABLE)))
+        else:
+            life = self.life
+            self.world.storage(shard, request, lambda reply: self.do(life, lambda: then(reply)), FINAL)
+
+    def _stored(self, query: effects.AskLedger, reply: Reply) -> None:
+        self.world.on_ledger(query.request, reply)
+        self.tasks.resume(query, _result(grammar.decode_reply(grammar.encode_reply(reply))[1]))
+
+
+def _result(reply: object) -> object:
+    return DidaError(reply.code, *reply.words, object=reply.object) if isinstance(reply, Error) else reply

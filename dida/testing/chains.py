@@ -29,9 +29,9 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from dida.chains.journal import History, Kept, mark_before, resume
+from dida.chains.journal import History, Kept, resume
 from dida.chains.messages import Execute
-from dida.chains.records import Assignment, Meta, Step, steps
+from dida.chains.records import NO_MARK, Assignment, Meta, Step, steps
 from dida.chains.texts import NotAnOutput, output_of, raised
 from dida.chains.worker.attempts import committed
 from dida.chains.worker.budget import link_of
@@ -224,8 +224,8 @@ class LocalRun:
         self.stopped = False
         self.tries = 1
         """How often the step that failed was tried."""
-        self.untouched = False
-        """True if the step that failed has changed no record."""
+        self.mark = NO_MARK
+        """What the run had done when a step failed."""
         self.request: Execute | None = None
         """That of the latest attempt."""
 
@@ -279,13 +279,13 @@ class LocalRun:
                     go_on()
                 history = History(request, known)
             except Exception as problem:  # whatever an operator raises is its failure, as at a worker
+                self.mark = history.mark
                 if isinstance(problem, DidaError) and problem.code == NOT_DETERMINISTIC:
                     raise NotDeterministic(_text(request, first, view.run.differs or problem.words[0])) from None
                 if view.run.differs:
                     raise NotDeterministic(_text(request, first, view.run.differs)) from None
                 if tries >= getattr(kind, "retries", 0) or is_final(kind, problem):
                     self.tries = tries + 1
-                    self.untouched = history.mark.updates == mark_before(request).updates
                     raise
                 tries, first = tries + 1, f" {raised(problem).reason}; then"
                 meta = replace(before.meta, after=request.meta.after)

@@ -1,20 +1,15 @@
-"""A client whose whole system is in this process: the real conversation, table of runs and replica, without sockets."""
+"""A client whose whole system is in this process: the real conversation, scheduler and replica, without sockets."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 from threading import RLock
-from typing import Any
 from warnings import warn
 
 from dida.addresses import NodeAddress
-from dida.chains.run_record import RunRecord, outcome
-from dida.chains.runs import Runs
-from dida.chains.scheduling import LeastActive
-from dida.chains.texts import raised
+from dida.chains.run_view import RunView, result, still_running
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.declared import Declared
 from dida.client.outcomes import Outcome, Started
@@ -22,20 +17,17 @@ from dida.client.project import Project, project_around
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning
-from dida.ledger.ledger import check_plain_retry
-from dida.ledger.signals import is_unread
 from dida.security.client import Access
 from dida.testing.app import app_for
-from dida.testing.chains import START, LocalRun, Operator, driven
-from dida.testing.ledger import WORKERS, LocalCatalog, LocalLedger
+from dida.testing.chains import Operator
+from dida.testing.ledger import LocalCatalog, LocalScheduler
 from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.wire import grammar
-from dida.wire.durable import DURABLE, Retry, Retryable, Signal
+from dida.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
-from dida.wire.runs import DONE, GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
+from dida.wire.runs import GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
 from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
 
 entered: list[LocalClient] = []
 """The clients whose `with` blocks are running. Django's tasks are enqueued on the last one."""
@@ -102,10 +94,8 @@ class LocalSystem(Driver):
         super().__init__((), Access())
         self.storage = MemoryStorage()
         self._folder = folder
-        self._runs = Runs(LeastActive(), "test")
-        self._runs.policy.on_worker("w1")
-        self.catalog = self._runs.catalog = LocalCatalog(folder)
-        self.durable = LocalLedger(self._runs, self.catalog, self.storage, self._execute)
+        self.catalog = LocalCatalog(folder)
+        self.durable = LocalScheduler(self.catalog, self.storage)
         self.lock = RLock()
 
     async def pause(self, seconds: float) -> None:
@@ -123,33 +113,23 @@ class LocalSystem(Driver):
         return grammar.decode_reply(grammar.encode_reply(reply))[1]
 
     def _answer(self, request: Request) -> Reply:
-        runs, ledger = self._runs, self.durable.ledger
+        scheduler, machine = self.durable, self.durable.machine
         match request:
             case Run():
-                return self._start(request)
+                for name in request.operator if machine.known(request) is None else ():
+                    self.catalog.kind(name)
+                return scheduler.answer(lambda: machine.submit(request))
             case Result():
-                run = self._find(request.run)
-                if run.state == GOING_ON:
-                    raise TimedOut(object={"state": GOING_ON, **outcome(run, detail=True)})
-                return Ok((run.state, run.output if run.state == DONE else run.reason), outcome(run, detail=True))
-            case Cancel():
-                return self._settled(ledger.answer(request)) if self._find(request.run).more else Ok(("ended",))
-            case Retryable() if not (run := self._find(request.run)).more:
-                check_plain_retry(run, request)
-                return Ok((run.id,))
-            case Retry() if not (run := self._find(request.run)).more:
-                reply = ledger.take_over(run, request)
-                runs.remove(run)
-                return self._settled(reply)
-            case Signal():
-                sent = self._settled(ledger.answer(request)).object
-                is_unread(self.durable.ledger.jobs, sent["run"], sent["id"])
-                return Ok()
+                if (run := self._find(request.run)).state == GOING_ON:
+                    raise still_running(run, True, scheduler.now())
+                return result(run, detail=True)
+            case Cancel() | Retry() | Signal() | Tree():
+                return scheduler.answer(lambda: machine.on_request(self._find(request.run), request, request.deadline))
             case _ if isinstance(request, DURABLE):
-                return self._settled(ledger.answer(request))
+                return scheduler.answer(lambda: machine.requests.change(request))
             case ListRuns():
-                request = request.at(START + self.durable.now())
-                return Ok((), runs.listing(request, self._find(request.from_) if request.from_ else None))
+                first = self._find(request.from_) if request.from_ else None
+                return Ok((), machine.runs.listing(request.at(scheduler.wall()), first))
             case ListOperators():
                 if app := app_for(self._folder):
                     return Ok((), {"operators": app.files, "details": app.details(app.files)})
@@ -163,53 +143,7 @@ class LocalSystem(Driver):
                 return Ok((), {"ready": True})
         return self.storage.node.answer(request)
 
-    def _find(self, name: str) -> RunRecord:
-        if (run := self._runs.shown(name)) is None:
+    def _find(self, name: str) -> RunView:
+        if (run := self.durable.runs.shown(name)) is None:
             raise NoSuchRun(name)
         return run
-
-    def _settled(self, reply: Ok) -> Ok:
-        self.durable.settle()
-        return reply
-
-    def _start(self, it: Run) -> Ok:
-        if known := self._runs.ids.known(it.id or "", it.input, it.operator, it.application):
-            return Ok((known,), {"repeated": True})
-        for name in it.operator:
-            self.catalog.kind(name)
-        known_durable = it.id in self.durable.ledger.jobs.retention.runs
-        if it.durable or known_durable or any(map(self.catalog.is_flow, it.operator)):
-            return self._settled(self.durable.ledger.answer(it))
-        now = self.durable.now()
-        run = self._runs.on_run(
-            it.input, it.operator, it.after, WORKERS, now, it.id or "", it.application, call=it.call
-        )
-        run.start = START + now
-        self._execute(run)
-        return Ok((run.id,))
-
-    def _execute(self, run: RunRecord) -> None:
-        runs, now = self._runs, self.durable.now()
-        request = runs.request(run, str(ADDRESS.address), (str(ADDRESS),), 0, now)
-        kinds: list[Any] = []
-        local = LocalRun(kinds, self.storage, None, None, False, run.defaults)
-        try:
-            for step in run.chain:
-                kinds.append(
-                    self.catalog.kind(step.operator, run.call.files.get(step.operator, "") if run.call else "")
-                )
-                policy_of(kinds[-1], DEFAULT_TIMEOUT)  # refuses the options that a worker would
-            done, _ = driven(local.execute(request))
-        except Exception as problem:  # noqa: BLE001 - whatever an operator raises is its failure
-            at, error = local.request or request, raised(problem)
-            sys.stderr.write(f"{error.trace}\n")  # as in a worker's log; pytest shows it if the test fails
-            runs.on_printed(run.id, at.next, "", error.trace)
-            reason = f"{at.assignment.operator} at position {at.place[1]} on w1 {error.reason}"
-            reason += f" (tried {local.tries} times)" * (local.tries > 1)
-            runs.on_failed(run.id, reason, now, at.next, at.chain[: at.next], at.meta.after)
-            run.error, run.untouched = (error.kind, error.text), local.untouched
-            run.failed_attempt = at.assignment.attempt
-        else:
-            run.stopped = local.stopped
-            self.durable.warnings += (text for step in done.chain for text in step.warnings)
-            runs.on_ended(run.id, done.chain, done.meta.after, now, epoch=done.epoch)

@@ -1,33 +1,47 @@
-"""The real ledger in the process of a test: its records are a dictionary, and its time passes only on request."""
+"""The real scheduler in the process of a test. Its ledger is a dictionary, and its time passes only on request."""
 
 from __future__ import annotations
 
+import sys
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import count
 from typing import Any
 
+from dida.addresses import NodeAddress
 from dida.chains.catalog import Catalog, Places
+from dida.chains.messages import Defaults, Ended, Execute
+from dida.chains.records import Assignment
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
-from dida.errors import DidaError
+from dida.chains.scheduling import LeastActive
+from dida.chains.texts import raised
+from dida.chains.worker.reports import Outcomes
+from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
 from dida.flows.definition import FlowDefinition
 from dida.flows.sessions import Sessions
 from dida.functions.definition import file_of, name_of
-from dida.ledger.children import Children
-from dida.ledger.effects import Changed, Interrupt, Launch, Surroundings
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import NEVER
-from dida.ledger.rows import DONE, ENDED, PARKED, Schedule
-from dida.ledger.table import Table
-from dida.ledger.views import Views
+from dida.ledger.rows import ENDED, PARKED, Schedule
+from dida.ledger.table import LEADER
+from dida.scheduling import effects
+from dida.scheduling.context import Context, FixedStorage
+from dida.scheduling.machine import Answer, SchedulerMachine
+from dida.scheduling.tasks import Tasks
 from dida.testing.app import app_for
-from dida.testing.chains import START, Operator, driven, kind_of
+from dida.testing.chains import START, LocalRun, NotDeterministic, Operator, driven, kind_of
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
 from dida.wire.flows import Turn
+from dida.wire.grammar import unstructure
+from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
 from dida.wire.runs import GOING_ON
+from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
 
 WORKERS = {"w1": (ADDRESS.address.host, ADDRESS.address.port)}
 THREADS = 100
+VERSION = "1.1"
+"""That of every ledger record: no other scheduler writes them."""
 MAX_TIMERS = 100_000
 """The most timers that fire while a test waits for one run."""
 
@@ -59,6 +73,9 @@ class LocalCatalog(Catalog):
         except DidaError:
             return False  # running it says what is wrong
 
+    def has_flow(self, names: Collection[str], code: str) -> bool:
+        return any(map(self.is_flow, names))
+
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         return list(workers)
 
@@ -66,42 +83,76 @@ class LocalCatalog(Catalog):
         return True
 
 
-class LocalLedger:
-    """Does one thing at a time. `execute` runs a child to its end."""
+class _OneWorker:
+    """A worker directory that never changes."""
 
-    def __init__(
-        self, runs: Runs, catalog: LocalCatalog, storage: MemoryStorage, execute: Callable[[RunRecord], None]
-    ) -> None:
+    reachable = there = WORKERS
+    silent: tuple[str, ...] = ()
+    lost_at: Mapping[str, float] = {}
+    all_reported = ready = True
+
+    def __len__(self) -> int:
+        return 1
+
+    def has(self, step: Assignment) -> bool:
+        return True
+
+
+class LocalScheduler:
+    """Performs the machine's effects one at a time: first commits, then turns, then steps."""
+
+    def __init__(self, catalog: LocalCatalog, storage: MemoryStorage) -> None:
         self.turns = 0
         self.crashes: Callable[[int], bool] = lambda turn: False
         """Whether scheduler and worker lose their memory before the turn of that number."""
         self.records: dict[str, str] = {}
+        self.storage_state: dict[str, bool] = {}
+        """What the storage says of itself with each commit."""
         self.warnings: list[str] = []
         """Those that the test has not been shown yet."""
-        self._runs = runs
-        self._catalog = catalog
+        self.runs = Runs(LeastActive(), "test")
+        self.runs.catalog = self._catalog = catalog
+        self.runs.policy.on_worker("w1")
         self._storage = storage
-        self._execute = execute
         self._skipped = 0.0
-        self._around = Surroundings(self.now, lambda: START + self.now(), lambda: THREADS, catalog)
-        self._load(1)
+        self._leader = ""
+        self._sessions = Sessions()
+        self._ready: deque[effects.Query] = deque()
+        self._turns: deque[tuple[effects.Query, Turn]] = deque()
+        self._steps: deque[tuple[effects.Query, Execute]] = deque()
+        self._tasks, me, ids = Tasks(self._perform), NodeAddress("sc1", ADDRESS.address), map(str, count())
+        context = Context(
+            me, self.runs, _OneWorker(), FixedStorage([ADDRESS]), self._tasks, self.now, self.wall, ids.__next__
+        )
+        self.machine = SchedulerMachine(context, failover=True)
+        self._lead()
 
     def now(self) -> float:
         """Return the seconds of virtual time so far."""
         return self._storage.node.now + self._skipped
 
-    def _load(self, term: int) -> None:
-        self.ledger = Ledger(Table(self.records), self._around, term, {}, set())
-        self._children = Children(self.ledger, self._runs)
-        self._runs.durable = Views(self.ledger, self._runs)
-        self._sessions = Sessions()
-        self._launched: deque[RunRecord] = deque()
+    def wall(self) -> float:
+        """Return the virtual time of day."""
+        return START + self.now()
+
+    @property
+    def ledger(self) -> Ledger:
+        """The rows."""
+        assert self.machine.term is not None
+        return self.machine.term.ledger
+
+    def _lead(self) -> None:
+        self.machine.election.on_presence(Ok())
+        self._commit()
 
     def crash(self) -> None:
         """Lose everything but the records."""
-        self._children.close()
+        self.machine.election.resign(pause=0.0)
         self.close()
-        self._load(self.ledger.term + 1)
+        for lost in (self._turns, self._steps):
+            while lost:
+                self._tasks.resume(lost.pop()[0], Unreachable())
+        self._lead()
 
     def close(self) -> None:
         """Discard the coroutines of waiting flows."""
@@ -112,54 +163,86 @@ class LocalLedger:
         while self._sessions.evicted:
             self._sessions.evicted.pop().close()
 
+    def answer(self, ask: Callable[[], Answer]) -> Reply:
+        """Give the machine a request, and return its reply once nothing more can be done. Raises DidaError."""
+        self._commit()
+        replies: list[Reply | Exception] = []
+        self._start(ask(), replies)
+        self.settle()
+        if isinstance(replies[0], Exception):
+            raise replies[0]
+        return replies[0]
+
+    def _start(self, answer: Answer, replies: list[Reply | Exception] | None = None) -> None:
+        if not isinstance(answer, Ok):
+            self._tasks.start(answer, replies)
+        elif replies is not None:
+            replies.append(answer)
+
     def settle(self) -> None:
         """Do all that can be done without time passing."""
         crashed = 0
         while True:
-            self.ledger.tick()
-            if self._commit():
-                continue
-            if due := next(self.ledger.turns.due(WORKERS), None):
-                if crashed <= self.turns and self.crashes(self.turns + 1):
-                    crashed = self.turns + 1
-                    self.crash()
-                else:
-                    self._turn(due[1])
-            elif not self._launched:
-                return
-            elif (run := self._launched.popleft()).state == GOING_ON:
-                self._execute(run)
-                self._record(run)
-
-    def _commit(self) -> bool:
-        writes, effects = self.ledger.table.flush()
-        for key, text in writes.items():
-            if text is None:
-                self.records.pop(key, None)
+            self._commit()
+            if not (self._turns or self._steps):
+                self.machine.tick()
+                self._commit()
+            if self._turns and crashed <= self.turns and self.crashes(self.turns + 1):
+                crashed = self.turns + 1
+                self.crash()
+            elif self._turns:
+                query, turn = self._turns.popleft()
+                self._tasks.resume(query, self._turn(turn))
+            elif self._steps:
+                query, request = self._steps.popleft()
+                self._tasks.resume(query, Ok())
+                if (run := self.runs.get(request.meta.run)) and run.state == GOING_ON:
+                    self._execute(run, request)
             else:
-                self.records[key] = text
-        for effect in effects:
-            match effect:
-                case Changed():
-                    self.ledger.jobs.on_saved(effect)
-                case Launch():
-                    self._launched.append(run := self._children.launch(effect, WORKERS))
-                    if run.waits:
-                        self._runs.begin_again(run, WORKERS, self.now())
-                case Interrupt(child, gently) if ended := self._children.interrupt(child, gently):
-                    self._record(ended)
-        return bool(effects)
+                return
 
-    def _record(self, run: RunRecord) -> None:
-        self._children.remember(run)
-        if run.state == DONE:
-            self._children.on_done(run)
-        else:
-            epoch = self._runs.seal(run)
-            shards = driven(MemoryClient(self._storage).fence(run.id, epoch, self._storage.deadline))
-            self._children.on_fenced(run, epoch, shards)
+    def _perform(self, effect: effects.Effect) -> None:
+        match effect:
+            case effects.AskWorker(_, Turn() as turn):
+                self._turns.append((effect, turn))
+            case effects.AskWorker(_, Execute() as request):
+                self._steps.append((effect, request))
+            case effects.Wait(_, 0.0) | effects.AskLedger() | effects.FenceRun() | effects.ConfirmUpdates():
+                self._ready.append(effect)
+            case effects.Respond(list() as replies, result):
+                replies.append(result)
+            case effects.Log(_, _, Exception() as bug):
+                raise bug
 
-    def _turn(self, turn: Turn) -> None:
+    def _commit(self) -> None:
+        while True:
+            self.machine.election.wake()
+            while self._ready:
+                query = self._ready.popleft()
+                try:
+                    result = self._result_of(query)
+                except DidaError as problem:
+                    result = problem
+                self._tasks.resume(query, result)
+            if not self.ledger.table.effects:
+                return
+
+    def _result_of(self, query: effects.Query) -> object:
+        match query:
+            case effects.FenceRun(run, epoch):
+                return driven(MemoryClient(self._storage).fence(run, epoch, self._storage.deadline))
+            case effects.AskLedger(LedgerRead()):
+                return Ok((self._leader, VERSION)) if self._leader else DidaError(NO_SUCH_RECORD)
+            case effects.AskLedger(LedgerCommit(_, writes)):
+                for key, text in writes.items():
+                    self.records.pop(key, None) if text is None else self.records.update({key: text})
+                self._leader = self.records.pop(LEADER)
+                return Ok((), {"versions": {LEADER: VERSION}, **self.storage_state})
+            case effects.AskLedger():
+                return Ok((), {"records": {key: [(VERSION, text)] for key, text in self.records.items()}})
+        return None
+
+    def _turn(self, turn: Turn) -> Reply:
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
@@ -171,7 +254,40 @@ class LocalLedger:
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)
         self._close_evicted()
-        self.ledger.turns.on_reply(turn, reply)
+        return No() if reply is None else Ok((), unstructure(reply))
+
+    def _execute(self, run: RunRecord, request: Execute) -> None:
+        """Execute a run's steps, and report as a worker does."""
+        kinds: list[Any] = []
+        local = LocalRun(kinds, self._storage, None, None, False, defaults := dict(run.defaults))
+        report: Request
+        try:
+            for step in run.chain:
+                kinds.append(
+                    self._catalog.kind(step.operator, run.call.files.get(step.operator, "") if run.call else "")
+                )
+                policy_of(kinds[-1], DEFAULT_TIMEOUT)  # refuses the options that a worker would
+            done, _ = driven(local.execute(request))
+        except Exception as problem:  # noqa: BLE001 - whatever an operator raises is its failure
+            error = raised(problem)
+            sys.stderr.write(f"{error.trace}\n")  # as in a worker's log; pytest shows it if the test fails
+            differs = isinstance(problem, NotDeterministic)
+            report = Outcomes().failed(
+                local.request or request,
+                f"on w1 {error.reason}" + f" (tried {local.tries} times)" * (local.tries > 1),
+                mark=local.mark,
+                trace=error.trace,
+                error=(error.kind, error.text),
+                settled=not differs,
+                unresumable=differs,
+            )
+        else:
+            self.warnings += (text for step in done.chain for text in step.warnings)
+            report = Ended(run=run.id, chain=done.chain, epoch=done.epoch, after=done.meta.after, stop=local.stopped)
+        for position, text in defaults.items() - run.defaults.items():
+            self._commit()
+            self._start(self.machine.on_report(Defaults(run.id, text, position)))
+        self._start(self.machine.on_report(report))
 
     def wait(self, run: str) -> None:
         """Skip from timer to timer until a run has ended, or time cannot help it."""
@@ -187,7 +303,7 @@ class LocalLedger:
         """Let time pass, stopping at each timer and each time of a schedule."""
         ends = self.now() + seconds
         while self.now() < ends:
-            times = (each.next - self._around.wall() for each in self.ledger.table[Schedule].values() if each.next)
+            times = (each.next - self.wall() for each in self.ledger.table[Schedule].values() if each.next)
             self._skip(min(ends - self.now(), self.ledger.jobs.tick(), *(time for time in times if time > 0)))
 
     def _skip(self, seconds: float) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dida.chains import placement, recovery, reported
 from dida.chains.catalog import MAX_NAMES, Catalog, meant
 from dida.chains.runs import Runs
 from dida.chains.scheduling import POLICIES
@@ -80,11 +81,11 @@ def test_a_step_goes_to_who_has_its_operator(policy: type) -> None:
     runs.catalog.on_list("w2", ["A", "B"])
     runs.catalog.on_list("w3", ["B"])
     for _ in range(6):
-        run = runs.on_run("13", ["A", "B", "A"], {}, WORKERS, 0.0)
+        run = placement.start_run(runs, "13", ["A", "B", "A"], {}, WORKERS, 0.0)
         assert all(step.worker in {"A": ("w1", "w2"), "B": ("w2", "w3")}[step.operator] for step in run.chain)
-        chosen = runs.on_completed(run.id, 0, 1.0, workers=WORKERS) or run.chain[1]
+        chosen = reported.on_completed(runs, run.id, 0, 1.0, workers=WORKERS) or run.chain[1]
         assert chosen.worker in ("w2", "w3")
-        other = runs.on_reassign(run.id, 1, (chosen.worker,), WORKERS, 2.0, sure=True)
+        other = placement.reassign(runs, run.id, 1, (chosen.worker,), WORKERS, 2.0, sure=True)
         assert {chosen.worker, other.worker} == {"w2", "w3"}
 
 
@@ -95,12 +96,12 @@ def test_a_step_whose_only_worker_is_gone() -> None:
         runs.policy.on_worker(worker)
     runs.catalog.on_list("w1", ["A"])
     runs.catalog.on_list("w2", ["B"])
-    run = runs.on_run("13", ["B"], {}, {id: WORKERS[id] for id in ("w1", "w2")}, 0.0)
+    run = placement.start_run(runs, "13", ["B"], {}, {id: WORKERS[id] for id in ("w1", "w2")}, 0.0)
     left = {"w1": WORKERS["w1"]}
-    assert runs.on_lost(run, left, 1.0) is None
-    assert (run.chain[0].worker, bool(run.unsent)) == ("w2", True)
+    assert recovery.on_lost(runs, run, left, 1.0) is None
+    assert (run.chain[0].worker, bool(run.redispatch_reason)) == ("w2", True)
     for reachable, expected in ((left, "w2"), ({**left, "w3": WORKERS["w3"]}, "w3")):
-        new = runs.on_reassign(run.id, 0, ("w2",), reachable, 2.0, sure=True)
+        new = placement.reassign(runs, run.id, 0, ("w2",), reachable, 2.0, sure=True)
         assert new.worker == expected
     assert {id: load.active for id, load in runs.policy.loads.items()} == {"w1": 0, "w2": 0, "w3": 1}
 

@@ -9,6 +9,7 @@ import pytest
 from attrs import define, field
 from msgspec.structs import replace
 
+from dida.chains import adoption, endings, placement, recovery, reported
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment
 from dida.chains.run_record import RunRecord
@@ -89,12 +90,15 @@ class World:
         done = request.with_step(worker=worker.id, output="o")
         run, position, round, epoch = done.meta.run, done.next, done.round, done.epoch
         if position + 1 == done.size:
-            self.say(worker, lambda: self.runs.on_ended(run, done.chain, {}, self.now, epoch=epoch))
+            self.say(worker, lambda: endings.on_ended(self.runs, run, done.chain, {}, self.now, epoch=epoch))
         else:
             told = done.assignment
             following = replace(done, next=position + 1)
             if self.dice.random() < 0.5:
-                self.say(worker, lambda: self.runs.on_completed(run, position, self.now, 1.0, told, round, epoch=epoch))
+                self.say(
+                    worker,
+                    lambda: reported.on_completed(self.runs, run, position, self.now, 1.0, told, round, epoch=epoch),
+                )
                 self.say(worker, lambda: self.hand_on(worker, following))
             else:
                 self.say(worker, lambda: self.choose(worker, following, told))
@@ -102,10 +106,10 @@ class World:
     def choose(self, worker: Worker, following: Execute, told: Assignment) -> None:
         """The worker has asked who is to execute the next step; it may not get the answer, and keeps to its plan."""
         id, position, round = following.meta.run, told.position, following.round
-        new = self.runs.on_completed(id, position, self.now, 1.0, told, round, self.places, following.epoch)
+        new = reported.on_completed(self.runs, id, position, self.now, 1.0, told, round, self.places, following.epoch)
         if self.dice.random() < 0.3:
             planned = following
-            self.say(worker, lambda: self.runs.on_adopt(planned, self.now))
+            self.say(worker, lambda: adoption.adopt(self.runs, planned, self.now))
         elif new is not None:
             following = following.with_step(worker=new.worker, host=new.host, port=new.port)
         self.say(worker, lambda: self.hand_on(worker, following))
@@ -116,15 +120,15 @@ class World:
     def hand_on(self, worker: Worker, request: Execute, told: bool = False) -> None:
         if self.receive(request):
             if told or request.ask:
-                self.say(worker, lambda: self.runs.on_adopt(request, self.now))
+                self.say(worker, lambda: adoption.adopt(self.runs, request, self.now))
             return
         if not worker.alive:
             return
         try:
             avoid = (request.assignment.worker,)
             run, epoch, sure = request.meta.run, request.epoch, self.dice.random() < 0.5
-            new = self.runs.on_reassign(
-                run, request.next, avoid, self.places, self.now, request.round, epoch, sure=sure
+            new = placement.reassign(
+                self.runs, run, request.next, avoid, self.places, self.now, request.round, epoch, sure=sure
             )
         except DidaError as problem:
             if problem.code == "unavailable":
@@ -141,13 +145,13 @@ class World:
         step = run.current
         if step is None or run.state != GOING_ON:
             return
-        if self.receive(self.runs.request(run, "sc:1", (), 0, self.now)):
-            run.unsent = ""
+        if self.receive(placement.next_request(self.runs, run, "sc:1", (), 0, self.now)):
+            run.redispatch_reason = ""
             run.progress = max(run.progress, self.now)
         else:
-            run.unsent = "it did not take it"
+            run.redispatch_reason = "it did not take it"
             if self.places:
-                self.runs.on_reassign(run.id, step.position, (step.worker,), self.places, self.now, run.round)
+                placement.reassign(self.runs, run.id, step.position, (step.worker,), self.places, self.now, run.round)
 
     def tick(self) -> None:
         self.now += 0.25
@@ -155,10 +159,10 @@ class World:
         for word in late:
             self.words.remove(word)
             word[1]()
-        for run in self.runs.lost(self.lost_at, self.there, self.now):
-            self.runs.on_lost(run, self.places, self.now)
-        self.runs.doubtful(self.lost_at, self.now)
-        for run in self.runs.unsent:
+        for run in recovery.lost_runs(self.runs, self.lost_at, self.there, self.now):
+            recovery.on_lost(self.runs, run, self.places, self.now)
+        recovery.doubtful_runs(self.runs, self.lost_at, self.now)
+        for run in self.runs.to_redispatch:
             self.send(run)
         for worker in list(self.workers.values()):
             if (
@@ -177,8 +181,8 @@ class World:
         alive = [worker for worker in self.workers.values() if worker.alive]
         busy = [worker for worker in alive if worker.hand]
         if what < 0.15 and self.places:
-            run = self.runs.on_run("i", ["A"] * self.dice.randint(1, 4), {}, self.places, self.now)
-            self.say(None, lambda: self.send(run) if run.epoch == FIRST and not run.unsent else None)
+            run = placement.start_run(self.runs, "i", ["A"] * self.dice.randint(1, 4), {}, self.places, self.now)
+            self.say(None, lambda: self.send(run) if run.epoch == FIRST and not run.redispatch_reason else None)
         elif what < 0.45 and self.words:
             self.words.pop(self.dice.randrange(len(self.words)))[1]()
         elif what < 0.65 and busy:
@@ -206,7 +210,7 @@ class World:
                 self.words.pop(0)[1]()
             self.tick()
         assert not self.words
-        assert not self.runs.unsent
+        assert not self.runs.to_redispatch
 
 
 @pytest.mark.parametrize("first", range(0, 200, 50))

@@ -5,12 +5,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from dida.chains import adoption, endings, epochs, placement, recovery, reported
 from dida.chains import steps as steps_module
 from dida.chains.kept_run import decoded, encoded, kept, restored
 from dida.chains.messages import Parent
 from dida.chains.records import KnownValue
-from dida.chains.run_record import RunRecord, outcome, summary
-from dida.chains.runs import MAX_PRINTED, SUSPECTS, Runs
+from dida.chains.recovery import SUSPECTS
+from dida.chains.reported import MAX_PRINTED
+from dida.chains.run_record import RunRecord
+from dida.chains.run_view import RunView, outcome, summary
+from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.chains.steps import Steps
 from dida.errors import DidaError, Unavailable
@@ -29,7 +33,7 @@ def table(deadline: float = 10.0, keep: int = 100, **limits: int) -> Runs:
 
 
 def start(runs: Runs, now: float = 0.0, length: int = 3) -> RunRecord:
-    return runs.on_run("13", ["A", "B", "C"][:length], {"s": 1}, WORKERS, now)
+    return placement.start_run(runs, "13", ["A", "B", "C"][:length], {"s": 1}, WORKERS, now)
 
 
 def active(runs: Runs) -> int:
@@ -43,60 +47,60 @@ def test_a_run_from_start_to_end() -> None:
     assert run.id == "r1-x"
     assert [each.worker for each in run.chain] == ["w1", "w2", "w1"]
     assert active(runs) == 3
-    runs.on_completed(run.id, 0, 1.0, 5.0)
-    runs.on_completed(run.id, 0, 1.0, 5.0)
+    reported.on_completed(runs, run.id, 0, 1.0, 5.0)
+    reported.on_completed(runs, run.id, 0, 1.0, 5.0)
     assert active(runs) == 2
     chain = [replace(each, output=each.operator.lower(), ms=2.0) for each in run.chain]
-    assert runs.on_ended(run.id, chain, {"s": 4}, 2.0) is run
-    assert (run.state, run.output, run.ms, active(runs)) == (DONE, "c", 2000.0, 0)
-    told = outcome(run)
+    assert endings.on_ended(runs, run.id, chain, {"s": 4}, 2.0) is run
+    assert (run.state, run.steps[-1].output, run.ms, active(runs)) == (DONE, "c", 2000.0, 0)
+    told = outcome(RunView.of(run))
     assert told["after"] == {"s": 4}
     step = told["steps"][1]  # type: ignore[index]
     assert (step["operator"], step["worker"], step["output"], step["ms"]) == ("B", "w2", "b", 2.0)
     assert step["why"] == "least-active: w2 0, w1 1"
-    assert summary(run)["state"] == "done"
+    assert summary(RunView.of(run))["state"] == "done"
 
 
 def test_what_operators_print_is_told() -> None:
     """With the step that printed it, also that which failed; of a run so much is kept, and it counts as memory."""
     runs = table()
     run = start(runs)
-    runs.on_printed(run.id, 0, "first")
-    runs.on_completed(run.id, 0, 1.0, 5.0)
-    runs.on_printed(run.id, 1, "")
-    runs.on_completed(run.id, 1, 1.0, 5.0)
+    reported.on_printed(runs, run.id, 0, "first")
+    reported.on_completed(runs, run.id, 0, 1.0, 5.0)
+    reported.on_printed(runs, run.id, 1, "")
+    reported.on_completed(runs, run.id, 1, 1.0, 5.0)
     before = run.bytes
-    runs.on_printed(run.id, 2, "x" * MAX_PRINTED)
-    runs.on_printed(run.id, 7, "no such step")
-    runs.on_failed(run.id, "why", 2.0, 2)
-    told = outcome(run)
+    reported.on_printed(runs, run.id, 2, "x" * MAX_PRINTED)
+    reported.on_printed(runs, run.id, 7, "no such step")
+    endings.on_failed(runs, run.id, "why", 2.0, 2)
+    told = outcome(RunView.of(run))
     assert [step.get("printed") for step in told["steps"]] == ["first", None]  # type: ignore[attr-defined]
     assert told["printed"] == "x" * (MAX_PRINTED - 5) + "… truncated at the run's output limit"
     assert run.bytes - before > MAX_PRINTED - 5
-    runs.on_printed(run.id, 0, "too late")
+    reported.on_printed(runs, run.id, 0, "too late")
     assert run.printed[0] == "first"
 
 
 def test_what_was_lost_before_the_run_is_told() -> None:
     """Whoever started it from what is gone learns what to take out of its timestamp; not of what came later."""
     runs = table()
-    run = runs.on_run("13", ("A",), {"1:1": 3, "2:1": 4}, WORKERS, 0.0)
-    runs.on_failed(run.id, "lost-update", 1.0, 0, after={"2:1": 4}, lost={"1:1": 3, "3:1": 1})
-    assert (outcome(run)["lost"], outcome(run)["after"]) == ({"1:1": 3}, {"2:1": 4})
+    run = placement.start_run(runs, "13", ("A",), {"1:1": 3, "2:1": 4}, WORKERS, 0.0)
+    endings.on_failed(runs, run.id, "lost-update", 1.0, 0, after={"2:1": 4}, lost={"1:1": 3, "3:1": 1})
+    assert (outcome(RunView.of(run))["lost"], outcome(RunView.of(run))["after"]) == ({"1:1": 3}, {"2:1": 4})
 
 
 def test_a_failed_run_frees_its_workers() -> None:
     """A failure frees what was never executed; what is told afterwards changes nothing."""
     runs = table()
     run = start(runs)
-    runs.on_completed(run.id, 0, 1.0)
-    assert runs.on_failed(run.id, "because", 2.0, 1) is run
+    reported.on_completed(runs, run.id, 0, 1.0)
+    assert endings.on_failed(runs, run.id, "because", 2.0, 1) is run
     assert (run.state, run.reason, active(runs)) == (FAILED, "because", 0)
-    assert outcome(run)["operator"] == "B"
-    assert "lost" not in outcome(run)
-    assert runs.on_failed(run.id, "again", 3.0) is None
-    assert runs.on_ended(run.id, run.chain, {}, 3.0) is None
-    runs.on_completed(run.id, 2, 3.0)
+    assert outcome(RunView.of(run))["operator"] == "B"
+    assert "lost" not in outcome(RunView.of(run))
+    assert endings.on_failed(runs, run.id, "again", 3.0) is None
+    assert endings.on_ended(runs, run.id, run.chain, {}, 3.0) is None
+    reported.on_completed(runs, run.id, 2, 3.0)
     assert (run.reason, active(runs), runs.failed, runs.done) == ("because", 0, 1, 0)
 
 
@@ -104,9 +108,9 @@ def test_a_run_has_a_deadline() -> None:
     """A run of which nothing is heard is failed at its deadline, naming the step that is missing."""
     runs = table(deadline=10)
     first, second = start(runs, 0.0), start(runs, 5.0)
-    runs.on_completed(first.id, 0, 1.0)
-    assert runs.tick(9.9) == []
-    assert runs.tick(10.2) == [first]
+    reported.on_completed(runs, first.id, 0, 1.0)
+    assert endings.expire(runs, 9.9) == []
+    assert endings.expire(runs, 10.2) == [first]
     assert first.ms == 10_000.0, "it had ended then; who looks now and then hears of it a little later"
     assert first.reason == "B at position 1 on w2 was not confirmed within the run's 10 s"
     assert (second.state, runs.going_on) == ("going on", 1)
@@ -118,15 +122,15 @@ def test_a_lost_worker_is_replaced() -> None:
     executing, gone_on, later = start(runs), start(runs), start(runs, 5.0)
     assert [run.chain[0].worker for run in (executing, gone_on, later)] == ["w1", "w2", "w1"]
     others = {"w2": WORKERS["w2"]}
-    assert runs.lost({"w1": 2.0}, others, 2.5) == []
-    assert runs.lost({"w1": 2.0}, others, 3.0) == [executing]
-    assert runs.on_lost(executing, others, 3.0) is None
+    assert recovery.lost_runs(runs, {"w1": 2.0}, others, 2.5) == []
+    assert recovery.lost_runs(runs, {"w1": 2.0}, others, 3.0) == [executing]
+    assert recovery.on_lost(runs, executing, others, 3.0) is None
     step = executing.chain[0]
     assert (step.worker, step.port, step.attempt, executing.epoch) == ("w2", 4002, 2, Epoch(1, "x"))
-    assert runs.unsent == [executing]
-    request = runs.request(executing, "localhost:2000", (), 0, 3.0)
+    assert runs.to_redispatch == [executing]
+    request = placement.next_request(runs, executing, "localhost:2000", (), 0, 3.0)
     assert (request.next, request.epoch, request.ask, request.left) == (0, Epoch(1, "x"), True, 7.0)
-    assert runs.lost({"w1": 2.0}, WORKERS, 9.0) == []
+    assert recovery.lost_runs(runs, {"w1": 2.0}, WORKERS, 9.0) == []
     assert active(runs) == 9
 
 
@@ -135,7 +139,7 @@ def test_a_step_that_kills_its_workers() -> None:
     runs = table()
     run = start(runs)
     for now in range(10):
-        if runs.on_lost(run, WORKERS, float(now)) is run:
+        if recovery.on_lost(runs, run, WORKERS, float(now)) is run:
             break
     assert run.reason == (
         f"A at position 0 on {run.chain[0].worker} was lost:"
@@ -148,15 +152,17 @@ def test_a_worker_dies_before_it_has_handed_on() -> None:
     """When a worker dies right after its step was confirmed, the next step is sent by the scheduler, once."""
     runs = table()
     run = start(runs)
-    runs.on_completed(run.id, 0, 1.0)
-    assert runs.doubtful({"w1": 1.1}, 2.0) == []
-    assert runs.doubtful({"w1": 1.1}, 2.1) == [run] == runs.unsent
-    run.unsent = ""
-    assert runs.doubtful({"w1": 1.1}, 3.0) == []
-    assert runs.doubtful({"w1": 2.0}, 2.5) == []
-    runs.on_completed(run.id, 1, 10.0, epoch=run.epoch)
-    assert runs.doubtful({"w1": 0.5, "w2": 4.9}, 30.0) == []
-    assert runs.doubtful({"w1": 5.1}, 30.0) == [run], "its own worker was lost, and what came before was told late"
+    reported.on_completed(runs, run.id, 0, 1.0)
+    assert recovery.doubtful_runs(runs, {"w1": 1.1}, 2.0) == []
+    assert recovery.doubtful_runs(runs, {"w1": 1.1}, 2.1) == [run] == runs.to_redispatch
+    run.redispatch_reason = ""
+    assert recovery.doubtful_runs(runs, {"w1": 1.1}, 3.0) == []
+    assert recovery.doubtful_runs(runs, {"w1": 2.0}, 2.5) == []
+    reported.on_completed(runs, run.id, 1, 10.0, epoch=run.epoch)
+    assert recovery.doubtful_runs(runs, {"w1": 0.5, "w2": 4.9}, 30.0) == []
+    assert recovery.doubtful_runs(runs, {"w1": 5.1}, 30.0) == [run], (
+        "its own worker was lost, and what came before was told late"
+    )
 
 
 def test_a_run_that_goes_back() -> None:
@@ -165,18 +171,18 @@ def test_a_run_that_goes_back() -> None:
         runs = table()
         run = start(runs)
         for position in range(3):
-            runs.on_completed(run.id, position, 1.0)
+            reported.on_completed(runs, run.id, position, 1.0)
         for each in told:
             if each == "returned":
-                runs.on_returned(run.id, 0, 1, 2.0)
+                epochs.on_returned(runs, run.id, 0, 1, 2.0)
             else:
-                runs.on_completed(run.id, 0, 2.0, round=1)
+                reported.on_completed(runs, run.id, 0, 2.0, round=1)
         assert (sorted(run.confirmed), run.round, active(runs)) == ([0], 1, 2), told
-        runs.on_completed(run.id, 1, 3.0)
+        reported.on_completed(runs, run.id, 1, 3.0)
         assert 1 not in run.confirmed, "a word from an earlier round"
-        assert runs.on_failed(run.id, "late", 3.0, 1, attempt=1) is None
+        assert endings.on_failed(runs, run.id, "late", 3.0, 1, attempt=1) is None
         with pytest.raises(DidaError, match="superseded"):
-            runs.on_reassign(run.id, 1, (), WORKERS, 3.0)
+            placement.reassign(runs, run.id, 1, (), WORKERS, 3.0)
 
 
 def test_a_step_that_another_worker_was_to_hand_on() -> None:
@@ -185,18 +191,18 @@ def test_a_step_that_another_worker_was_to_hand_on() -> None:
         runs, reported = table(), table()
         for each in (runs, reported):
             run = start(each)
-            request = replace(each.request(run, "localhost:2000", (), 0, 1.0), next=1)
-            new = each.on_reassign(run.id, 1, ("w2",), WORKERS, 1.0, epoch=Epoch(), sure=sure)
+            request = replace(placement.next_request(each, run, "localhost:2000", (), 0, 1.0), next=1)
+            new = placement.reassign(each, run.id, 1, ("w2",), WORKERS, 1.0, epoch=Epoch(), sure=sure)
             assert run.epoch.number == (not sure)
-            each.on_completed(run.id, 0, 1.1)
+            reported.on_completed(each, run.id, 0, 1.1)
             assert sorted(run.confirmed) == [0], "a report of the step before counts"
-            assert each.doubtful({}, 1.5) == []
+            assert recovery.doubtful_runs(each, {}, 1.5) == []
             request = replace(request.with_step(worker=new.worker, attempt=new.attempt), epoch=run.epoch)
             if each is reported:
-                each.on_adopt(request, 1.9)
+                adoption.adopt(each, request, 1.9)
             else:
-                each.on_adopt(request, 1.9, ago=1.5, late=1.5)  # it was so then
-        assert [each.id for each in runs.doubtful({}, 2.1)] == [run.id]
+                adoption.adopt(each, request, 1.9, ago=1.5, late=1.5)  # it was so then
+        assert [each.id for each in recovery.doubtful_runs(runs, {}, 2.1)] == [run.id]
         assert reported.doubtful({}, 9.0) == []
 
 
@@ -205,22 +211,22 @@ def test_a_worker_that_has_another_ones_step() -> None:
     the scheduler looks for it elsewhere, that is not certain, and it is sent."""
     runs = table()
     run = start(runs)
-    request = replace(runs.request(run, "localhost:2000", (), 0, 1.0), next=1)
-    assert runs.on_reassign(run.id, 1, ("w2",), WORKERS, 1.0, epoch=Epoch(), sure=True).worker == "w1"
-    runs.on_completed(run.id, 0, 1.1)
-    runs.on_adopt(request, 1.5)
+    request = replace(placement.next_request(runs, run, "localhost:2000", (), 0, 1.0), next=1)
+    assert placement.reassign(runs, run.id, 1, ("w2",), WORKERS, 1.0, epoch=Epoch(), sure=True).worker == "w1"
+    reported.on_completed(runs, run.id, 0, 1.1)
+    adoption.adopt(runs, request, 1.5)
     assert run.current is not None
     assert (request.assignment.worker, run.current.worker) == ("w2", "w1")
-    assert [each.id for each in runs.doubtful({}, 2.1)] == [run.id]
+    assert [each.id for each in recovery.doubtful_runs(runs, {}, 2.1)] == [run.id]
 
 
 def test_late_reports_do_not_overtake_a_new_execution() -> None:
     """Once it is sent, it executes the step itself that an older one reports late: it must not be sent twice."""
     runs = table()
     run = start(runs)
-    runs.on_reassign(run.id, 1, ("w2",), WORKERS, 1.0, epoch=Epoch(), sure=False)
-    assert runs.request(run, "localhost:2000", (), 0, 1.0).next == 0
-    runs.on_completed(run.id, 0, 2.0)
+    placement.reassign(runs, run.id, 1, ("w2",), WORKERS, 1.0, epoch=Epoch(), sure=False)
+    assert placement.next_request(runs, run, "localhost:2000", (), 0, 1.0).next == 0
+    reported.on_completed(runs, run.id, 0, 2.0)
     assert run.confirmed == {}
 
 
@@ -228,11 +234,11 @@ def test_no_step_is_sent_in_the_epoch_of_a_worker() -> None:
     """A worker that has begun an execution may have its steps: what is sent from here is another one."""
     runs = table()
     run = start(runs)
-    runs.on_lost(run, WORKERS, 5.0)
-    runs.on_returned(run.id, 0, 1, 5.0, Epoch(3, "w2.1"))
-    assert (run.epoch, bool(run.unsent)) == (Epoch(3, "w2.1"), True)
-    assert runs.request(run, "localhost:2000", (), 0, 5.0).epoch == Epoch(4, "x")
-    assert runs.doubtful({}, 9.0) == [], "it was sent"
+    recovery.on_lost(runs, run, WORKERS, 5.0)
+    epochs.on_returned(runs, run.id, 0, 1, 5.0, Epoch(3, "w2.1"))
+    assert (run.epoch, bool(run.redispatch_reason)) == (Epoch(3, "w2.1"), True)
+    assert placement.next_request(runs, run, "localhost:2000", (), 0, 5.0).epoch == Epoch(4, "x")
+    assert recovery.doubtful_runs(runs, {}, 9.0) == [], "it was sent"
 
 
 def test_a_step_that_a_worker_goes_back_to() -> None:
@@ -240,9 +246,9 @@ def test_a_step_that_a_worker_goes_back_to() -> None:
     runs = table()
     run = start(runs)
     for position in range(2):
-        runs.on_completed(run.id, position, 1.0)
-    runs.on_returned(run.id, 0, 1, 2.0, Epoch(1, "w3.1"))
-    assert [each.id for each in runs.doubtful({}, 3.1)] == [run.id]
+        reported.on_completed(runs, run.id, position, 1.0)
+    epochs.on_returned(runs, run.id, 0, 1, 2.0, Epoch(1, "w3.1"))
+    assert [each.id for each in recovery.doubtful_runs(runs, {}, 3.1)] == [run.id]
 
 
 def test_two_executions_of_one_number() -> None:
@@ -252,12 +258,12 @@ def test_two_executions_of_one_number() -> None:
     """
     runs = table()
     run = start(runs)
-    runs.on_lost(run, WORKERS, 5.0)
+    recovery.on_lost(runs, run, WORKERS, 5.0)
     assert run.epoch == Epoch(1, "x")
-    runs.request(run, "localhost:2000", (), 0, 5.0)
-    run.unsent = ""
-    runs.on_returned(run.id, 0, 1, 5.0, Epoch(1, "z.1"))
-    assert (run.epoch, run.round, bool(run.unsent)) == (Epoch(2, "x"), 1, True)
+    placement.next_request(runs, run, "localhost:2000", (), 0, 5.0)
+    run.redispatch_reason = ""
+    epochs.on_returned(runs, run.id, 0, 1, 5.0, Epoch(1, "z.1"))
+    assert (run.epoch, run.round, bool(run.redispatch_reason)) == (Epoch(2, "x"), 1, True)
 
 
 def test_a_step_that_was_handed_on_to_a_worker_that_is_gone() -> None:
@@ -267,22 +273,24 @@ def test_a_step_that_was_handed_on_to_a_worker_that_is_gone() -> None:
     """
     runs, late, told = table(), Runs(LeastActive(), "y"), Runs(LeastActive(), "z")
     run = start(runs)
-    runs.on_completed(run.id, 0, 1.0)
-    request = runs.request(run, "localhost:2000", (), 0, 1.0)
+    reported.on_completed(runs, run.id, 0, 1.0)
+    request = placement.next_request(runs, run, "localhost:2000", (), 0, 1.0)
     for other in (late, told):
         other.began = 4.9
-        adopted = other.on_adopt(request, 5.0, ago=0.3, late=0.3)
+        adopted = adoption.adopt(other, request, 5.0, ago=0.3, late=0.3)
         assert adopted is not None
-        other.on_completed(run.id, 0, 5.0)
-        assert other.doubtful({}, 5.5) == []
-    told.on_adopt(request, 5.6, ago=3.0)
-    assert [each.id for each in late.doubtful({}, 6.1)] == [run.id]
-    assert late[run.id].unsent
-    assert late.doubtful({}, 9.0) == told.doubtful({}, 9.0) == []
-    told.on_completed(run.id, 1, 9.0, ago=0.9)
-    assert told.doubtful({}, 10.1) == []
-    late.on_completed(run.id, 1, 9.0, epoch=late[run.id].epoch, ago=1.1)
-    assert [each.id for each in late.doubtful({}, 10.1)] == [run.id], "the third step is with nobody, perhaps"
+        reported.on_completed(other, run.id, 0, 5.0)
+        assert recovery.doubtful_runs(other, {}, 5.5) == []
+    adoption.adopt(told, request, 5.6, ago=3.0)
+    assert [each.id for each in recovery.doubtful_runs(late, {}, 6.1)] == [run.id]
+    assert late[run.id].redispatch_reason
+    assert recovery.doubtful_runs(late, {}, 9.0) == recovery.doubtful_runs(told, {}, 9.0) == []
+    reported.on_completed(told, run.id, 1, 9.0, ago=0.9)
+    assert recovery.doubtful_runs(told, {}, 10.1) == []
+    reported.on_completed(late, run.id, 1, 9.0, epoch=late[run.id].epoch, ago=1.1)
+    assert [each.id for each in recovery.doubtful_runs(late, {}, 10.1)] == [run.id], (
+        "the third step is with nobody, perhaps"
+    )
 
 
 def test_a_newer_execution_is_heard_of_late() -> None:
@@ -291,64 +299,64 @@ def test_a_newer_execution_is_heard_of_late() -> None:
     for late in (0.0, 0.3):
         runs = Runs(LeastActive(), "y")
         run = start(table())
-        request = replace(table().request(run, "localhost:2000", (), 0, 1.0), epoch=Epoch(1, "x"))
+        request = replace(placement.next_request(table(), run, "localhost:2000", (), 0, 1.0), epoch=Epoch(1, "x"))
         runs.began = 4.9
-        adopted = runs.on_adopt(request, 5.0)
+        adopted = adoption.adopt(runs, request, 5.0)
         assert adopted is not None
-        runs.on_completed(run.id, 0, 5.0, epoch=Epoch(1, "x"))
+        reported.on_completed(runs, run.id, 0, 5.0, epoch=Epoch(1, "x"))
         newer = replace(request, epoch=Epoch(2, "x")).with_step(worker="w2", attempt=1)
-        runs.on_adopt(newer, 5.1, ago=late, late=late)
+        adoption.adopt(runs, newer, 5.1, ago=late, late=late)
         assert adopted.current is not None
         assert (adopted.current.position, adopted.current.worker, adopted.epoch) == (0, "w2", Epoch(2, "x"))
         assert active(runs) == 3
-        assert runs.on_ended(run.id, run.chain, {}, 5.2, epoch=Epoch(1, "x")) is None
-        assert [each.id for each in runs.doubtful({}, 6.2)] == ([run.id] if late else [])
+        assert endings.on_ended(runs, run.id, run.chain, {}, 5.2, epoch=Epoch(1, "x")) is None
+        assert [each.id for each in recovery.doubtful_runs(runs, {}, 6.2)] == ([run.id] if late else [])
         if not late:
-            assert runs.lost({"w2": 6.0}, ["w1"], 9.0) == [adopted]
+            assert recovery.lost_runs(runs, {"w2": 6.0}, ["w1"], 9.0) == [adopted]
 
 
 def test_a_newer_execution_has_come_further() -> None:
     """A new scheduler hears of a superseded execution at its first step, then of a newer one at the second: the run is
     there, and goes on when that one's worker is lost."""
     runs = Runs(LeastActive(), "y")
-    request = table().request(start(table()), "localhost:2000", (), 0, 1.0)
-    run = runs.on_adopt(request, 5.0)
+    request = placement.next_request(table(), start(table()), "localhost:2000", (), 0, 1.0)
+    run = adoption.adopt(runs, request, 5.0)
     assert run is not None
     first = replace(request.chain[0], output="a", worker="w2")
     newer = replace(request, next=1, epoch=Epoch(1, "x"), chain=(first, *request.chain[1:]), number=7)
-    runs.on_adopt(newer, 5.1)
+    adoption.adopt(runs, newer, 5.1)
     assert run.current is not None
     assert (run.current.position, run.chain[0].output, run.carried[0].number) == (1, "a", 7)
     assert active(runs) == 2
-    assert runs.lost({"w2": 6.0}, ["w1"], 9.0) == [run]
+    assert recovery.lost_runs(runs, {"w2": 6.0}, ["w1"], 9.0) == [run]
 
 
 def test_an_execution_that_is_not_known_here_supersedes_all() -> None:
     """A worker with an old execution hears of one that is newer than all that this scheduler knows: whoever has that
     may be gone, so another one is begun."""
     runs = Runs(LeastActive(), "y")
-    request = table().request(start(table()), "localhost:2000", (), 0, 1.0)
-    run = runs.on_adopt(request, 5.0)
+    request = placement.next_request(table(), start(table()), "localhost:2000", (), 0, 1.0)
+    run = adoption.adopt(runs, request, 5.0)
     assert run is not None
-    runs.on_completed(run.id, 0, 5.1, epoch=Epoch(1, "x"))
-    runs.on_superseded(run.id, Epoch(2, "x"), 5.2)
-    assert (run.epoch, bool(run.unsent)) == (Epoch(3, "y"), True)
+    reported.on_completed(runs, run.id, 0, 5.1, epoch=Epoch(1, "x"))
+    epochs.on_superseded(runs, run.id, Epoch(2, "x"), 5.2)
+    assert (run.epoch, bool(run.redispatch_reason)) == (Epoch(3, "y"), True)
 
 
 def test_a_run_of_another_life() -> None:
     """A run that a worker tells of is adopted with what it has come to; one of this life that was dropped is not."""
     runs, other = table(), Runs(LeastActive(), "y")
     run = start(runs)
-    runs.on_completed(run.id, 0, 1.0)
-    request = runs.request(run, "localhost:2000", (), 0, 4.0)
-    adopted = other.on_adopt(request, 100.0)
+    reported.on_completed(runs, run.id, 0, 1.0)
+    request = placement.next_request(runs, run, "localhost:2000", (), 0, 4.0)
+    adopted = adoption.adopt(other, request, 100.0)
     assert adopted is not None
-    assert adopted is other.on_adopt(request, 101.0)
+    assert adopted is adoption.adopt(other, request, 101.0)
     assert adopted.current is not None
     assert (adopted.id, adopted.current.position, adopted.ends, active(other)) == (run.id, 1, 106.0, 2)
-    assert other.on_ended(run.id, run.chain, {}, 101.0) is adopted
+    assert endings.on_ended(other, run.id, run.chain, {}, 101.0) is adopted
     assert active(other) == 0
-    assert table().on_adopt(request, 100.0) is None
+    assert adoption.adopt(table(), request, 100.0) is None
 
 
 def test_a_run_from_the_disk_is_adopted_with_no_room() -> None:
@@ -357,11 +365,11 @@ def test_a_run_from_the_disk_is_adopted_with_no_room() -> None:
     requests = []
     for number in range(3):
         other = table()
-        other.life = f"life{number}"
+        other.incarnation = f"life{number}"
         run = start(other)
-        requests.append(other.request(run, "sc:1", (), 0, 0.0))
+        requests.append(placement.next_request(other, run, "sc:1", (), 0, 0.0))
         runs.restore(kept(run), 5.0)
-    assert [runs.on_adopt(request, 5.0) is not None for request in requests] == [True] * 3
+    assert [adoption.adopt(runs, request, 5.0) is not None for request in requests] == [True] * 3
     assert runs.going_on == 3
 
 
@@ -369,12 +377,12 @@ def test_a_run_from_the_disk_that_has_ended() -> None:
     """It was cancelled before its worker has reported: the report changes nothing."""
     runs, other = table(), table()
     run = start(other)
-    request = other.request(run, "sc:1", (), 0, 0.0)
+    request = placement.next_request(other, run, "sc:1", (), 0, 0.0)
     runs.restore(kept(run), 5.0)
-    ended = runs.on_failed(run.id, "cancelled", 5.1)
+    ended = endings.on_failed(runs, run.id, "cancelled", 5.1)
     assert ended is not None
-    assert runs.on_adopt(request, 5.2) is ended
-    assert runs.on_ended(run.id, run.chain, {}, 5.3) is None
+    assert adoption.adopt(runs, request, 5.2) is ended
+    assert endings.on_ended(runs, run.id, run.chain, {}, 5.3) is None
     assert (runs[run.id].state, runs.going_on, active(runs)) == ("failed", 0, 0)
 
 
@@ -382,8 +390,8 @@ def test_a_longer_chain_of_a_run_that_is_known() -> None:
     """A request of a run that is known with fewer steps changes nothing."""
     runs, other = table(), table()
     run, longer = start(runs, length=1), start(other, length=2)
-    request = other.request(longer, "sc:1", (), 0, 0.0)
-    assert runs.on_adopt(replace(request, next=1), 1.0) is run
+    request = placement.next_request(other, longer, "sc:1", (), 0, 0.0)
+    assert adoption.adopt(runs, replace(request, next=1), 1.0) is run
     assert len(run.chain) == 1
 
 
@@ -392,19 +400,19 @@ def test_an_adopted_run_began_before() -> None:
     clock and that of the scheduler before it have nothing to do with each other."""
     runs, other = table(), Runs(LeastActive(), "y", 60.0)
     run = start(runs, 1000.0)
-    request = runs.request(run, "localhost:2000", (), 0, 1001.0)
-    adopted = other.on_adopt(request, 54.0, ago=3.0)
+    request = placement.next_request(runs, run, "localhost:2000", (), 0, 1001.0)
+    adopted = adoption.adopt(other, request, 54.0, ago=3.0)
     assert adopted is not None
     assert (adopted.started, adopted.ends) == (50.0, 60.0)
-    other.on_ended(run.id, run.chain, {}, 57.5)
+    endings.on_ended(other, run.id, run.chain, {}, 57.5)
     assert adopted.ms == 7500.0
     late = Runs(LeastActive(), "y", 10.0)
-    told = late.on_adopt(request, 2000.0, ago=999.0)
+    told = adoption.adopt(late, request, 2000.0, ago=999.0)
     assert told is not None
-    assert late.tick(2000.2) == [], "its outcome may be the next word"
-    late.on_ended(run.id, run.chain, {}, 2000.5, ago=997.5)
+    assert endings.expire(late, 2000.2) == [], "its outcome may be the next word"
+    endings.on_ended(late, run.id, run.chain, {}, 2000.5, ago=997.5)
     assert told.ms == 3000.0, "what it took, not when that was told"
-    unsaid = Runs(LeastActive(), "z", 10.0).on_adopt(replace(request, limit=0.0), 1006.0)
+    unsaid = adoption.adopt(Runs(LeastActive(), "z", 10.0), replace(request, limit=0.0), 1006.0)
     assert unsaid is not None
     assert (unsaid.started, unsaid.ends) == (1005.0, 1015.0), "what its worker knows: it had 9 s left"
 
@@ -413,10 +421,10 @@ def test_a_run_that_ended_before_that_was_told() -> None:
     """An outcome counts from when it was, also for the scheduler that has started the run."""
     runs = table()
     run = start(runs, 1.0)
-    runs.on_ended(run.id, run.chain, {}, 7.0, ago=4.0)
+    endings.on_ended(runs, run.id, run.chain, {}, 7.0, ago=4.0)
     assert run.ms == 2000.0
     failed = start(runs, 1.0)
-    runs.on_failed(failed.id, "why", 7.0, ago=100.0)
+    endings.on_failed(runs, failed.id, "why", 7.0, ago=100.0)
     assert failed.ms == 0.0, "it can't have ended before it began"
 
 
@@ -425,14 +433,14 @@ def test_the_next_worker_is_chosen_when_its_turn_has_come() -> None:
     runs = table()
     run, other = start(runs), start(runs)
     assert [each.worker for each in (*run.chain, *other.chain)] == ["w1", "w2", "w1", "w2", "w1", "w2"]
-    step = runs.on_completed(run.id, 0, 1.0, workers=WORKERS)
+    step = reported.on_completed(runs, run.id, 0, 1.0, workers=WORKERS)
     assert step is run.current
     assert step is not None
     assert (step.worker, step.host, step.port, step.attempt, step.position) == ("w1", "localhost", 4001, 1, 1)
     assert run.why[1] == "least-active: w1 0, w2 1; w2 was planned"
-    assert runs.on_completed(run.id, 0, 1.0, workers=WORKERS) is None, "told twice, it is as it was chosen"
+    assert reported.on_completed(runs, run.id, 0, 1.0, workers=WORKERS) is None, "told twice, it is as it was chosen"
     assert {id: (load.active, load.executing) for id, load in runs.policy.loads.items()} == {"w1": (3, 1), "w2": (2, 1)}
-    assert runs.on_completed(other.id, 0, 1.0) is None, "who has not asked has handed on by the plan"
+    assert reported.on_completed(runs, other.id, 0, 1.0) is None, "who has not asked has handed on by the plan"
     assert other.current is not None
     assert other.current.worker == "w1"
 
@@ -441,12 +449,12 @@ def test_a_step_that_was_confirmed_before_the_one_before_it() -> None:
     """When a step is executed again that a lost worker has gone on from, the scheduler sees to it that one goes on."""
     runs = table()
     run = start(runs)
-    runs.on_completed(run.id, 1, 1.0)
-    runs.on_completed(run.id, 0, 9.0)
+    reported.on_completed(runs, run.id, 1, 1.0)
+    reported.on_completed(runs, run.id, 0, 9.0)
     assert run.current is not None
     assert run.current.position == 2
-    assert runs.doubtful({}, 10.0) == []
-    assert runs.doubtful({"w2": 1.5}, 10.0) == runs.unsent == [run]
+    assert recovery.doubtful_runs(runs, {}, 10.0) == []
+    assert recovery.doubtful_runs(runs, {"w2": 1.5}, 10.0) == runs.to_redispatch == [run]
 
 
 def test_what_a_worker_may_have_died_of_is_executed_apart() -> None:
@@ -455,16 +463,16 @@ def test_what_a_worker_may_have_died_of_is_executed_apart() -> None:
     run = start(runs)
 
     def apart() -> bool:
-        return runs.request(run, "localhost:2000", (), 0, 1.0).apart
+        return placement.next_request(runs, run, "localhost:2000", (), 0, 1.0).apart
 
     assert not apart()
-    runs.on_lost(run, WORKERS, 2.0, others=SUSPECTS)
+    recovery.on_lost(runs, run, WORKERS, 2.0, others=SUSPECTS)
     assert not apart()
-    runs.on_lost(run, WORKERS, 4.0, others=SUSPECTS)
+    recovery.on_lost(runs, run, WORKERS, 4.0, others=SUSPECTS)
     assert apart()
-    runs.on_completed(run.id, 0, 5.0, epoch=run.epoch)
+    reported.on_completed(runs, run.id, 0, 5.0, epoch=run.epoch)
     assert not apart(), "the next step is not suspected"
-    runs.on_lost(run, WORKERS, 6.0, others=SUSPECTS - 1)
+    recovery.on_lost(runs, run, WORKERS, 6.0, others=SUSPECTS - 1)
     assert apart()
 
 
@@ -472,9 +480,9 @@ def test_a_plan_that_was_kept() -> None:
     """A worker whose question was answered too late says where it has handed on, and the counts follow."""
     runs = table()
     run, _ = start(runs), start(runs)
-    planned = replace(runs.request(run, "localhost:2000", (), 0, 0.0), next=1)
-    assert runs.on_completed(run.id, 0, 1.0, workers=WORKERS) is not None
-    runs.on_adopt(planned, 2.0)
+    planned = replace(placement.next_request(runs, run, "localhost:2000", (), 0, 0.0), next=1)
+    assert reported.on_completed(runs, run.id, 0, 1.0, workers=WORKERS) is not None
+    adoption.adopt(runs, planned, 2.0)
     assert run.current is not None
     assert (run.current.worker, run.epoch) == ("w2", FIRST)
     assert {id: (load.active, load.executing) for id, load in runs.policy.loads.items()} == {"w1": (2, 0), "w2": (3, 2)}
@@ -485,20 +493,20 @@ def test_a_story_survives_on_disk() -> None:
     runs = table()
     run = start(runs, length=1)
     run.keep_values([KnownValue("seven", Version(2, 1), "8")])
-    runs.on_ended(run.id, [replace(run.chain[0], output="8")], {}, 1.0)
-    story = outcome(run, detail=True)
+    endings.on_ended(runs, run.id, [replace(run.chain[0], output="8")], {}, 1.0)
+    story = outcome(RunView.of(run), detail=True)
     assert story["values"] == [["seven", Version(2, 1), "8"]]
-    assert outcome(restored(decoded(encoded(kept(run))), 0.0), detail=True) == story
+    assert outcome(RunView.of(restored(decoded(encoded(kept(run))), 0.0)), detail=True) == story
 
 
 def test_the_list_of_runs_is_short() -> None:
     """However long input and chain are, a run's line in the list is short; the outcome has all of it."""
     runs = table()
-    run = runs.on_run("i" * 5000, ["A" * 150] * 30, {}, WORKERS, 0.0)
-    listed = summary(run)
+    run = placement.start_run(runs, "i" * 5000, ["A" * 150] * 30, {}, WORKERS, 0.0)
+    listed = summary(RunView.of(run))
     assert listed["input"] == "i" * 79 + "…"
     assert (len(listed["operators"]), listed["size"], len(str(listed)) < 1200) == (10, 30, True)  # type: ignore[arg-type]
-    assert outcome(run)["input"] == run.input
+    assert outcome(RunView.of(run))["input"] == run.input
     assert runs["r1"] is run, "a run's number is enough, for one of this life"
 
 
@@ -507,7 +515,7 @@ def test_large_outcomes_are_kept_for_less_long() -> None:
     runs = table(max_bytes=50_000)
     for _ in range(20):
         run = start(runs, length=1)
-        runs.on_ended(run.id, [replace(run.chain[0], output="o" * 10_000)], {}, 1.0)
+        endings.on_ended(runs, run.id, [replace(run.chain[0], output="o" * 10_000)], {}, 1.0)
     assert 3 <= len(list(runs.newest_first())) <= 5
     assert len(list(runs.newest_first())) + runs.dropped == 20
 
@@ -516,11 +524,11 @@ def test_a_step_that_went_elsewhere_unasked() -> None:
     """While the scheduler can't be asked a request may go to another worker: it counts there once that is told."""
     runs = table()
     run = start(runs)
-    request = runs.request(run, "localhost:2000", (), 0, 1.0)
+    request = placement.next_request(runs, run, "localhost:2000", (), 0, 1.0)
     moved = request.with_step(worker="w2", host="localhost", port=4002, attempt=2)
     moved = replace(moved, epoch=Epoch(1, "w1"))
     for _ in range(2):
-        assert runs.on_adopt(moved, 2.0) is run
+        assert adoption.adopt(runs, moved, 2.0) is run
         assert {id: load.active for id, load in runs.policy.loads.items()} == {"w1": 1, "w2": 2}
     assert run.current is not None
     assert (run.current.worker, run.epoch) == ("w2", Epoch(1, "w1"))
@@ -532,7 +540,7 @@ def test_only_the_newest_are_kept() -> None:
     going = start(runs)
     ended = [start(runs, length=1) for _ in range(2)]
     for run in ended:
-        runs.on_failed(run.id, "x", 1.0)
+        endings.on_failed(runs, run.id, "x", 1.0)
     newest = start(runs)
     assert [run.id for run in runs.newest_first()] == [newest.id, ended[1].id, going.id]
     assert runs.dropped == 1
@@ -559,23 +567,25 @@ def test_loads_are_right_whatever_happens(events: list[tuple[str, int, int, int]
                 started.append(start(runs, at))
             elif event == "l":
                 lost = {("w1", "w2")[which % 2]: at}
-                for run in runs.lost(lost, WORKERS, at + 2):
-                    runs.on_lost(run, WORKERS if position else {}, at + 2)
-                runs.doubtful(lost, at + 2)
+                for run in recovery.lost_runs(runs, lost, WORKERS, at + 2):
+                    recovery.on_lost(runs, run, WORKERS if position else {}, at + 2)
+                recovery.doubtful_runs(runs, lost, at + 2)
             elif started:
                 run = started[which % len(started)]
                 if event in "cd":
-                    runs.on_completed(run.id, position, at, round=round, workers=WORKERS if event == "d" else None)
+                    reported.on_completed(
+                        runs, run.id, position, at, round=round, workers=WORKERS if event == "d" else None
+                    )
                 elif event == "b":
-                    runs.on_returned(run.id, position, round, at)
+                    epochs.on_returned(runs, run.id, position, round, at)
                 elif event == "n":
-                    runs.on_reassign(run.id, position, ("w1", "w2")[:round], WORKERS, at, round)
+                    placement.reassign(runs, run.id, position, ("w1", "w2")[:round], WORKERS, at, round)
                 elif event == "e":
-                    runs.on_ended(run.id, run.chain, {}, at)
+                    endings.on_ended(runs, run.id, run.chain, {}, at)
                 elif event == "a" and run.current is not None:
-                    other.on_adopt(runs.request(run, "localhost:2000", (), 0, at), at)
+                    adoption.adopt(other, placement.next_request(runs, run, "localhost:2000", (), 0, at), at)
                 else:
-                    runs.on_failed(run.id, "x", at, position, round=round, attempt=which)
+                    endings.on_failed(runs, run.id, "x", at, position, round=round, attempt=which)
         except DidaError:
             continue
         for each in (runs, other):
@@ -590,35 +600,37 @@ def test_loads_are_right_whatever_happens(events: list[tuple[str, int, int, int]
 def test_the_id_of_a_client_travels() -> None:
     """What a worker tells of a run has its client's id, which counts when the run's own id is made of it."""
     runs, other = table(), Runs(LeastActive(), "y")
-    run = runs.on_run("13", ["A", "B"], {}, WORKERS, 0.0, client_id="me:1", application="shop", again=True)
-    request = runs.request(run, "localhost:2000", (), 0, 1.0)
+    run = placement.start_run(
+        runs, "13", ["A", "B"], {}, WORKERS, 0.0, client_id="me:1", application="shop", again=True
+    )
+    request = placement.next_request(runs, run, "localhost:2000", (), 0, 1.0)
     assert (request.epoch, request.began_in("x"), request.began_in("y")) == (Epoch(1, "x"), True, False)
-    adopted = other.on_adopt(request, 1.0)
+    adopted = adoption.adopt(other, request, 1.0)
     assert adopted is not None
     assert other.ids.known("me:1", "13", ["A", "B"], "shop") == run.id == adopted.id
-    assert other.request(adopted, "localhost:2000", (), 0, 1.0).began_in("x")
+    assert placement.next_request(other, adopted, "localhost:2000", (), 0, 1.0).began_in("x")
     forged = replace(request, id="you:1")
     third = Runs(LeastActive(), "z")
-    assert third.on_adopt(forged, 1.0) is not None
+    assert adoption.adopt(third, forged, 1.0) is not None
     assert third.ids.known("you:1", "13", ["A", "B"], "shop") is None
 
 
 def test_a_dropped_run_stays_dropped() -> None:
     """A run of a client's id that is not kept any more is not adopted again by what a worker tells late."""
     runs = table(keep=1)
-    run = runs.on_run("13", ["A"], {}, WORKERS, 0.0, client_id="me:1")
-    request = replace(runs.request(run, "localhost:2000", (), 0, 1.0), life="another")
-    runs.on_ended(run.id, run.chain, {}, 1.0)
+    run = placement.start_run(runs, "13", ["A"], {}, WORKERS, 0.0, client_id="me:1")
+    request = replace(placement.next_request(runs, run, "localhost:2000", (), 0, 1.0), life="another")
+    endings.on_ended(runs, run.id, run.chain, {}, 1.0)
     start(runs)
     assert runs.ids.known("me:1", "13", ["A"], "") == run.id
-    assert runs.on_adopt(request, 2.0) is None
+    assert adoption.adopt(runs, request, 2.0) is None
 
 
 def test_a_step_of_another_life() -> None:
     """A worker executes a step that another life of the scheduler begins anew, even one that it has in hand."""
     runs, steps = table(), Steps()
-    run = runs.on_run("13", ["A"], {}, WORKERS, 0.0, client_id="me:1")
-    first = runs.request(run, "localhost:2000", (), 0, 1.0)
+    run = placement.start_run(runs, "13", ["A"], {}, WORKERS, 0.0, client_id="me:1")
+    first = placement.next_request(runs, run, "localhost:2000", (), 0, 1.0)
     second = replace(first, life="next", epoch=Epoch(1, "next"))
     assert steps.begin(first, 5.0)
     assert list(steps.requests("localhost:2000")) == [(first, 5.0)]
@@ -635,7 +647,9 @@ def test_ended_steps_are_forgotten_while_one_goes_on(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(steps_module, "MAX_KNOWN", 10)
     runs, steps = table(), Steps()
     requests = [
-        runs.request(runs.on_run(str(number), ["A"], {}, WORKERS, 0.0), "localhost:2000", (), 0, 1.0)
+        placement.next_request(
+            runs, placement.start_run(runs, str(number), ["A"], {}, WORKERS, 0.0), "localhost:2000", (), 0, 1.0
+        )
         for number in range(100)
     ]
     for request in requests:
@@ -651,8 +665,8 @@ def test_a_step_is_reported_long_after_the_next_worker_was_lost() -> None:
     for lost, expected in ((0.5, 1), (0.1, 0)):
         runs = table(deadline=60.0)
         run = start(runs)
-        runs.on_completed(run.id, 0, 10.0, ago=9.6)
-        assert len(runs.lost({"w2": lost}, WORKERS, 12.0)) == expected
+        reported.on_completed(runs, run.id, 0, 10.0, ago=9.6)
+        assert len(recovery.lost_runs(runs, {"w2": lost}, WORKERS, 12.0)) == expected
 
 
 @pytest.mark.parametrize("report", ["completed", "returned", "reassign"])
@@ -660,15 +674,15 @@ def test_any_report_of_a_newer_execution_opens_the_steps_behind_it(report: str) 
     """A new scheduler hears of a superseded execution first, which has come further. That one will be refused: it must
     not be waited for."""
     before, runs, newer = table(), Runs(LeastActive(), "y"), Epoch(1, "x")
-    request = before.request(start(before), "localhost:2000", (), 0, 1.0)
-    run = runs.on_adopt(replace(request, next=2), 5.0)
+    request = placement.next_request(before, start(before), "localhost:2000", (), 0, 1.0)
+    run = adoption.adopt(runs, replace(request, next=2), 5.0)
     assert run is not None
     if report == "completed":
-        runs.on_completed(run.id, 0, 5.1, epoch=newer)
+        reported.on_completed(runs, run.id, 0, 5.1, epoch=newer)
     elif report == "returned":
-        runs.on_returned(run.id, 1, 0, 5.1, newer)
+        epochs.on_returned(runs, run.id, 1, 0, 5.1, newer)
     else:
-        runs.on_reassign(run.id, 1, ["w2"], WORKERS, 5.1, epoch=newer, sure=True)
+        placement.reassign(runs, run.id, 1, ["w2"], WORKERS, 5.1, epoch=newer, sure=True)
     assert (run.epoch, set(run.confirmed), active(runs)) == (newer, {0}, 2)
 
 
@@ -681,5 +695,5 @@ def test_a_later_leader_can_verify_what_its_predecessor_has_verified(lives, term
         runs = Runs(LeastActive(), life)
         run = start(table())
         run.parent = Parent("r1", term)
-        seals.append(runs.seal(run))
+        seals.append(epochs.seal(runs, run))
     assert seals[0] < seals[1]

@@ -1,5 +1,6 @@
 import pytest
 
+from dida.chains import adoption, endings, placement
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.wire.runs import ListRuns
@@ -11,10 +12,10 @@ def test_old_outcomes_that_workers_report_again_do_not_displace_newer_ones():
     earlier.policy.on_worker("w1")
     ids = []
     for start in (100.0, *range(1, 10)):
-        run = earlier.on_run("", ["Op"], {}, workers, 0.0)
+        run = placement.start_run(earlier, "", ["Op"], {}, workers, 0.0)
         run.start = start
-        runs.on_adopt(earlier.request(run, "h:2", (), 0, 0.0), 0.0)
-        runs.on_ended(run.id, run.chain, {}, 0.0)
+        adoption.adopt(runs, placement.next_request(earlier, run, "h:2", (), 0, 0.0), 0.0)
+        endings.on_ended(runs, run.id, run.chain, {}, 0.0)
         ids.append(run.id)
     assert ids[0] in runs
 
@@ -26,12 +27,12 @@ def table(**limits):
 
 
 def ended(runs, fails=False):
-    run = runs.on_run("x" * 100_000, ["Op"], {}, {"w1": ("h", 1)}, 0.0)
+    run = placement.start_run(runs, "x" * 100_000, ["Op"], {}, {"w1": ("h", 1)}, 0.0)
     run.start = float(runs.started)
     if fails:
-        runs.on_failed(run.id, "raised", 0.0)
+        endings.on_failed(runs, run.id, "raised", 0.0)
     else:
-        runs.on_ended(run.id, run.chain, {}, 0.0)
+        endings.on_ended(runs, run.id, run.chain, {}, 0.0)
     return run.id
 
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dida.chains import endings, placement, reported
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import POLICIES, Affinity, LeastActive, RoundRobin
@@ -137,7 +138,7 @@ def makespan(kind: type[LeastActive], chains: list[list[float]], in_flight: int,
 
     def start(now: float) -> None:
         for lengths in itertools.islice(waiting, 1):
-            go_on(runs.on_run("", ["A"] * len(lengths), {}, places, now), lengths, now)
+            go_on(placement.start_run(runs, "", ["A"] * len(lengths), {}, places, now), lengths, now)
 
     for _ in range(in_flight):
         start(0.0)
@@ -146,10 +147,10 @@ def makespan(kind: type[LeastActive], chains: list[list[float]], in_flight: int,
         step = run.current
         assert step is not None
         if step.position + 1 == len(lengths):
-            runs.on_ended(run.id, run.chain, {}, now)
+            endings.on_ended(runs, run.id, run.chain, {}, now)
             start(now)
         else:
-            runs.on_completed(run.id, step.position, now, workers=places)
+            reported.on_completed(runs, run.id, step.position, now, workers=places)
             go_on(run, lengths, now)
     assert all((load.active, load.executing) == (0, 0) for load in runs.policy.loads.values())
     return max(idle_from.values())

@@ -6,7 +6,7 @@ from dida.testing import local_client
 
 def test_a_running_run_is_seen_behind_any_number_of_newer_ones():
     with local_client() as d:
-        runs = d.system._runs
+        runs = d.system.durable.runs
         runs.max_looked = 2
         running = runs.on_run("", ["Slow"], {}, {"w1": ("h", 1)}, 0.0)
         for _ in range(5):

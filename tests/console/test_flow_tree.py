@@ -5,7 +5,7 @@ from attrs import evolve
 
 from dida.chains.records import Step
 from dida.chains.run_index import RunIndex
-from dida.chains.run_record import outcome
+from dida.chains.run_view import outcome
 from dida.console.flow_tree import load_tree
 from dida.console.run_report import Outcome, run_report
 from dida.ledger.views import Views

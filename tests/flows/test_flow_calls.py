@@ -157,10 +157,13 @@ def test_a_full_storage_holds_flows_back_until_there_is_room(dida_client):
         return await flow.call(do, "a")
 
     run = dida_client.submit(later)
-    dida_client.system.durable.ledger.storage = {"crowded": True, "brimming": True}
+    dida_client.system.durable.storage_state = dida_client.system.durable.ledger.storage = {
+        "crowded": True,
+        "brimming": True,
+    }
     dida_client.advance(2)
     assert "room in the storage" in run.status()["waiting_for"]
-    dida_client.system.durable.ledger.storage = {}
+    dida_client.system.durable.storage_state = dida_client.system.durable.ledger.storage = {}
     dida_client.advance(1)
     assert run.value() == "a"
 

@@ -55,8 +55,7 @@ def slot(d, monkeypatch):
     d.set_queue("q", concurrency=1, per_key=1)
 
     def occupy():
-        monkeypatch.setattr(system, "_execute", lambda run: run.input == "slow" or execute(run))
-        monkeypatch.setattr(system, "_record", lambda run: run.state == "going on" or type(system)._record(system, run))
+        monkeypatch.setattr(system, "_execute", lambda run, request: run.input == "slow" or execute(run, request))
         return d.options(queue="q").submit(do, "slow").cancel
 
     return occupy

@@ -23,7 +23,7 @@ def test_a_run_whose_operator_is_missing_says_so_and_shields_the_backlog():
     children.launch(next(each for each in stored.effects if isinstance(each, Launch)), WORKERS)
     assert not stored.advance(119)
     assert not list(children.resume(WORKERS))
-    assert [views.get(id).more["waiting_for"] for id in ids] == ["a worker that has gone", "a free slot in queue q"]
+    assert [views.get(id).durable.waiting_for for id in ids] == ["a worker that has gone", "a free slot in queue q"]
     stored.advance(1)
     (failed,) = children.resume(WORKERS)
     assert failed.reason.startswith("no worker has the operator gone: the workers have other")

@@ -6,12 +6,13 @@ import zipfile
 
 import pytest
 
+from dida.chains import placement
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.client.deployments import bundle_of
 from dida.errors import BadRequest, Unavailable
 from dida.ledger.deployments import MAX_HISTORY
-from dida.ledger.effects import Surroundings
+from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import Table
 from dida.wire.bundles import MAX_UNPACKED, unpack, version_of
@@ -21,7 +22,7 @@ from dida.wire.runs import Run
 
 @pytest.fixture
 def ledger():
-    return Ledger(Table({}), Surroundings(lambda: 0.0, lambda: 1.0, lambda: 4), 1, {}, set())
+    return Ledger(Table({}), LedgerEnvironment(lambda: 0.0, lambda: 1.0, lambda: 4), 1, {}, set())
 
 
 def deploy(ledger, number):
@@ -102,7 +103,7 @@ def test_pinned_runs_go_only_to_workers_that_announce_support():
     runs.catalog.on_bundle("v1", Manifest({"a": "a.py", "b": "b.py"}, engines={"b": "dask"}))
     runs.catalog.on_deployed("v1", 1.0)
     with pytest.raises(Unavailable, match="upgrade"):
-        runs.on_run("", ["a"], {}, workers, 0.0)
+        placement.start_run(runs, "", ["a"], {}, workers, 0.0)
     runs.catalog.engines.update(new=[], dask=["dask"])
-    steps = [step for name in "aaaabbbb" for step in runs.on_run("", [name], {}, workers, 0.0).chain]
+    steps = [step for name in "aaaabbbb" for step in placement.start_run(runs, "", [name], {}, workers, 0.0).chain]
     assert {(step.operator, step.worker) for step in steps} == {("a", "new"), ("a", "dask"), ("b", "dask")}

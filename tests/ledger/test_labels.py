@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from dida.chains import endings, recovery
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.ledger.children import Children
@@ -29,7 +30,7 @@ class Labelled(StoredLedger):
         super().__init__(room=4, catalog=catalog, labelled_threads=lambda label: self.gpu_threads)
 
     def waiting_for(self, id):
-        return Views(self.ledger, self.runs).get(id).more.get("waiting_for")
+        return Views(self.ledger, self.runs).get(id).durable.waiting_for
 
 
 def test_a_backlog_for_a_label_holds_up_nothing():
@@ -68,10 +69,10 @@ def test_a_step_whose_worker_is_lost_gives_up_its_slot_and_gets_it_back():
     child = children.launch(next(each for each in stored.effects if isinstance(each, Launch)), CPU | GPU)
     assert child.current.worker == "g1"
     stored.gpu_threads = 0
-    stored.runs.on_lost(child, CPU, stored.now)
+    recovery.on_lost(stored.runs, child, CPU, stored.now)
     assert not list(children.resume(CPU))
     assert stored.advance(10_000) == [plain]
-    assert not stored.runs.tick(stored.now) and not list(children.resume(CPU))
+    assert not endings.expire(stored.runs, stored.now) and not list(children.resume(CPU))
     assert stored.waiting_for(special) == "a worker with the label gpu"
     stored.gpu_threads = 1
     assert not list(children.resume(CPU | GPU))  # the only slot is taken

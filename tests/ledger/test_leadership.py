@@ -7,7 +7,7 @@ import pytest
 from dida import errors
 from dida.errors import DidaError
 from dida.ledger import leadership, table
-from dida.ledger.effects import Surroundings
+from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.leadership import POLL, TAKEOVER, Leadership, Sleep
 from dida.ledger.table import LEADER, STAGED
 from dida.versions import Version
@@ -52,7 +52,7 @@ class Store:
 
 class Scheduler(Leadership):
     def __init__(self, storage, url):
-        super().__init__(url, f"{url}@{storage.now}", Surroundings(lambda: storage.now, lambda: 0.0, lambda: 0))
+        super().__init__(url, f"{url}@{storage.now}", LedgerEnvironment(lambda: storage.now, lambda: 0.0, lambda: 0))
         self.storage, self.work, self.given, self.wakes, self.acknowledged = storage, self.run(), None, 0.0, []
 
     def step(self):
@@ -153,7 +153,7 @@ def test_an_oversized_batch_is_all_or_nothing(recovery, monkeypatch):
 @pytest.mark.parametrize("stall", ["commit", "linger"])
 def test_a_stall_does_not_bunch_the_starts_of_a_rate_limited_queue(stall):
     storage, leader, _ = elected()
-    leader.ledger.around.room = lambda: 10
+    leader.ledger.environment.room = lambda: 10
     leader.ledger.answer(ChangeQueue("set", "slow", rate=1.0))
     for input in "ab":
         leader.ledger.answer(Run(input, ("a",), queue="slow"))

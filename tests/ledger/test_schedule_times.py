@@ -118,9 +118,9 @@ def test_a_pause_is_not_caught_up_and_setting_again_keeps_the_cursor():
 
 def test_a_full_backlog_loses_no_time():
     it = scheduled(every=60, catch_up="all")
-    it.around.max_backlog = 0
+    it.environment.max_backlog = 0
     assert times(it, 120) == []
-    it.around.max_backlog = 10
+    it.environment.max_backlog = 10
     assert times(it, 1) == [START + 60, START + 120]
 
 

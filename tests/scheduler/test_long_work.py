@@ -6,10 +6,12 @@ import pytest
 import pytest_twisted
 
 from dida.addresses import StorageAddress
-from dida.chains.runs import MAX_ATTEMPTS, Runs
+from dida.chains import placement, recovery, reported
+from dida.chains.recovery import MAX_ATTEMPTS
+from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
-from dida.scheduler import election
 from dida.scheduler.keeping import open_folder
+from dida.scheduling import election
 from tests.support.fakes import refused, the_reactor, until
 
 reactor = the_reactor()
@@ -89,11 +91,11 @@ async def test_a_failed_run_does_not_start_later(system):
 def test_a_step_that_was_only_queued_is_not_blamed_for_dead_workers():
     runs, places = Runs(LeastActive(), "life"), {"w1": ("localhost", 1)}
     runs.policy.on_worker("w1")
-    run = runs.on_run("", ["A"], {}, places, 0.0)
+    run = placement.start_run(runs, "", ["A"], {}, places, 0.0)
     for _ in range(2 * MAX_ATTEMPTS):
-        runs.on_holding("w1", run.id, 100.0, True, 0.0)
-        assert runs.on_lost(run, places, 0.0) is None
-    assert [runs.on_lost(run, places, 0.0) for _ in range(MAX_ATTEMPTS)][-2:] == [None, run]
+        reported.on_holding(runs, "w1", run.id, 100.0, True, 0.0)
+        assert recovery.on_lost(runs, run, places, 0.0) is None
+    assert [recovery.on_lost(runs, run, places, 0.0) for _ in range(MAX_ATTEMPTS)][-2:] == [None, run]
 
 
 @pytest_twisted.ensureDeferred
@@ -128,7 +130,7 @@ async def test_an_orderly_restart_resumes_at_the_unfinished_step(system, tmp_pat
 
 @pytest_twisted.ensureDeferred
 async def test_plain_runs_work_while_the_storage_has_never_replied(system, monkeypatch):
-    monkeypatch.setattr(election, "PATIENCE", 0.1)
+    monkeypatch.setattr(election, "STORAGE_TIMEOUT", 0.1)
     define(system, "Job", "pass")
     system.start(1, storage=[StorageAddress(1, "s1", refused())])
     assert (await system.run("0 Job")).words[0] == "done"

@@ -11,6 +11,7 @@ from twisted.logger import LogEvent
 
 from dida.addresses import NodeAddress
 from dida.chains.messages import Execute, ReportTo
+from dida.chains import recovery
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
@@ -221,14 +222,14 @@ async def test_a_run_that_can_not_go_on(
     await until(lambda: scheduler.ready)
     runs = [(await system.ask("run 13 ReaderOperator")).words[0] for _ in range(2)]
     await until(lambda: len(silent.requests) == 2)
-    on_lost = scheduler.runs.on_lost
+    on_lost = recovery.on_lost
 
-    def wrong(run: RunRecord, *arguments: Any) -> RunRecord | None:
+    def wrong(runs: Any, run: RunRecord, *arguments: Any) -> RunRecord | None:
         if run.id == runs[0]:
             raise problem
-        return on_lost(run, *arguments)
+        return on_lost(runs, run, *arguments)
 
-    monkeypatch.setattr(scheduler.runs, "on_lost", wrong)
+    monkeypatch.setattr(recovery, "on_lost", wrong)
     other = system.worker("w1")
     await system.ask(f"worker w1 {other.address}")
     await until(lambda: "w1" in scheduler.workers.reachable)

@@ -8,10 +8,10 @@ from attrs import evolve
 from twisted.internet.defer import Deferred
 
 from dida.addresses import NodeAddress
+from dida.chains.epochs import SEAL
 from dida.chains.messages import Adopt, Ended, Execute, ReportTo
 from dida.chains.records import Assignment, Mark, Meta
 from dida.chains.run_ids import computed
-from dida.chains.runs import SEAL
 from dida.errors import DidaError
 from dida.protocols.lines import Answer
 from dida.wire.messages import Error, Journal, Ok, Reply

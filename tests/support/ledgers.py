@@ -1,7 +1,7 @@
 """A ledger on clocks that the test moves, stored in a dict."""
 
 from dida.chains.records import Step
-from dida.ledger.effects import Launch, Surroundings
+from dida.ledger.effects import Launch, LedgerEnvironment
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import Table
 from dida.wire.runs import Run
@@ -17,14 +17,14 @@ def store(records, writes):
 class StoredLedger:
     def __init__(self, wall=1_000_000.0, room=1000, **limits):
         self.now, self.wall, self.room = 0.0, wall, room
-        self.around = Surroundings(lambda: self.now, lambda: self.wall, lambda: self.room, **limits)
+        self.environment = LedgerEnvironment(lambda: self.now, lambda: self.wall, lambda: self.room, **limits)
         self.records, self.term, self.effects = {}, 0, []
         self.fail_over()
 
     def fail_over(self):
         """Lose all that is not committed."""
         self.term += 1
-        self.ledger = Ledger(Table(self.records), self.around, self.term, {}, set())
+        self.ledger = Ledger(Table(self.records), self.environment, self.term, {}, set())
         self.jobs, self.answer = self.ledger.jobs, self.ledger.answer
 
     def submit(self, input="in", operators=("a",), **options):

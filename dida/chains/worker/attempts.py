@@ -16,6 +16,7 @@ from dida.chains.worker.effects import (
     Ask,
     Attempt,
     Fence,
+    JournalUnusable,
     NotDeterministic,
     Outcome,
     Pause,
@@ -84,7 +85,7 @@ class Attempts:
             except (StepFailed, StepLost) as problem:
                 self.request = replace(self.request, number=history.number)
                 if isinstance(problem, NotDeterministic) and failed is not None:
-                    failed.args, failed.mark = (f"{failed}; then, {problem}",), problem.mark
+                    failed.args, failed.mark, failed.unresumable = (f"{failed}; then, {problem}",), problem.mark, True
                     raise failed from None
                 if isinstance(problem, StepLost | NotDeterministic) or problem.lack:
                     raise
@@ -145,11 +146,11 @@ class Attempts:
         except DidaError as problem:
             if problem.code == errors.SUPERSEDED:
                 raise StepSuperseded(epoch_in(problem.object)) from None
-            raise StepFailed(f"was not executed again: its run's journal cannot be read: {problem}") from None
+            raise JournalUnusable(f"was not executed again: its run's journal cannot be read: {problem}") from None
         except Hole as problem:
-            raise StepFailed(f"cannot be executed again: {problem}") from None
+            raise JournalUnusable(f"cannot be executed again: {problem}") from None
         if request.parent and sum(len(shard.updates) for shard in shards) < request.parent.updates:
-            raise StepFailed("cannot be executed again: the journal of its changes has expired")
+            raise JournalUnusable("cannot be executed again: the journal of its changes has expired")
         if request.next != self.request.next:
             raise StepMoved(request)
         self.request = request

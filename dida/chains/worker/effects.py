@@ -110,10 +110,20 @@ class StepFailed(Exception):
     max_backoff: float = MAX_PAUSE
     final: bool = False
     """True if the operator wants no retry of this failure."""
+    unresumable: bool = False
+    """True if the step cannot go on from its journal."""
+
+
+class JournalUnusable(StepFailed):
+    """The journal of an earlier execution is incomplete, or cannot be read."""
+
+    unresumable = True
 
 
 class NotDeterministic(StepFailed):
     """The operator, executed again, makes other calls when it sees the same: no further try can succeed."""
+
+    unresumable = True
 
 
 class RunnerLost(StepFailed):

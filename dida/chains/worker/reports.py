@@ -74,6 +74,7 @@ class Outcomes:
         trace: str = "",
         error: tuple[str, str] | None = None,
         settled: bool = False,
+        unresumable: bool = False,
     ) -> Failed:
         """Return the report of the run's failure. `bare`: without the steps before, which the scheduler knows."""
         at = request.assignment
@@ -92,6 +93,7 @@ class Outcomes:
             mark=mark if mark != NO_MARK else mark_before(request),
             attempt=at.attempt,
             settled=settled,
+            unresumable=unresumable,
             error=error if request.parent else None,
             printed=self._fitting(printed, request.chain[: request.next]),
             traceback=self._fitting(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),

@@ -106,6 +106,7 @@ class StepMachine:
                 mark=problem.mark,
                 trace=problem.trace,
                 error=problem.error,
+                unresumable=problem.unresumable,
                 settled=not (problem.unsure or isinstance(problem, NotDeterministic)),
             )
         return None

@@ -1,0 +1,32 @@
+"""The metrics of a scheduler's election, queues and schedules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dida.ledger.rows import FAILED
+from dida.metrics import Metric, gauge
+from dida.scheduling.election import Election
+from dida.wire.durable import ListQueues
+
+
+def ledger_metrics(election: Election) -> Iterator[Metric]:
+    """Yield nothing while the election is dormant."""
+    if election.active:
+        yield gauge("leader", "1 if this scheduler leads.", int(election.state.certain))
+    if (ledger := election.state.ledger) is None:
+        return
+    queues = ledger.answer(ListQueues()).object["queues"]
+    for name, member, text in (
+        ("queue_depth", "queued", "Queued runs, including delayed ones."),
+        ("queue_running", "running", "Runs that hold a slot."),
+        ("queue_oldest_wait_seconds", "oldest_wait", "Age of the oldest run that is due."),
+        ("queue_paused", "paused", "1 if the queue is paused."),
+    ):
+        yield Metric(name, text, [({"queue": queue["name"]}, float(queue[member])) for queue in queues])
+    schedules = [({"schedule": each["name"]}, each) for each in ledger.schedules.listing()]
+    skipped = [(labels, each["skipped"]) for labels, each in schedules]
+    yield Metric("schedule_skipped_total", "Times that a schedule has skipped.", skipped, counter=True)
+    failing = [(labels, int(each["last_outcome"] == FAILED and not each["paused"])) for labels, each in schedules]
+    yield Metric("schedule_failing", "1 if the last outcome of an active schedule is a failure.", failing)
+    yield gauge("flows_parked", "Flows that need a retry or a cancellation.", len(ledger.jobs.parked))

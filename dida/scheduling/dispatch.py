@@ -1,0 +1,144 @@
+"""Sends the current step of a run to its worker, and to another one if that refuses it or is lost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from dida import errors
+from dida.chains import endings, epochs, placement, recovery
+from dida.chains.messages import HOP_TIMEOUT, TRANSIENT, Execute, why_not
+from dida.chains.records import Assignment
+from dida.chains.run_record import DOUBT, FOREVER, RunRecord
+from dida.errors import DidaError, Unreachable
+from dida.scheduling.context import Context
+from dida.scheduling.effects import AskWorker, Log
+from dida.scheduling.tasks import Work
+from dida.wire.messages import Error
+from dida.wire.runs import GOING_ON
+
+BATCH_SIZE = 500
+"""The most saved runs that are started again in one tick."""
+
+
+class Dispatcher:
+    """`on_ended` gets each run that fails here."""
+
+    def __init__(self, context: Context, on_ended: Callable[[RunRecord | None], None]) -> None:
+        self._context = context
+        self._runs = context.runs
+        self._workers = context.workers
+        self._on_ended = on_ended
+        self._sending: set[str] = set()
+        self.on_storage_change()
+
+    def on_storage_change(self) -> None:
+        """Note which storage nodes the requests name from now on."""
+        self._storage = tuple(map(str, self._context.storage.living))
+
+    def request(self, run: RunRecord) -> Execute:
+        """Return the request with which a run goes on."""
+        it = self._context
+        return placement.next_request(self._runs, run, it.url, self._storage, it.storage.number, it.now())
+
+    def send(self, run: RunRecord) -> None:
+        """Send the current step of a run, unless it is on its way."""
+        step = run.current
+        if step is None or run.id in self._sending:
+            return
+        if self._workers.has(step):
+            self._context.tasks.start(self._offer(run, step, self.request(run)))
+        else:
+            self._refused(run, step, errors.UNAVAILABLE, "its worker is gone", True)
+
+    def _offer(self, run: RunRecord, step: Assignment, request: Execute) -> Work[None]:
+        while True:
+            self._sending.add(run.id)
+            reply = yield AskWorker(step.worker, request, HOP_TIMEOUT)
+            self._sending.discard(run.id)
+            if run.epoch != request.epoch or (request.repeated and run.current is not step):
+                return  # a newer execution is sent with the next tick
+            timed_out = isinstance(reply, DidaError) and reply.code == errors.TIMED_OUT
+            if not (timed_out and run.state == GOING_ON and self._is_awaited(step, run.code)):
+                break
+            request = replace(request, repeated=True)  # this only asks whether it has the step
+        if isinstance(reply, DidaError):
+            code = reply.code if reply.code == errors.LINE_TOO_LONG else errors.UNAVAILABLE
+            self._refused(
+                run, step, code, " ".join(reply.words), isinstance(reply, Unreachable) and not request.repeated
+            )
+        elif isinstance(reply, Error):
+            self._refused(run, step, reply.code, why_not(reply), not request.repeated)
+        elif run.current is not None and run.current.attempt == step.attempt:
+            run.redispatch_reason = ""
+            run.progress = max(run.progress, now := self._context.now())
+            if "ended" in reply.object:  # whoever went on with the run may be gone
+                self._runs.await_confirmation(run, step.position, now)
+
+    def _refused(self, run: RunRecord, step: Assignment, code: str, why: str, sure: bool) -> None:
+        """Choose another worker for a step, or fail the run. `sure`: the worker has not begun it."""
+        if run.state != GOING_ON or run.current is not step:
+            return
+        run.redispatch_reason = f"{step.worker} did not accept it: {why}"
+        runs, now, workers = self._runs, self._context.now(), self._workers.reachable
+        if code not in TRANSIENT:
+            text = f"{step.operator} at position {step.position} was not begun by {step.worker}: {why}"
+            self._on_ended(endings.on_failed(runs, run.id, text, now, step.position))
+        elif workers:
+            placement.reassign(runs, run.id, step.position, (step.worker,), workers, now, run.round, sure=sure)
+        elif not sure:
+            epochs.start_new_epoch(runs, run)
+
+    def _is_awaited(self, step: Assignment | None, code: str) -> bool:
+        """Return True if only a silent worker can execute the step. It may be busy, and must not get it twice."""
+        if step is None or step.worker not in self._workers.silent:
+            return False
+        return not self._runs.catalog.of(code).able(step.operator, self._workers.reachable)
+
+    def resume_saved(self, now: float) -> None:
+        """Start the runs again that an earlier incarnation has accepted, and that no worker has."""
+        runs, workers, begun = self._runs, self._workers, 0
+
+        def begin(run: RunRecord) -> None:
+            placement.begin_again(runs, run, workers.reachable, now)
+            self.send(run)
+
+        for run in runs.waiting if workers.ready and workers.all_reported and workers.reachable else ():
+            if run.ends == FOREVER:
+                run.started, run.limit, run.ends = now, runs.deadline, now + runs.deadline
+            if begun < BATCH_SIZE and placement.can_begin(runs, run, workers.reachable):
+                begun += 1
+                self._isolated(run, begin)
+
+    def recover(self, now: float, leading: bool) -> None:
+        """Have the steps of lost workers executed by others. Only a `leading` scheduler sends durable steps."""
+        runs, workers = self._runs, self._workers
+        lost_at, there = workers.lost_at, workers.there
+        recent = now - max(runs.deadline, 2 * DOUBT)
+        if losses := len(there) < len(workers) or any(when > recent for when in lost_at.values()):
+            lost = [
+                run
+                for run in recovery.lost_runs(runs, lost_at, there, now)
+                if not self._is_awaited(run.current, run.code)
+            ]
+            held = Counter(run.turn for run in lost)
+            for run in lost:
+                self._isolated(run, lambda run: recovery.on_lost(runs, run, workers.reachable, now, held[run.turn] - 1))
+        if losses or runs.doubts:
+            recovery.doubtful_runs(runs, lost_at, now, lambda run: self._is_awaited(run.current, run.code))
+        for run in runs.to_redispatch:
+            if run.parent is None or leading:  # an old leader must not restart a step that its successor has cancelled
+                self._isolated(run, self.send)
+
+    def _isolated(self, run: RunRecord, change: Callable[[RunRecord], RunRecord | None]) -> None:
+        """Change one of many runs. If that raises, fail only this run."""
+        try:
+            self._on_ended(change(run))
+        except Exception as problem:  # noqa: BLE001 - whatever it is, it is about this run
+            why = str(problem)
+            if not isinstance(problem, DidaError):
+                self._context.tasks.perform(Log("error", f"looking at run {run.id} ended in a bug", problem))
+                why = "a bug at the scheduler; its log has the details"
+            self._on_ended(endings.on_failed(self._runs, run.id, f"cannot continue: {why}", self._context.now()))

@@ -1,0 +1,142 @@
+"""The steps of durable runs: carries out what the ledger has committed, and records what becomes of it."""
+
+from __future__ import annotations
+
+from dida import errors
+from dida.chains import epochs
+from dida.chains.messages import CancelStep, ReportTo
+from dida.chains.run_record import RunRecord
+from dida.errors import DidaError
+from dida.ledger.children import Children
+from dida.ledger.effects import Acknowledge, Changed, Deployed, Interrupt, Launch, LedgerEffect, Release
+from dida.ledger.leadership import POLL, Leader
+from dida.ledger.ledger import Ledger
+from dida.ledger.rows import DONE, ENDED, FAILED, QUEUED
+from dida.ledger.views import Views
+from dida.scheduling.context import Context
+from dida.scheduling.dispatch import Dispatcher
+from dida.scheduling.effects import FenceRun, Introduce, RefreshCatalog, RunEnded, TellWorkers, Wait
+from dida.scheduling.election import Election
+from dida.scheduling.tasks import Work
+from dida.scheduling.turns import TurnSender
+from dida.wire.grammar import epoch_in
+from dida.wire.messages import DEFAULT_DEADLINE
+from dida.wire.runs import GOING_ON
+
+REFRESH_INTERVAL = 1.0
+"""Seconds between two requests for the workers' operators while a step lacks a worker."""
+
+
+class Term:
+    """The time for which this scheduler leads one ledger."""
+
+    def __init__(
+        self, context: Context, election: Election, dispatcher: Dispatcher, turns: TurnSender, ledger: Ledger
+    ) -> None:
+        self.ledger = ledger
+        self.children = Children(ledger, context.runs)
+        self.views = context.runs.durable = Views(ledger, context.runs)
+        self._context = context
+        self._runs = context.runs
+        self._perform = context.tasks.perform
+        self._election = election
+        self._dispatcher = dispatcher
+        self._turns = turns
+        self._refreshed = float("-inf")
+        self._runs.began = context.now()
+
+    def introduce(self, leader: Leader) -> Work[None]:
+        """Have the workers report their steps, once the inherited ones are launched."""
+        self.ledger.table.effects.append(launched := Acknowledge())
+        if (yield from self._election.acknowledged(launched)):
+            self._perform(
+                Introduce(ReportTo(leader.url, life=self._runs.incarnation, term=leader.term, aliases=leader.urls))
+            )
+
+    def end(self) -> None:
+        """Leave the steps to the next leader."""
+        self.children.close()
+        self._runs.durable = None
+        self._runs.incarnation = self._context.new_id()  # its epochs must not repeat those of the runs that it forgets
+        self._perform(Introduce(ReportTo(self._context.url, life=self._runs.incarnation)))
+
+    def on_commit(self, effect: LedgerEffect) -> None:
+        """Carry out an effect of a committed batch."""
+        match effect:
+            case Changed():
+                self._on_changed(effect)
+            case Launch():  # after a long pause the next commit must show first that this one still leads
+                workers = self._context.workers.reachable if self._election.state.certain else {}
+                if not (run := self.children.launch(effect, workers)).waits:
+                    self._dispatcher.send(run)
+            case Acknowledge():
+                self._context.tasks.notify(effect)
+            case Deployed(version, time):
+                self._runs.catalog.on_deployed(version, time)
+            case Release():
+                self._perform(effect)
+            case Interrupt(child, gently):
+                if ended := self.children.interrupt(child, gently):
+                    self.on_step_ended(ended)
+                elif gently:
+                    self._perform(TellWorkers(CancelStep(child, gently=True)))
+
+    def _on_changed(self, change: Changed) -> None:
+        runs, job, activity = self._runs, change.job, self._context.activity
+        runs.changed.note(job.parent or job.id)
+        runs.started += change.phase == QUEUED
+        if change.phase not in ENDED:
+            return
+        seconds, code, now = job.ended - (job.began or job.ended), job.code or "", self._context.now()
+        runs.done += change.phase == DONE
+        runs.failed += change.phase != DONE
+        runs.durations[DONE if change.phase == DONE else FAILED].add(max(0.0, seconds))
+        activity.on_run(change.phase, 1000 * seconds, now)
+        if job.id in self.ledger.jobs.flows.histories:  # its other steps were counted as children
+            for step in job.steps:
+                if runs.catalog.is_flow(step.operator, code):
+                    activity.on_step(step.operator, code, step.ms, False, now)
+            if change.phase == FAILED and runs.catalog.is_flow(job.operator, code):
+                activity.on_step(job.operator, code, 1000 * seconds, True, now)
+        if job.phase in ENDED and job not in self.ledger.jobs.unsaved:
+            self._perform(RunEnded(job))
+
+    def on_step_ended(self, run: RunRecord) -> None:
+        """Record the outcome of a step. One that has failed is fenced first."""
+        if run.state == DONE:
+            self._election.guarded(self.children.on_done, run)
+            if not self._turns.send():
+                self._election.wake()
+        else:
+            self._perform(TellWorkers(CancelStep(run.id)))
+            self._context.tasks.start(self._fence(run))
+
+    def _fence(self, run: RunRecord) -> Work[None]:
+        """Try for as long as the term lasts: without the storage nothing could be recorded anyway."""
+        while self._election.state.ledger is self.ledger:
+            if self._election.state.certain:
+                shards = yield FenceRun(run.id, epoch := epochs.seal(self._runs, run), DEFAULT_DEADLINE)
+                if isinstance(shards, list) or shards.code == errors.SESSION_EXPIRED:
+                    self._election.guarded(
+                        self.children.on_fenced, run, epoch, shards if isinstance(shards, list) else None
+                    )
+                    self._election.wake()
+                    return
+                if isinstance(shards, DidaError) and shards.code == errors.SUPERSEDED:
+                    run.epoch = epoch_in(shards.object)
+            yield Wait(seconds=POLL)
+
+    def tick(self, now: float) -> None:
+        """Start the steps that were waiting for a worker."""
+        workers, children = self._context.workers, self._runs.children.values()
+        self.ledger.turns.tick(workers.there)
+        if not (workers.all_reported and self._election.state.certain):
+            return
+        if now > self._refreshed + REFRESH_INTERVAL and any(run.waits for run in children):
+            self._refreshed = now
+            self._perform(RefreshCatalog())  # a file may have been added since they last listed theirs
+        for run in children:  # the step may have moved since it was first asked
+            if (job := self.children.job_of(run)) and job.cancelling:
+                self._perform(TellWorkers(CancelStep(run.id, gently=True)))
+        for run in self.children.resume(workers.reachable):
+            (self._dispatcher.send if run.state == GOING_ON else self.on_step_ended)(run)

@@ -1,0 +1,240 @@
+"""Runs a scheduler's part in the ledger (`dida.ledger.leadership`).
+
+It is dormant, and sends nothing, until a durable feature is used or a storage node mentions that it holds a ledger.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol, TypeVar
+
+from dida import errors
+from dida.addresses import NodeAddress
+from dida.errors import BadRequest, DidaError, Unavailable, plain
+from dida.ledger.effects import Acknowledge, LedgerEffect, LedgerEnvironment
+from dida.ledger.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
+from dida.ledger.ledger import Ledger
+from dida.ledger.table import LEADER
+from dida.scheduling.context import Context
+from dida.scheduling.effects import AskLedger, Log, Wait
+from dida.scheduling.tasks import Work
+from dida.wire.messages import LedgerRead, Reply
+
+T = TypeVar("T")
+
+PROBE_TIMEOUT = 0.5
+"""Seconds for the storage to say whether it holds a ledger."""
+STORAGE_TIMEOUT = 3.0
+"""Seconds after the scheduler's start for which plain runs wait for that."""
+RESTART_DELAY = 1.0
+"""Seconds before the next try after the storage has refused the ledger."""
+NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
+NEEDS_MAJORITY = "a standby needs storage with --membership majority: across machines it will not take over without"
+LEADER_CHANGED = "the leading scheduler has changed: ask again"
+
+
+class NotLeading(Unavailable):
+    """The request needs the leader. It may be routed again once one is known."""
+
+
+class ElectionListener(Protocol):
+    """See `SchedulerMachine`."""
+
+    def on_role(self) -> None: ...
+    def on_commit(self, effects: list[LedgerEffect]) -> None: ...
+    def on_pause(self) -> None: ...
+
+
+class Election:
+    """One scheduler's role. `eager`: it does not wait for a durable feature to be used."""
+
+    def __init__(
+        self, context: Context, environment: LedgerEnvironment, eager: bool, listener: ElectionListener
+    ) -> None:
+        self.url = context.url
+        self.environment = environment
+        self.state = Leadership(self.url, "", environment)
+        self._context = context
+        self._tasks = context.tasks
+        self._listener = listener
+        self._began = environment.now()
+        self._me = context.me
+        self._eager = eager
+        self._active = False
+        self._unacknowledged: dict[Acknowledge, None] = {}
+        self._heard = False
+        """True once a storage node has said whether there is a ledger."""
+        self._exists: bool | None = None
+        """What the group that would hold the ledger has said."""
+        self._majority = True
+        self._others: list[NodeAddress] = []
+        self._refusal = ""
+        self._not_before = float("-inf")
+
+    @property
+    def active(self) -> bool:
+        """False while it is dormant."""
+        return self._active
+
+    @property
+    def standby(self) -> str:
+        """The leader's URL if that is another scheduler, else empty."""
+        leader = self.state.leader
+        return leader.url if leader is not None and leader.url != self.url else ""
+
+    @property
+    def schedulers(self) -> list[NodeAddress]:
+        """This scheduler and those that can replace it, the leader first."""
+        return sorted([self._me, *self._others], key=lambda each: str(each.address) != self.standby)
+
+    @property
+    def notes(self) -> list[str]:
+        """What is wrong, and what to do."""
+        stalled = self.state.problem and f"durable runs are waiting for the storage: {self.state.problem}"
+        return [note for note in (stalled, self.standby and not self._majority and NEEDS_MAJORITY) if note]
+
+    def status(self) -> dict[str, Any]:
+        """Return the members of `status` about the election."""
+        leader = self.state.leader
+        return {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
+
+    def ledger(self) -> Ledger:
+        """Return the ledger, if this scheduler is certain to lead. Raises NotLeading and BadRequest."""
+        if self.state.ledger is not None and self.state.certain:
+            return self.state.ledger
+        self._start()
+        if not self.active:
+            raise BadRequest(self._refusal) if self._refusal else NotLeading(NO_STORAGE)
+        raise NotLeading(f"no scheduler is leading ({self.state.problem or 'an election is under way'}): try again")
+
+    @property
+    def unsure(self) -> bool:
+        """True until the storage has said whether there is a ledger, and so whether there may be a deployment.
+
+        Unless something hints at one, that lasts only briefly: plain runs work without the storage.
+        """
+        if self._exists is not None or self.state.leader is not None or self._context.storage.unknown:
+            return False
+        return self.environment.now() < self._began + STORAGE_TIMEOUT or any(
+            run.code for run in self._context.runs.newest_first()
+        )
+
+    def check_code(self) -> None:
+        """Raise NotLeading unless the catalog has the current deployment. Only another leader could change that."""
+        if self.unsure:
+            raise NotLeading("the storage has not said yet whether code is deployed: check that it is running")
+        if (self._exists or self.state.leader) and (self.state.ledger is None or self._others):
+            self.ledger()
+
+    def find_out(self) -> Work[None]:
+        """Ask the storage whether it holds a ledger, while this scheduler is `unsure`."""
+        yield from self._probe()
+
+    def _probe(self) -> Work[DidaError | None]:
+        """Ask the storage whether it holds a ledger. Return its error, or None if it does."""
+        if isinstance(problem := (yield AskLedger(LedgerRead(LEADER, deadline=PROBE_TIMEOUT))), DidaError):
+            if problem.code not in TRANSIENT:
+                self._exists = bool(self._exists)
+            return problem
+        self._exists = True
+        return None
+
+    def has_ledger(self) -> Work[bool]:
+        """Return True if the storage holds a ledger. Raises Unavailable if it has never said."""
+        if self.active or self._context.storage.unknown:
+            return self.active
+        if problem := (yield from self._probe()):
+            if problem.code in (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME) and not self._heard:
+                raise Unavailable(f"durable runs are in the storage, which does not reply yet ({problem})")
+            return self.active
+        return True
+
+    def on_presence(self, reply: Reply) -> None:
+        """Take note of a node's reply to this scheduler's announcement."""
+        if "membership" in reply.object:
+            self._heard, self._majority = True, reply.object["membership"] == "majority"
+            if len(self._context.storage.groups) == 1:
+                self._exists = bool(self._exists)
+            hosts = {member.address.host for member in self._context.storage.living}
+            self.environment.splittable = not self._majority and (self.environment.splittable or len(hosts) > 1)
+        if "ledger" in reply.object:
+            self._exists = True
+            self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
+        if "ledger" in reply.object or self._eager:
+            self._start()
+
+    def wake(self) -> None:
+        """Note that the ledger has had an input. Those that come at the same moment share a batch."""
+        self._tasks.notify(self)
+
+    def acknowledged(self, effect: Acknowledge) -> Work[bool]:
+        """Return True when the batch with that effect is committed, or False when the term ends first."""
+        self._unacknowledged[effect] = None
+        committed: bool = yield Wait(effect)
+        del self._unacknowledged[effect]
+        return committed
+
+    def stop(self) -> None:
+        """Take no further part."""
+        self.state, self._active, self._not_before = Leadership(self.url, "", self.environment), False, float("inf")
+
+    def resign(self, why: str = "", pause: float = RESTART_DELAY) -> None:
+        """Forget what is not committed, and be dormant for at least `pause` seconds."""
+        if why and why != self._refusal:
+            self._tasks.perform(Log("error", why))
+        self.stop()
+        self._refusal, self._not_before = why, self.environment.now() + pause
+        self._on_role()
+
+    def guarded(self, change: Callable[..., T], *arguments: Any) -> T | None:
+        """Give the ledger an input. After a bug, load the rows again instead of committing half a change."""
+        try:
+            return change(*arguments)
+        except DidaError:
+            raise
+        except Exception as bug:  # noqa: BLE001 - nothing uncommitted was acknowledged
+            self._on_bug(bug)
+            return None
+
+    def _on_bug(self, bug: Exception) -> None:
+        self._tasks.perform(Log("error", "the ledger ended in a bug", bug))
+        self.resign()
+
+    def _start(self) -> None:
+        if not (self.active or self._context.storage.unknown) and self.environment.now() >= self._not_before:
+            self.state, self._active = Leadership(self.url, self._context.new_id(), self.environment), True
+            self._tasks.start(self._take_part(self.state))
+
+    def _take_part(self, state: Leadership) -> Work[None]:
+        work, result = state.run(), None
+        try:
+            while self.state is state:
+                step, result = work.throw(result) if isinstance(result, DidaError) else work.send(result), None
+                if isinstance(step, list):
+                    self._listener.on_commit(step)
+                elif isinstance(step, RoleChanged):
+                    self._on_role()
+                else:
+                    self._listener.on_pause()
+                    if not isinstance(step, Sleep):
+                        result = yield AskLedger(step)
+                    elif (yield Wait(self if step.light else None, step.seconds)):
+                        yield Wait(seconds=0.0)
+        except DidaError as problem:
+            hint = ": upgrade the storage nodes" if problem.code == errors.UNKNOWN_VERB else ""
+            if state.leader is not None and state.leader.url == self.url and problem.code == errors.BAD_REQUEST:
+                self.resign(f"this scheduler cannot lead: {plain(problem)}", 3 * TAKEOVER)  # a standby may be able to
+            else:
+                self.resign(f"the storage cannot hold durable runs ({problem}){hint}")
+        except Exception as bug:  # noqa: BLE001 - nothing uncommitted was acknowledged
+            self._on_bug(bug)
+
+    def _on_role(self) -> None:
+        if self.standby or self.state.ledger is not None:
+            self._tasks.perform(Log("info", f"standing by for {self.standby}" if self.standby else "leading"))
+        for note in self.notes:
+            self._tasks.perform(Log("warn", note))
+        unacknowledged = list(self._unacknowledged)
+        self._listener.on_role()
+        for effect in unacknowledged:
+            self._tasks.notify(effect, False)

@@ -1,0 +1,205 @@
+"""The scheduler's state machine. Its inputs are requests, reports, ticks and the results of its effects.
+
+A method that cannot reply at once returns a procedure, which the driver passes to `Tasks.start`.
+"""
+
+from __future__ import annotations
+
+from dida.chains import adoption, endings
+from dida.chains.messages import Adopt, CancelStep, Completed, Defaults, Ended, Failed, Holding, Reassign
+from dida.chains.reported import on_report
+from dida.chains.run_record import RunRecord
+from dida.chains.run_view import RunView
+from dida.errors import BadRequest, Unavailable
+from dida.ledger.effects import LedgerEffect, LedgerEnvironment
+from dida.ledger.ledger import check_plain_retry
+from dida.ledger.rows import Job
+from dida.records import is_child
+from dida.scheduling.context import Context
+from dida.scheduling.dispatch import Dispatcher
+from dida.scheduling.durable import Term
+from dida.scheduling.effects import NewRole, TellWorkers
+from dida.scheduling.election import Election
+from dida.scheduling.plain import PlainRuns
+from dida.scheduling.requests import LedgerRequests
+from dida.scheduling.tasks import Work
+from dida.scheduling.turns import TurnSender
+from dida.scheduling.verification import Verifier
+from dida.wire.durable import Retry, Retryable, Signal, Tree
+from dida.wire.messages import Ok, Request
+from dida.wire.runs import Cancel, Run
+
+Answer = Ok | Work[Ok]
+
+
+class SchedulerMachine:
+    """`failover`: it takes part in the election before a durable feature is used. `on_disk`: it saves plain runs."""
+
+    def __init__(
+        self, context: Context, failover: bool = False, on_disk: bool = False, max_backlog: int = 1_000_000
+    ) -> None:
+        self.context, self.runs, self.tasks = context, context.runs, context.tasks
+        runs, threads = context.runs, context.threads
+        environment = LedgerEnvironment(
+            context.now, context.wall, threads, runs.catalog, max_backlog, 10 * runs.keep, threads
+        )
+        self.election = Election(context, environment, failover, self)
+        self.dispatcher = Dispatcher(context, self._on_run_ended)
+        self.plain = PlainRuns(context, self.dispatcher, on_disk)
+        self.requests = LedgerRequests(context, self.election, self.plain)
+        self.term: Term | None = None
+        """Only while this scheduler leads."""
+        self._turns = TurnSender(context, self.election)
+        self._verifier = Verifier(context, self._on_run_ended)
+        self._on_disk = on_disk
+        runs.began = context.now()
+
+    # --- clients --------------------------------------------------------------------------------
+
+    def known(self, request: Run) -> str | None:
+        """Return the id of the plain run that the same request has started. Raises id-in-use."""
+        if request.id is None:
+            return None
+        return self.runs.ids.known(request.id, request.input, request.operator, request.application)
+
+    def submit(self, request: Run, obstacle: str = "") -> Answer:
+        """Start a run, unless its id is known. `obstacle` says why no plain run can start now. Raises DidaError."""
+        if (known := self.known(request)) is not None:
+            return Ok((known,), {"repeated": True} if request.mark else {})
+        jobs = self.term.ledger.jobs if self.term else None
+        flow = self.runs.catalog.has_flow(request.operator, jobs.code if jobs else "")
+        if request.durable or flow or (jobs and request.id in jobs.retention.runs):
+            self.election.ledger()
+            return self.requests.submit(request)
+        self.election.check_code()
+        if obstacle:
+            raise Unavailable(obstacle)
+        return self.plain.start(request)
+
+    def on_request(self, view: RunView, request: Cancel | Retry | Signal | Tree, seconds: float) -> Answer:
+        """Answer a request about a run within so many seconds. Raises DidaError."""
+        if view.durable:
+            if isinstance(request, Retryable | Tree):
+                return self.election.ledger().answer(request)
+            return self.requests.signal(request) if isinstance(request, Signal) else self.requests.change(request)
+        run = self.runs[view.id]
+        match request:
+            case Cancel():
+                return self.plain.cancel(run, seconds)
+            case Retryable():
+                check_plain_retry(run, request)
+                return Ok((run.id,))
+            case Retry():
+                return self.requests.take_over(run, request)
+            case Tree():
+                return Ok((), {"run": run.id, "total": 0, "counts": {}, "owed": 0, "children": []})
+        raise BadRequest(f"run {run.id} is not a flow, so it takes no signals")
+
+    def view_of(self, run: RunRecord | Job) -> RunView:
+        """Return the view of the run in a `RunEnded`."""
+        if isinstance(run, RunRecord):
+            return RunView.of(run)
+        assert self.term is not None
+        return self.term.views.of(run)
+
+    # --- workers --------------------------------------------------------------------------------
+
+    def on_report(self, report: Request) -> Answer:
+        """Take a worker's report. Raises no-such-run if the worker must send `adopt` first."""
+        runs, id = self.runs, getattr(report, "run", "")
+        if is_child(id) and id not in runs and not isinstance(report, Completed | Defaults):
+            return Ok()  # workers keep outcomes for the next leader
+        if is_child(id) and isinstance(report, Reassign) and not self.election.state.certain:
+            return Ok()
+        if isinstance(report, Ended | Failed):
+            return self._verifier.on_outcome(report)
+        if isinstance(report, Adopt):
+            return self._adopt(report)
+        if isinstance(report, Holding):
+            return self._on_holding(report)
+        reply = on_report(runs, report, self.context.workers.reachable, self.context.now())
+        if isinstance(report, Completed):
+            self.plain.on_progress(runs[id])
+        elif isinstance(report, Defaults):
+            if runs[id].parent and self.election.ledger() and self.term:
+                self.term.children.remember(runs[id])
+                return self.requests.committed(report, reply)
+            self.plain.save(runs[id])
+        return reply
+
+    def _adopt(self, report: Adopt) -> Ok:
+        unknown, now = report.request.meta.run not in self.runs, self.context.now()
+        run = adoption.adopt(self.runs, report.request, now, report.ago, report.late)
+        if run is not None and run.parent is None:
+            run.start = run.start or round(self.context.wall() - (now - run.started), 3)
+            if unknown:
+                self.plain.save(run)
+        return Ok()
+
+    def _on_holding(self, report: Holding) -> Ok:
+        retrying = [(run, run.retried) for id, *_ in report.retries if (run := self.runs.get(id))]
+        reply = on_report(self.runs, report, self.context.workers.reachable, self.context.now())
+        for run in (run for run, before in retrying if run.retried != before):
+            if run.parent and self.term:
+                self.term.children.remember(run)
+                self.election.wake()
+            self.plain.on_progress(run)
+        return reply
+
+    def _on_run_ended(self, run: RunRecord | None) -> None:
+        if run is not None and run.parent is None:
+            self.plain.on_ended(run)
+        elif run is not None and self.term is not None:
+            self.context.activity.on_end(run, self.context.now())
+            self.term.on_step_ended(run)
+
+    # --- time -----------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Look for runs that are late, lost or waiting; call it a few times a second."""
+        now, election = self.context.now(), self.election
+        for run in endings.expire(self.runs, now, final=False):
+            (self._on_run_ended if run.parent else self.plain.settle)(run)
+            if run.queued is not None or self.context.workers.silent:
+                self.tasks.perform(TellWorkers(CancelStep(run.id)))  # other steps meet the deadline on their worker
+        if election.standby and election.state.leader:
+            self.plain.hand_over(election.state.leader, now)
+            self.context.activity.reset(now)
+        election.wake()  # the workers' threads may have changed
+        if self.term is not None:
+            self.term.tick(now)
+        if self._on_disk:
+            self.dispatcher.resume_saved(now)
+        self.dispatcher.recover(now, election.state.certain)
+        self.plain.save_progress()
+
+    def stop(self) -> None:
+        """Leave the election, and save how much time the plain runs with a deadline have left."""
+        self.election.stop()
+        for run in self.runs.open:
+            if not run.flexible:
+                self.plain.on_progress(run)
+        self.plain.save_progress()
+
+    # --- the election ---------------------------------------------------------------------------
+
+    def on_role(self) -> None:
+        """Begin or end a term."""
+        state, ended = self.election.state, None
+        if state.ledger is not None and state.leader is not None:
+            self.term = Term(self.context, self.election, self.dispatcher, self._turns, state.ledger)
+            self.tasks.start(self.term.introduce(state.leader))
+        elif ended := self.term:
+            self.term = None
+            ended.end()
+        self.tasks.perform(NewRole(deposed=ended is not None))
+
+    def on_commit(self, effects: list[LedgerEffect]) -> None:
+        """Carry out the effects of a committed batch."""
+        for effect in effects:
+            if self.term is not None:
+                self.term.on_commit(effect)
+
+    def on_pause(self) -> None:
+        """Send the turns that the ledger has made due."""
+        self._turns.send()

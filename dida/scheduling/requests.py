@@ -1,0 +1,87 @@
+"""The requests of clients that concern the ledger. A reply waits until its change is committed."""
+
+from __future__ import annotations
+
+from dida.chains.run_record import RunRecord
+from dida.errors import INTERNAL, DidaError, LostUpdate, UnknownOutcome
+from dida.ledger.effects import Acknowledge
+from dida.ledger.ledger import Ledger
+from dida.ledger.signals import is_unread
+from dida.ledger.table import Table
+from dida.scheduling.context import Context
+from dida.scheduling.effects import ConfirmUpdates, Wait
+from dida.scheduling.election import LEADER_CHANGED, Election, NotLeading
+from dida.scheduling.plain import PlainRuns
+from dida.scheduling.tasks import Work, checked
+from dida.timestamps import covers
+from dida.wire.durable import Retry, Signal
+from dida.wire.messages import Ok, Request
+from dida.wire.runs import Run
+
+VERDICT_TIMEOUT = 1.0
+"""Seconds for which the reply to a signal waits for the flow to accept or reject it."""
+
+
+def repeatable(request: Request) -> bool:
+    """Return False for a request that could have an id, and has none."""
+    return bool(getattr(request, "id", True))
+
+
+class LedgerRequests:
+    """All methods raise DidaError, and NotLeading unless this scheduler leads."""
+
+    def __init__(self, context: Context, election: Election, plain: PlainRuns) -> None:
+        self._context = context
+        self._election = election
+        self._plain = plain
+
+    def submit(self, request: Run) -> Work[Ok]:
+        """Accept a durable run. Every later batch will depend on its timestamp, so a wrong one would stop them all."""
+        if not covers(self._election.ledger().after, request.after):
+            yield from checked(ConfirmUpdates(request.after, request.deadline / 2))
+        return (yield from self.change(request))
+
+    def change(self, request: Request) -> Work[Ok]:
+        """Apply a request to the ledger."""
+        if (reply := self._election.guarded(self._election.ledger().answer, request)) is None:
+            raise DidaError(INTERNAL, "a bug at the scheduler; its log has the details")
+        return (yield from self.committed(request, reply))
+
+    def committed(self, request: Request, reply: Ok) -> Work[Ok]:
+        """Return the reply once all changes so far are committed."""
+        ledger = self._election.state.ledger
+        assert ledger is not None
+        ledger.table.effects.append(acknowledge := Acknowledge())
+        self._election.wake()
+        if not (yield from self._election.acknowledged(acknowledge)):
+            raise (NotLeading if repeatable(request) else UnknownOutcome)(LEADER_CHANGED)
+        return reply
+
+    def read(self, request: Request) -> Work[Ok]:
+        """Answer a request that changes no row. It does not wake a dormant election."""
+        if (yield from self._election.has_ledger()):
+            return self._election.ledger().answer(request)
+        return Ledger(Table({}), self._election.environment, 0, {}, set()).answer(request)
+
+    def take_over(self, run: RunRecord, request: Retry) -> Work[Ok]:
+        """Retry a plain run, which becomes durable."""
+        if not covers(self._election.ledger().after, run.after):
+            problem = yield ConfirmUpdates(run.after, request.deadline / 2)
+            if problem is not None and not isinstance(problem, LostUpdate):  # the ledger recovers from that by itself
+                raise problem
+        if run.id in (ledger := self._election.ledger()).jobs.all:
+            return (yield from self.change(request))
+        reply = yield from self.committed(request, ledger.take_over(run, request))
+        self._plain.drop(run)
+        return reply
+
+    def signal(self, request: Signal) -> Work[Ok]:
+        """Deliver a signal. If the flow is waiting for another type, the sender gets the error."""
+        sent, now = (yield from self.change(request)).object, self._context.now
+        ends = now() + VERDICT_TIMEOUT
+        while (ledger := self._election.state.ledger) and is_unread(ledger.jobs, sent["run"], sent["id"]):
+            if sent["run"] not in ledger.turns.in_flight or not (
+                yield Wait(("turn", sent["run"]), max(0.0, ends - now()))
+            ):
+                break
+        return Ok()

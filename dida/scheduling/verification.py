@@ -1,0 +1,71 @@
+"""Outcomes of runs that another scheduler may have continued, too: taken only if the storage bears them out.
+
+A scheduler knows the epochs that it has given. A run that it has adopted, or that a client has started again, may have
+a higher one somewhere, with a worker that is only paused. So before such an outcome is taken the run is fenced to an
+epoch above all others, and its updates are compared with those of the outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dida import errors
+from dida.chains import epochs
+from dida.chains.journal import borne_out
+from dida.chains.messages import Ended, Failed
+from dida.chains.reported import on_outcome
+from dida.chains.run_record import RunRecord
+from dida.errors import DidaError
+from dida.scheduling.context import Context
+from dida.scheduling.effects import FenceRun, Wait
+from dida.scheduling.tasks import Work
+from dida.wire.grammar import epoch_in
+from dida.wire.messages import Epoch, Ok
+from dida.wire.runs import GOING_ON
+
+SUPERSEDED = Ok(("superseded",))
+"""The reply to an outcome that does not count."""
+
+
+class Verifier:
+    """`on_ended` gets each run whose outcome is taken."""
+
+    def __init__(self, context: Context, on_ended: Callable[[RunRecord | None], None]) -> None:
+        self._context = context
+        self._runs = context.runs
+        self._on_ended = on_ended
+        self._verifying: set[str] = set()
+
+    def on_outcome(self, report: Ended | Failed) -> Ok | Work[Ok]:
+        """Take an outcome, at once or when it is verified. Raises no-such-run."""
+        run = self._runs.reported(report.run)
+        return self._verify(run, report) if self._is_doubtful(run, report) else self._take(report, report.epoch)
+
+    def _is_doubtful(self, run: RunRecord, report: Ended | Failed) -> bool:
+        return not run.sealed and run.state == GOING_ON and report.epoch >= run.epoch
+
+    def _take(self, report: Ended | Failed, epoch: Epoch) -> Ok:
+        self._on_ended(run := on_outcome(self._runs, report, epoch, self._context.now()))
+        return Ok() if run is not None else SUPERSEDED
+
+    def _verify(self, run: RunRecord, report: Ended | Failed) -> Work[Ok]:
+        while run.id in self._verifying:
+            yield Wait(("verified", run.id))
+        if not self._is_doubtful(run, report):
+            return self._take(report, report.epoch)
+        self._verifying.add(run.id)
+        try:
+            sealed, now = epochs.seal(self._runs, run), self._context.now
+            shards = None if self._context.storage.unknown else (yield FenceRun(run.id, sealed, run.ends - now()))
+            if isinstance(shards, DidaError) and shards.code == errors.SUPERSEDED:
+                epochs.on_superseded(self._runs, run.id, epoch_in(shards.object), now())
+                return SUPERSEDED
+            if isinstance(shards, DidaError) and shards.code != errors.SESSION_EXPIRED:
+                raise shards
+            # A journal that the storage has forgotten belongs to an outcome that a scheduler has taken before.
+            good = not isinstance(shards, list) or borne_out(report.mark, shards)
+            epochs.on_sealed(self._runs, run, sealed, now(), good)
+            return self._take(report, sealed) if good else SUPERSEDED
+        finally:
+            self._verifying.remove(run.id)
+            self._context.tasks.notify(("verified", run.id))

@@ -1,0 +1,64 @@
+"""Deliberate bugs in the scheduler's machine: a part of the list in tools/bugs.py."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dida.chains import adoption, endings
+from dida.ledger.leadership import Leadership
+from dida.scheduling import verification
+from dida.scheduling.dispatch import Dispatcher
+from dida.scheduling.durable import Term
+from dida.scheduling.plain import PlainRuns
+from dida.wire.messages import Fenced
+from tools.deliberate import Bug, around
+from tools.ledger_bugs import FAILOVERS
+
+PLAIN = FAILOVERS | {"durable": "0", "runs": "40"}
+
+
+def _trusted(adopt: Any, *arguments: Any) -> Any:
+    if run := adopt(*arguments):
+        run.sealed = True
+    return run
+
+
+def _surely_not_begun(refused: Any, *arguments: Any) -> None:
+    refused(*arguments[:-1], True)
+
+
+def _taken_as_sent(refused: Any, dispatcher: Dispatcher, run: Any, *rest: Any) -> None:
+    refused(dispatcher, run, *rest)
+    run.redispatch_reason = ""
+
+
+def _announced_at_once(plain: PlainRuns, run: Any, seconds: float = 0.0) -> None:
+    endings.finalize(plain._runs, run)
+    plain.on_ended(run)
+
+
+def _unfenced(term: Any, run: Any) -> Any:
+    """The journal is read correctly, but nothing is promised."""
+    nodes = [node for cluster in term._context.workers.world.clusters for node in cluster.nodes.values()]
+    found = [each for node in nodes if node.replica for each in node.replica.state.executed.updates_of(run.id, 0)]
+    term.children.on_fenced(run, run.epoch, [Fenced(updates=tuple({each.number: each for each in found}.values()))])
+    yield from ()
+
+
+SCHEDULER_BUGS = tuple(
+    Bug(f"scheduler: {name}", patches, plan)
+    for name, patches, plan in (
+        ("an adopted outcome is not verified", around(adoption, "adopt", _trusted), FAILOVERS),
+        ("every outcome is borne out", ((verification, "borne_out", lambda *rest: True),), PLAIN),
+        ("a timed-out step was never begun", around(Dispatcher, "_refused", _surely_not_begun), PLAIN),
+        ("a refused step counts as sent", around(Dispatcher, "_refused", _taken_as_sent), PLAIN),
+        ("a failed step is not fenced", ((Term, "_fence", _unfenced),), FAILOVERS),
+        (
+            "a deposed leader outbids the next",
+            ((Leadership, "certain", property(lambda it: bool(it.ledger))),),
+            FAILOVERS,
+        ),
+        ("a cancellation is not fenced", ((PlainRuns, "settle", _announced_at_once),), PLAIN),
+        ("a standby keeps its plain runs", ((PlainRuns, "hand_over", lambda *rest: None),), FAILOVERS),
+    )
+)
