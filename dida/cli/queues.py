@@ -10,7 +10,8 @@ import click
 from dida.cli.connection import asks, system
 from dida.cli.inputs import TakesNumbers, argument_text
 from dida.cli.output import as_table, emit, warn
-from dida.cli.runs import chain_of, with_deadline, with_priority, with_queue
+from dida.cli.runs import chain_of, with_run_options
+from dida.wire.options import ScheduleOptions
 
 if TYPE_CHECKING:
     from dida.client.results import QueueInfo, ScheduleInfo
@@ -138,9 +139,7 @@ def schedule() -> None:
     default="last",
     help="which missed times to run after an outage (default last)",
 )
-@with_queue
-@with_priority
-@with_deadline
+@with_run_options(ScheduleOptions)
 @asks
 def set_schedule(
     name: str, input: str, operators: tuple[str, ...], app: str | None, url: str | None, form: str, **settings: Any

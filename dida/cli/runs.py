@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec.inspect import BoolType, DictType, FloatType, IntType, UnionType, type_info
 
 from dida.cli.connection import F, asks, system
 from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
 from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError, LineTooLong, NoSuchRun
+from dida.wire.options import Option, RunOptions, sent
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -37,15 +39,34 @@ def _options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
     return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
 
 
-with_queue = click.option("--queue", metavar="NAME", help="queue to wait in (default: default)")
-with_priority = click.option("--priority", type=int, help="higher priorities start first (default 0)")
-with_durability = _options(
-    click.option("--durable", is_flag=True, help="store the run first; implied by the next four options"),
-    with_queue,
-    click.option("--queue-key", metavar="KEY", help="key for the queue's --per-key limit"),
-    with_priority,
-    click.option("--delay", metavar="DURATION", help="start no sooner than this: 30s, 10m, 2d"),
-)
+def _pairs(context: click.Context, flag: click.Parameter, words: Sequence[str]) -> dict[str, str]:
+    pairs = {key: value for key, equals, value in (word.partition("=") for word in words) if equals}
+    if len(pairs) < len(words):
+        raise click.BadParameter("expected KEY=VALUE, and each key only once")
+    return pairs
+
+
+def _flag(name: str, option: Option) -> Callable[[Any], Any]:
+    kind = type_info(option.type)
+    settings: dict[str, Any] = {}
+    match kind.types[0] if isinstance(kind, UnionType) else kind:
+        case BoolType():
+            settings = {"is_flag": True}
+        case IntType():
+            settings = {"type": int}
+        case FloatType(ge=least) if option.metavar != "DURATION":
+            settings = {"type": click.FloatRange(least)}
+        case DictType():
+            settings = {"multiple": True, "callback": _pairs}
+    flag = option.flag or f"--{name.replace('_', '-')}"
+    return click.option(flag, name, metavar=option.metavar, help=option.help, **settings)
+
+
+def with_run_options(scope: type) -> Callable[[F], F]:
+    """Return a decorator that gives a command the flags of a class of `dida.wire.options`."""
+    return _options(*(_flag(name, option) for name, option in sent(scope).items() if option.flag is not None))
+
+
 with_waiting = _options(
     click.option("--detach", is_flag=True, help="print the run's id without waiting"),
     click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues"),
@@ -61,13 +82,6 @@ with_filters = _options(
     click.option("--app", help="filter by application or schedule"),
     click.option("--operator", help="filter by operator"),
     click.option("--since", help="maximum age: 90s, 10m, 1h, 2d"),
-)
-with_deadline = click.option(
-    "--deadline",
-    type=click.FloatRange(0.001),
-    metavar="SECONDS",
-    help="fail a run that has not finished in this time; a durable run's time in its queue does not count"
-    " (default: the scheduler's limit)",
 )
 
 
@@ -107,8 +121,7 @@ def _children(d: Client, run: str, **page: Any) -> Mapping[str, Any]:
 @click.option("--app", help="application file with the operators")
 @click.option("--key", "--idempotency-key", "key", help="idempotency key: repeating the command starts no second run")
 @with_waiting
-@with_deadline
-@with_durability
+@with_run_options(RunOptions)
 @asks
 def run(
     input: str,
@@ -117,7 +130,6 @@ def run(
     key: str | None,
     detach: bool,
     timeout: float | None,
-    deadline: float | None,
     url: str | None,
     form: str,
     **options: Any,
@@ -128,7 +140,7 @@ def run(
     """
     chain, application = chain_of(operators, app)
     with system(url, deadline=STARTING if timeout is None else min(STARTING, max(1.0, timeout))) as d:
-        started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application, deadline)
+        started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application)
         follow(started, detach, timeout, form)
 
 
@@ -184,8 +196,7 @@ def _wait(run: Run) -> Outcome:
     help="maximum concurrent runs (default 50)",
 )
 @click.option("--detach", is_flag=True, help="queue durable runs and print their ids without waiting")
-@with_deadline
-@with_durability
+@with_run_options(RunOptions)
 @asks
 def map_(
     inputs: str,
@@ -193,7 +204,6 @@ def map_(
     app: str | None,
     at_once: int,
     detach: bool,
-    deadline: float | None,
     url: str | None,
     form: str,
     **options: Any,
@@ -217,13 +227,13 @@ def map_(
         d = connected.options(wait_parked=False, **options)
         try:
             if detach or options["delay"] or options["queue_key"]:  # all are queued now, and in input order
-                queued = _queue(lines, input_name(inputs), lambda text: d.run(text, chain, None, application, deadline))
+                queued = _queue(lines, input_name(inputs), lambda text: d.run(text, chain, None, application))
                 if detach:
                     _print_ids(lines, queued, inputs, form)
                     return
                 outcomes: Iterator[Outcome] = (run if isinstance(run, Outcome) else _wait(run) for run in list(queued))
             else:
-                outcomes = d.map([input for _, input in lines], chain, at_once, application, deadline)
+                outcomes = d.map([input for _, input in lines], chain, at_once, application)
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
                 if outcome.reason:
                     failed.append((number, input, outcome.reason))

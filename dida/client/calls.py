@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, Unpack
 
-from dida.client.conversation import DURABLE_OPTIONS, LOOK, Call, Conversation
+from dida.client.conversation import LOOK, Call, Conversation
 from dida.client.deployments import CodeDeployment
 from dida.client.driver import driven
 from dida.client.filters import RunFilters, filtered
@@ -19,8 +18,9 @@ from dida.errors import UserError
 from dida.functions.encoding import codec, encode
 from dida.wire.durable import Retry, Retryable, Signal, Tree
 from dida.wire.messages import Ok, Request
-from dida.wire.runs import ListRuns, Run
-from dida.wire.settings import Duration, build
+from dida.wire.options import RunOptions, documented, to_members
+from dida.wire.runs import ListRuns
+from dida.wire.settings import build
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -33,38 +33,10 @@ else:
 P = ParamSpec("P")
 
 
-class RunOptions(TypedDict, total=False):
-    """The arguments of a client's `options`."""
-
-    key: str | None
-    """An idempotency key: the same one starts nothing again, and gives the same run."""
-    deadline: float | timedelta | None
-    """Seconds in which the run must end."""
-    application: str
-    """A name by which listings find the run."""
-    durable: bool
-    """Store the run before acknowledging it. A queue, queue key, priority or delay implies this."""
-    queue: str | None
-    queue_key: str | None
-    """Runs with the same key share their queue's per-key limit."""
-    priority: int
-    """Higher priorities start first."""
-    delay: Duration | None
-    """Time before the run may start: seconds, or a text such as `10m`."""
-    wait_parked: bool
-    """False: waiting for a flow that is parked ends as for a failed run. By default it waits for a retry."""
-
-
-def with_options(talk: Conversation, options: RunOptions) -> Conversation:
+def with_options(talk: Conversation, options: Mapping[str, Any]) -> Conversation:
     """Return the same conversation with more run options."""
-    if unknown := options.keys() - RunOptions.__annotations__.keys():
-        raise TypeError(f"there is no run option {min(unknown)}: choose from {', '.join(RunOptions.__annotations__)}")
     other = copy(talk)
-    given = {name: each.total_seconds() if isinstance(each, timedelta) else each for name, each in options.items()}
-    if durable := {name: given[name] for name in DURABLE_OPTIONS if name in given}:
-        checked = build(Run, input="", operator=["any"], **durable)
-        given |= {name: getattr(checked, name) for name in durable}
-    other.options = {**talk.options, **given}
+    other.options = {**talk.options, **to_members(options, RunOptions)}
     return other
 
 
@@ -182,18 +154,12 @@ class BaseRun(Generic[R]):
 class BaseClient(QueuesAndSchedules, CodeDeployment):
     """What all clients have in common."""
 
+    @documented(RunOptions)
     def options(self, **options: Unpack[RunOptions]) -> Self:
         """Return a client whose runs have these options. It shares this one's connections.
 
-        - `key`: an idempotency key; repeating it returns the same run.
-        - `deadline`: seconds, or a timedelta, in which the run must end.
-        - `application`: a name by which listings find the run.
-        - `durable`: store the run before acknowledging it. The next four imply this.
-        - `queue`: the queue that admits the run.
-        - `queue_key`: runs with the same one share their queue's per-key limit.
-        - `priority`: higher priorities start first.
-        - `delay`: time before the run may start: seconds, a timedelta, or a text such as "10m".
-        - `wait_parked`: if False, waiting for a parked flow ends as for a failed run; by default it waits for a retry.
+        For example, `d.options(queue="mail", delay="10m").submit(send, user)`. A time is a number of seconds, a
+        timedelta, or a text such as "10m".
         """
         other = copy(self)
         other._talk = with_options(self._talk, options)

@@ -71,6 +71,7 @@ from dida.wire.messages import (
     WatchKey,
     expect_ok,
 )
+from dida.wire.options import RunOptions, sent
 from dida.wire.runs import (
     DONE,
     MAX_DEADLINE,
@@ -104,7 +105,13 @@ STANDBY_LOOK = 3.0
 """The same where there may be a standby, so that a silent leader is noticed soon."""
 MAX_WARNINGS = 1000
 """The most warnings that a client remembers having logged."""
-DURABLE_OPTIONS = ("durable", "queue", "queue_key", "priority", "delay")
+_SENT = {option.member for option in sent(RunOptions).values()}
+
+
+def check_options_known(reply: Ok) -> None:
+    """Raise BadRequest if the scheduler has ignored a run option. A deadline or a name alone is no reason to fail."""
+    if ignored := [name for name in reply.object.get("ignored", ()) if name in _SENT - {"application", "run_deadline"}]:
+        raise BadRequest(f"the scheduler is too old for the option {ignored[0]}, and went on without it: upgrade it")
 
 
 class Ask(Struct, frozen=True):
@@ -161,7 +168,7 @@ class Conversation:
         self._numbers = count(1)
         self._now = now
         self.options: Mapping[str, Any] = {}
-        """Defaults for its runs (`dida.client.calls.RunOptions`)."""
+        """Defaults for its runs, as `dida.wire.options.to_members` returns them."""
         self.token = ""
         """In a gateway, the caller's token. It is sent with admin verbs, which a gateway may not use itself."""
         self._warned: set[str] = set()
@@ -319,8 +326,8 @@ class Conversation:
         """Return the request for a run. `key`: the client's id for it, the same each time that it asks; None: a new
         one. `deadline`: for the whole run, in seconds. `form`: how a function's arguments were encoded."""
         key = self.options.get("key") if key is None else key
-        deadline = self.options.get("deadline") if deadline is None else deadline
-        application = application or self.options.get("application", "")
+        options = {name: value for name, value in self.options.items() if name in _SENT}
+        options |= {name: value for name, value in (("application", application), ("run_deadline", deadline)) if value}
         if deadline is not None and not (isinstance(deadline, int | float) and 0.001 <= deadline <= MAX_DEADLINE):
             raise BadRequest(f"a run's deadline must be between 0.001 and {MAX_DEADLINE} seconds: {deadline!r}")
         first = input[0] if isinstance(input, list | tuple) and input else input
@@ -339,13 +346,11 @@ class Conversation:
             after=dict(self.seen.after),
             id=id,
             retry=key is not None,
-            application=application,
             wait=wait,
-            run_deadline=deadline,
             traceparent=current_traceparent(),
             call=_call_info(operators, form),
             client=self._ids.session if self.seen.after and not self._shared else "",
-            **{name: self.options[name] for name in DURABLE_OPTIONS if self.options.get(name)},
+            **options,
         )
 
     def run(
@@ -387,6 +392,7 @@ class Conversation:
                 raise BadRequest(
                     "the scheduler is too old for durable runs, and started this as a plain one: upgrade it"
                 )
+            check_options_known(reply)
             if len(reply.words) > 1:
                 outcome = self._outcome(reply)
                 return Started(outcome.id, request, outcome=outcome)

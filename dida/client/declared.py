@@ -11,13 +11,15 @@ from dida.errors import BadRequest, UserError
 from dida.functions.encoding import encode
 from dida.ledger import calendar
 from dida.wire.durable import ChangeQueue, ChangeSchedule
+from dida.wire.options import ScheduleOptions, sent, to_members
 from dida.wire.settings import build
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
 
 QUEUE = ("concurrency", "rate", "per-key")
-SCHEDULE = ("input", "operators", "cron", "timezone", "every", "overlap", "catch-up", "queue", "priority", "deadline")
+SCHEDULE = ("input", "operators", "cron", "timezone", "every", "overlap", "catch-up")
+SCHEDULE_OPTIONS = tuple(name.replace("_", "-") for name in sent(ScheduleOptions))
 
 
 class Declared:
@@ -25,7 +27,7 @@ class Declared:
 
     def __init__(self, project: Project) -> None:
         self.queues = _tables("queues", project.queues, QUEUE, concurrency=0, rate=0, per_key=0)
-        self.schedules = _tables("schedules", project.schedules, SCHEDULE, input="")
+        self.schedules = _tables("schedules", project.schedules, SCHEDULE + SCHEDULE_OPTIONS, input="")
         self.warnings: list[str] = []
         """About settings that are valid but probably mistaken. The scheduler repeats them when they are applied."""
         for name, settings in self.queues.items():
@@ -66,10 +68,9 @@ class Declared:
         return [f"queue    {name}" for name in self.queues] + [f"schedule {name}" for name in self.schedules]
 
 
-def _checked_schedule(name: str, input: Any, deadline: Any = None, **settings: Any) -> ChangeSchedule:
-    spec = build(
-        ChangeSchedule, action="set", name=name, input=encode(input, "input"), run_deadline=deadline, **settings
-    )
+def _checked_schedule(name: str, input: Any, **settings: Any) -> ChangeSchedule:
+    options = to_members({key: settings.pop(key, None) for key in sent(ScheduleOptions)}, ScheduleOptions)
+    spec = build(ChangeSchedule, action="set", name=name, input=encode(input, "input"), **settings, **options)
     if bool(spec.cron) == bool(spec.every) or not spec.operators:
         raise BadRequest("set operators, and either cron or every")
     calendar.zone(spec.timezone)

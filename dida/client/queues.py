@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from inspect import Parameter, signature
+from typing import Any, Literal, Unpack
 
-from dida.client.conversation import Call, Conversation, Operator
+from dida.client.conversation import Call, Conversation, Operator, check_options_known
 from dida.client.driver import driven
 from dida.client.results import QueueInfo, ScheduleInfo
 from dida.functions.encoding import encode
 from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
 from dida.wire.messages import Ok, Request
+from dida.wire.options import F, ScheduleOptions, documented, to_members
 from dida.wire.settings import Duration, build
+
+
+def _with_schedule_keywords(method: F) -> F:
+    """Make `help` and `inspect` show each option as a keyword argument, in place of `**options`."""
+    *named, declared, _ = (whole := signature(method)).parameters.values()
+    options = (Parameter(name, Parameter.KEYWORD_ONLY, default=None) for name in ScheduleOptions.__annotations__)
+    vars(method)["__signature__"] = whole.replace(parameters=[*named, *options, declared])
+    return method
 
 
 class QueuesAndSchedules:
@@ -67,6 +77,8 @@ class QueuesAndSchedules:
         return list(map(ScheduleInfo, reply.object["schedules"]))
 
     @driven
+    @_with_schedule_keywords
+    @documented(ScheduleOptions)
     def set_schedule(
         self,
         name: str,
@@ -78,16 +90,14 @@ class QueuesAndSchedules:
         every: Duration | None = None,
         overlap: Literal["skip", "queue", "allow"] = "skip",
         catch_up: Literal["none", "last", "all"] = "last",
-        queue: str | None = None,
-        priority: int | None = None,
-        deadline: Duration | None = None,
         declared: bool = False,
+        **options: Unpack[ScheduleOptions],
     ) -> Call[None]:
         """Create or replace a schedule, with either `cron` or `every`. An `input` that is not a `str` becomes JSON.
 
         `declared` marks it as part of `dida.toml`, so that `dida deploy` names it if the file lacks it.
         """
-        yield from self._change(
+        reply = yield from self._change(
             ChangeSchedule,
             "set",
             name,
@@ -98,11 +108,10 @@ class QueuesAndSchedules:
             every=every,
             overlap=overlap,
             catch_up=catch_up,
-            queue=queue,
-            priority=priority,
-            run_deadline=deadline,
             declared=declared,
+            **to_members(options, ScheduleOptions),
         )
+        check_options_known(reply)
 
     @driven
     def pause_schedule(self, name: str) -> Call[None]:

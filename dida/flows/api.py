@@ -9,7 +9,7 @@ from functools import partial, wraps
 from itertools import islice
 from math import inf
 from random import Random
-from typing import Any, NoReturn, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, NoReturn, TypeVar, Unpack, cast, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 import msgspec
@@ -26,25 +26,18 @@ from dida.functions.encoding import codec, encode
 from dida.functions.signature import Input
 from dida.records import MAX_OPERATORS, is_class_name
 from dida.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
-from dida.wire.runs import MAX_DELAY
-from dida.wire.settings import parse_duration
+from dida.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented
+from dida.wire.settings import Duration, parse_duration
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
 Target = Callable[..., Any] | str
-Duration = float | timedelta | str
 
 
-class FlowOptions(TypedDict, total=False):
+class FlowOptions(SingleRunOptions, total=False):
     """The arguments of `Flow.options`."""
 
     undo: Target | None
-    queue: str | None
-    queue_key: str | None
-    priority: int
-    delay: Duration
-    deadline: Duration | None
-    application: str
 
 
 def _awaited(method: M) -> M:
@@ -70,6 +63,7 @@ class Flow:
         self._options = options
         self._undo = undo
 
+    @documented(SingleRunOptions)
     def options(self, **options: Unpack[FlowOptions]) -> Flow:
         """Return the same calls with run options.
 
@@ -77,7 +71,7 @@ class Flow:
         """
         undo = options.pop("undo", self._undo)
         given = msgspec.to_builtins(self._options or {}) | options
-        plain = {name: _number(each, name) if name in ("delay", "deadline") else each for name, each in given.items()}
+        plain = {name: _number(each, name) if name in DURATIONS else each for name, each in given.items()}
         try:
             checked = msgspec.convert({name: each for name, each in plain.items() if each is not None}, CallOptions)
         except msgspec.ValidationError as problem:

@@ -19,7 +19,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from dida import errors
 from dida.client.calls import with_options
-from dida.client.conversation import DURABLE_OPTIONS, Call
+from dida.client.conversation import Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
 from dida.functions.encoding import encode
@@ -32,7 +32,8 @@ from dida.protocols import tls
 from dida.records import Record
 from dida.versions import MAX_NUMBER, Version
 from dida.wire.messages import Commit, Create, Delete, ListRecords, Name, Read, Replace, Versions, Write
-from dida.wire.runs import MAX_DEADLINE, TRACE_PARENT, ClientId, Delay, ListRuns, Operators, Phase, Priority
+from dida.wire.options import Deadline, Option, RunOptions, add_fields, options_of
+from dida.wire.runs import TRACE_PARENT, ListRuns, Operators, Phase
 from dida.wire.settings import build
 
 MAX_WAIT = 50.0
@@ -53,6 +54,12 @@ class Query(Struct, forbid_unknown_fields=True):
     """The parameters of a request."""
 
 
+def _in_new_run(name: str, option: Option) -> Option:
+    """In the body that starts a run, a text may also be null."""
+    nullable = msgspec.structs.replace(option, type=option.type | None, default=None)
+    return nullable if option.default == "" else durable.in_body(name, option)
+
+
 class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     """The body that starts a run: either `operators` or `application`."""
 
@@ -61,14 +68,8 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     application: Annotated[str, Meta(min_length=1, max_length=200)] | UnsetType = UNSET
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
     """Seconds for the run to be accepted."""
-    run_deadline: Annotated[float, Meta(ge=0.001, le=MAX_DEADLINE)] | None = None
-    """Seconds for the whole run, not counting time in a durable queue."""
-    durable: bool = False
-    queue: ClientId | None = None
-    queue_key: ClientId | None = None
-    priority: Priority = 0
-    delay: Delay | str = 0.0
-    """Seconds, or a text like `10m`."""
+    run_deadline: Deadline | None = None
+    add_fields(vars(), RunOptions, _in_new_run)
 
 
 class NewValue(Struct, forbid_unknown_fields=True):
@@ -134,9 +135,9 @@ def start_run(request: Exchange) -> Call[Response]:
     trace = request.headers.get("traceparent", "")
     if re.fullmatch(TRACE_PARENT, trace) is None:
         trace = ""  # as the standard wants it: who is served does not depend on it
-    options: Any = {name: value for name in DURABLE_OPTIONS if (value := getattr(body, name))}
+    options = {name: value for name, value in options_of(body).items() if value}
     talk = with_options(request.talk, options) if options else request.talk
-    new = talk.request(encode(body.input, "the input"), operators, key, application, deadline=body.run_deadline)
+    new = talk.request(encode(body.input, "the input"), operators, key, application)
     new = msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     try:
         run = yield from request.talk.start(new)

@@ -8,10 +8,10 @@ from typing import Annotated, Any, Literal
 
 from attrs import evolve
 from msgspec import Meta, Struct, field, to_builtins
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from dida.client import calls
-from dida.client.conversation import Call
+from dida.client.conversation import Call, check_options_known
 from dida.errors import BAD_REQUEST, FORBIDDEN, UNKNOWN_VERB, Forbidden, UnknownVerb
 from dida.functions.encoding import encode
 from dida.http import conditions
@@ -30,11 +30,17 @@ from dida.wire.durable import (
     Retry,
 )
 from dida.wire.messages import Ok, Request, verb_of
-from dida.wire.runs import ClientId, Deadline, Delay, Operators, Phase, Priority
+from dida.wire.options import ClientId, Delay, Option, ScheduleOptions, add_fields
+from dida.wire.runs import Operators, Phase
 from dida.wire.settings import build
 
 CONDITIONAL: dict[type[Request], type[Request]] = {ChangeQueue: ChangeQueueIf, ChangeSchedule: ChangeScheduleIf}
 TOO_OLD = "the scheduler is too old for ETags of queues and schedules: upgrade it"
+
+
+def in_body(name: str, option: Option) -> Option:
+    """In an HTTP body, a duration may also be a text such as `10m`."""
+    return replace(option, type=option.type | str) if option.metavar == "DURATION" else option
 
 
 class QueueSettings(Struct, forbid_unknown_fields=True):
@@ -55,9 +61,7 @@ class ScheduleSettings(Struct, forbid_unknown_fields=True):
     every: Delay | str | None = None
     overlap: Literal["skip", "queue", "allow"] = "skip"
     catch_up: Literal["none", "last", "all"] = "last"
-    queue: ClientId = ""
-    priority: Priority = 0
-    run_deadline: Deadline | None = None
+    add_fields(vars(), ScheduleOptions, in_body)
 
     def __post_init__(self) -> None:
         self.input = encode(self.input, "the input")
@@ -105,7 +109,7 @@ def _read(kind: type[Request], request: Exchange) -> Call[Response]:
         return problem_response(501, UNKNOWN_VERB, TOO_OLD)
     if kind is ChangeQueue:
         return Response(200, {limit: found[limit] or 0 for limit in QueueSettings.__struct_fields__}, _etag(found))
-    settings = {setting: found[setting] for setting in ScheduleSettings.__struct_fields__}
+    settings = {setting: found[setting] for setting in ScheduleSettings.__struct_fields__ if setting in found}
     return Response(200, settings | {"cron": found["cron"] or None}, _etag(found))
 
 
@@ -126,6 +130,7 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
         header = conditions.failed(request.headers, reply.object.get("etag"))
         state = f"has the ETag {reply.object['etag']}" if "etag" in reply.object else "does not exist"
         return problem_response(412, "no", f"{header} is not met: {name} {state}", _etag(reply.object))
+    check_options_known(reply)
     return evolve(_response(reply, name=name), headers=_etag(reply.object))
 
 

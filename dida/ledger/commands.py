@@ -22,6 +22,7 @@ from dida.ledger.rows import (
     RecordedCommand,
 )
 from dida.wire.flows import CallOptions, Command, Event
+from dida.wire.options import options_of
 
 MAX_DEPTH = 100
 MAX_CHILDREN = 1_000_000
@@ -79,7 +80,7 @@ class Commands:
     def _issue(self, job: Job, it: Command) -> None:
         history = self._flows.histories[job.id]
         self._progress(job)
-        number, now, options = len(history.commands), self._flows.now(), it.options or CallOptions()
+        number, now, options = len(history.commands), self._flows.now(), options_of(it.options or CallOptions())
         value = it.value if it.kind == "take" else digest(it.value)
         known = spellings(it) if history.spare and it.kind == "call" else ()
         spare = next((marker for each in known for marker in history.spare.get((it.name, each), ())), None)
@@ -92,11 +93,11 @@ class Commands:
         elif spare:
             self._flows.record(job, Event("result", now, number, spare.value))
         elif it.kind == "call":
-            child = Job(run, it.value, tuple(it.name.split()), not_before=now + options.delay if options.delay else 0.0)
+            child = Job(run, it.value, tuple(it.name.split()), not_before=options["delay"] and now + options["delay"])
             _configure(child, job, number, it)
             self._call(job, child)
         elif it.kind == "owe":
-            row = PendingCompensation(run, it.name, it.value, options.queue, options=it.options, call=it.call)
+            row = PendingCompensation(run, it.name, it.value, options["queue"], options=it.options, call=it.call)
             self._jobs.compensations.register(job, run, row)
         elif it.kind == "undo":
             self._jobs.cancellation.abandon(job, history.commands[it.target].run)
@@ -149,8 +150,7 @@ class Commands:
 
 def _configure(child: Job, parent: Job, number: int, call: Command) -> None:
     options = call.options or CallOptions()
-    child.command, child.undo, child.deadline, child.delay = number, call.undo, options.deadline, options.delay
+    child.set_options(options, parent)
+    child.command, child.undo, child.delay = number, call.undo, options_of(options)["delay"]
     child.call, child.undo_call = call.call, call.undo_call
-    child.queue, child.queue_key = options.queue or DEFAULT_QUEUE, options.queue_key
-    child.priority = parent.priority if options.priority is None else options.priority
-    child.application = options.application or parent.application
+    child.application = child.application or parent.application

@@ -12,6 +12,7 @@ from dida.chains.run_ids import computed
 from dida.ledger.history import digest
 from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, ENDED, Job, Marker, PendingCompensation
 from dida.wire.flows import CallOptions
+from dida.wire.options import SingleRunOptions, options_of, sent
 
 if TYPE_CHECKING:
     from dida.ledger.jobs import Jobs
@@ -48,7 +49,7 @@ class Compensations:
                 self._table.remove(row)
             return
         if job.undo:
-            options = CallOptions(job.queue, job.queue_key, job.priority, job.delay, application=job.application)
+            options = CallOptions(**{name: job.option(name) for name in sent(SingleRunOptions) if name != "deadline"})
             id = computed(f"{job.id} undo", "", (), "")
             rows.append(PendingCompensation(id, *job.undo, job.queue, options=options, call=job.undo_call))
         heir = self._jobs.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
@@ -91,13 +92,11 @@ class Compensations:
             del self.pending[owner.id]
         queue = row.queue if row.queue in self._jobs.backlogs else DEFAULT_QUEUE
         options = row.options or CallOptions()
-        job = Job(row.id, row.input, (row.operator,), queue=queue, call=row.call, deadline=options.deadline)
-        job.undoing, job.serial, job.owner, job.application = True, True, owner.id, options.application
-        job.priority = owner.priority if options.priority is None else options.priority
-        job.not_before = max(
-            self._jobs.environment.wall() + options.delay if options.delay else 0.0, after and after + 0.001
-        )
-        job.queue_key = "" if self._would_deadlock(owner, queue, options.queue_key) else options.queue_key
+        job = Job(row.id, row.input, (row.operator,), call=row.call, undoing=True, serial=True, owner=owner.id)
+        job.set_options(options, owner)
+        job.queue, delay = queue, options_of(options)["delay"]
+        job.not_before = max(self._jobs.environment.wall() + delay if delay else 0.0, after and after + 0.001)
+        job.queue_key = "" if self._would_deadlock(owner, queue, job.queue_key) else job.queue_key
         self._jobs.add_child(owner, job)
         if history := self._jobs.flows.histories.get(owner.id):
             history.append(Marker("compensation", job.id, job.operator, input=digest(job.input)))

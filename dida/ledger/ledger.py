@@ -44,6 +44,7 @@ from dida.wire.durable import (
     Tree,
 )
 from dida.wire.messages import Ok, Request
+from dida.wire.options import options_of
 from dida.wire.runs import FAILED, Cancel, Run
 
 MAX_QUEUES = 1000
@@ -190,23 +191,11 @@ class Ledger:
             self.jobs.check_room()
             if it.id and it.retry:  # the key may have had a run before, whose id the storage and others still know
                 id += computed(f"{self.environment.wall()} {self.jobs.number} ", "", (), "")[-SUFFIX:]
-            self.jobs.add(
-                Job(
-                    id,
-                    it.input,
-                    it.operator,
-                    client_id=it.id or "",
-                    keyed=bool(it.id) and it.retry,
-                    application=it.application,
-                    traceparent=it.traceparent,
-                    queue=it.queue or DEFAULT_QUEUE,
-                    queue_key=it.queue_key,
-                    priority=it.priority,
-                    deadline=it.run_deadline,
-                    not_before=self.environment.wall() + it.delay if it.delay else 0.0,
-                    call=it.call,
-                )
-            )
+            job = Job(id, it.input, it.operator, client_id=it.id or "", traceparent=it.traceparent, call=it.call)
+            job.set_options(it)
+            job.keyed = bool(it.id) and it.retry
+            job.not_before = self.environment.wall() + delay if (delay := options_of(it)["delay"]) else 0.0
+            self.jobs.add(job)
             self.depend(it.after)
         elif not known.startswith(id):
             text = f"run {known} has that id, with another input, chain or application: give this one another id"
@@ -269,7 +258,7 @@ class Ledger:
         if backlog.queued or backlog.started:
             raise BadRequest(f"queue {name} still has runs: purge it, or let them finish")
         for schedule in self.table[Schedule].values():
-            if schedule.spec.queue == name:
+            if options_of(schedule.spec)["queue"] == name:
                 raise BadRequest(f"schedule {schedule.id} uses queue {name}: change or delete it first")
         del self.jobs.backlogs[name]
         self.table.remove(backlog.settings)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 
 from msgspec import Struct
 
@@ -10,6 +10,7 @@ from dida.chains.records import Step
 from dida.wire.deployments import Manifest
 from dida.wire.durable import ChangeSchedule
 from dida.wire.flows import CallOptions, Event
+from dida.wire.options import OPTIONS, options_of
 from dida.wire.runs import CallInfo
 
 DEFAULT_QUEUE = "default"
@@ -113,6 +114,25 @@ class Job(Row, eq=False):
     idle_retry: bool = False
     """True while a retry has only replayed the history."""
     warnings: tuple[str, ...] = ()
+    options: dict[str, Any] = {}
+    """The run options that are set and have no member of their own, by name."""
+
+    def option(self, name: str) -> Any:
+        """Return the value of a run option."""
+        return getattr(self, name, self.options.get(name, OPTIONS[name].default))
+
+    def set_options(self, message: Struct, parent: Job | None = None) -> None:
+        """Take the run options of a request or a call, except for its delay, which callers turn into `not_before`."""
+        self.options = {}
+        for name, given in options_of(message).items():
+            if name in ("durable", "delay"):
+                continue
+            value = parent.option(name) if given is None and parent and OPTIONS[name].inherited else given
+            if name in self.__struct_fields__:
+                setattr(self, name, value)
+            elif value:
+                self.options[name] = value
+        self.queue = self.queue or DEFAULT_QUEUE
 
     @property
     def operator(self) -> str:

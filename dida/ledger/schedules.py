@@ -15,12 +15,14 @@ from dida.ledger.queues import NEVER
 from dida.ledger.rows import DEFAULT_QUEUE, ENDED, Job, LastOutcome, Schedule
 from dida.records import is_class_name
 from dida.wire.durable import ChangeSchedule
+from dida.wire.options import ScheduleOptions, options_of, sent
 
 MAX_SCHEDULES = 1000
 AT_ONCE = 100
 """The most missed times of one schedule that are caught up on in one batch."""
 MISSED_AFTER = 10.0
 """Seconds after which a time counts as missed; a failover takes less."""
+_OPTIONS = [option.member for option in sent(ScheduleOptions).values()]
 
 
 class Schedules:
@@ -70,7 +72,7 @@ class Schedules:
                 raise BadRequest(f"{name!r} is not the name of an operator: see dida operators")
         if old is None and len(self._all) >= MAX_SCHEDULES:
             raise BadRequest(f"there are {MAX_SCHEDULES} schedules already: delete one")
-        self._jobs.backlog(spec.queue or DEFAULT_QUEUE)
+        self._jobs.backlog(options_of(spec)["queue"] or DEFAULT_QUEUE)
         calendar.zone(spec.timezone)
         first = calendar.following(spec, now)
         if old is None:
@@ -111,20 +113,10 @@ class Schedules:
         id = computed(f"{spec.name} {time} ", "", (), "")
         if id not in self._jobs.all:
             self._jobs.check_room()
-            self._jobs.add(
-                Job(
-                    id,
-                    spec.input,
-                    spec.operators,
-                    application=spec.name,
-                    schedule=spec.name,
-                    not_before=time,
-                    queue=spec.queue or DEFAULT_QUEUE,
-                    priority=spec.priority,
-                    deadline=spec.run_deadline,
-                    serial=spec.overlap == "queue",
-                )
-            )
+            job = Job(id, spec.input, spec.operators, application=spec.name, schedule=spec.name, not_before=time)
+            job.set_options(spec)
+            job.serial = spec.overlap == "queue"
+            self._jobs.add(job)
         return id
 
     def listing(self, name: str = "") -> list[dict[str, Any]]:
@@ -140,10 +132,9 @@ class Schedules:
             times.append(calendar.following(spec, times[-1]))
         outcome, kept = schedule.outcome, self._jobs.all.get(schedule.last_run)
         last = kept or (outcome if outcome and outcome.run == schedule.last_run else None)
-        names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", "queue", "priority")
+        names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", *_OPTIONS)
         return {name: getattr(spec, name) for name in names} | {
             "input": spec.input[:200],
-            "run_deadline": spec.run_deadline,
             "paused": schedule.next is None,
             "manual": schedule.manual,
             "etag": etag(schedule),

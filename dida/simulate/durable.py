@@ -16,6 +16,7 @@ from dida.simulate.scheduler import STORAGE, Scheduler
 from dida.wire.durable import ChangeSchedule, Retry, Signal
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.runs import Cancel, Run
+from dida.wire.settings import build
 
 AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 """Seconds for which a leader is dead, paused or cut off: shorter and longer than a takeover takes."""
@@ -75,9 +76,10 @@ class DurableRuns(SimulatedRuns):
             super()._start(number, [name for name in PROGRAMS if name != "transfer"])
         chain = tuple(rng.choices([*PROGRAMS, *["transfer"] * 3], k=rng.randint(1, 3)))
         flow = rng.choice(["saga", *FLOWS]) if rng.random() < 0.3 else ""
-        request = Run(
-            "in",
-            (flow,) if flow else chain,
+        request = build(
+            Run,
+            input="in",
+            operator=(flow,) if flow else chain,
             id=f"c{number}",
             durable=True,
             queue=rng.choice(["", *(queue.name for queue in QUEUES)]),

@@ -8,7 +8,8 @@ from msgspec import Meta
 
 from dida.permissions import Permission
 from dida.wire.messages import Name, Request
-from dida.wire.runs import MAX_DELAY, ClientId, Deadline, Phase, Priority
+from dida.wire.options import MAX_DELAY, ClientId, ScheduleOptions, add_fields
+from dida.wire.runs import Phase
 
 Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
 Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
@@ -69,9 +70,7 @@ class ChangeSchedule(Request, frozen=True):
     every: Annotated[float, Meta(ge=0.1, le=MAX_DELAY)] | None = None
     overlap: Literal["skip", "queue", "allow"] = "skip"
     catch_up: Literal["none", "last", "all"] = "last"
-    queue: ClientId = ""
-    priority: Priority = 0
-    run_deadline: Deadline | None = None
+    add_fields(vars(), ScheduleOptions)
     declared: bool = False
     """True if it comes from a project's `dida.toml`."""
 

@@ -7,10 +7,12 @@ from typing import ClassVar, Literal, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dida.permissions import Permission
 from dida.wire.messages import Counter, Name, Request
-from dida.wire.runs import CallInfo, ClientId, Deadline, Delay, Priority
+from dida.wire.options import ClientId, Option, SingleRunOptions, add_fields
+from dida.wire.runs import CallInfo
 
 T = TypeVar("T")
 
@@ -55,15 +57,16 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
     form: str = ""
 
 
+def _in_call(name: str, option: Option) -> Option:
+    """In a call, an option keeps its own name, and None stands for the flow's value."""
+    option = replace(option, member=name)
+    return replace(option, type=option.type | None, default=None) if option.inherited else option
+
+
 class CallOptions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The run options of a flow's call."""
 
-    queue: ClientId = ""
-    queue_key: ClientId = ""
-    priority: Priority | None = None
-    delay: Delay = 0.0
-    deadline: Deadline | None = None
-    application: ClientId = ""
+    add_fields(vars(), SingleRunOptions, _in_call)
 
 
 class Command(Struct, frozen=True, omit_defaults=True):

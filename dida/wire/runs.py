@@ -5,6 +5,7 @@ The verbs between the scheduler and its workers are in `dida.chains.messages`.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Annotated, ClassVar, Literal, get_args
 
 import msgspec
@@ -13,26 +14,26 @@ from msgspec.structs import force_setattr, replace
 from dida.permissions import Permission
 from dida.records import MAX_OPERATORS, is_class_name
 from dida.wire.messages import Name, Request, Seconds, Timestamp
+from dida.wire.options import MAX_DEADLINE as MAX_DEADLINE
+from dida.wire.options import MAX_DELAY as MAX_DELAY
+from dida.wire.options import ClientId as ClientId
+from dida.wire.options import Deadline as Deadline
+from dida.wire.options import Delay as Delay
+from dida.wire.options import Priority as Priority
+from dida.wire.options import RunOptions, add_fields, sent
 
 STATES = GOING_ON, DONE, FAILED = "going on", "done", "failed"
 """The states of a run."""
 
-MAX_DEADLINE = 86_400
-"""The longest deadline of a run, in seconds."""
-MAX_DELAY = 10 * 366 * 86_400
 Phase = Literal["queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"]
 PHASES: tuple[str, ...] = get_args(Phase)
 
-Deadline = Annotated[float, msgspec.Meta(ge=0.001, le=MAX_DEADLINE)]
-Delay = Annotated[float, msgspec.Meta(ge=0, le=MAX_DELAY)]
-Priority = Annotated[int, msgspec.Meta(ge=-1_000_000, le=1_000_000)]
-
 Operators = Annotated[tuple[Name, ...], msgspec.Meta(min_length=1, max_length=MAX_OPERATORS)]
-ClientId = Annotated[str, msgspec.Meta(max_length=200)]
-"""A name that a client gives; empty if it gives none."""
 TRACE_PARENT = r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
 """The form of a trace's name (https://www.w3.org/TR/trace-context/#traceparent-header)."""
 TraceParent = Annotated[str, msgspec.Meta(pattern=f"^({TRACE_PARENT})?$", description="W3C traceparent, or empty")]
+
+_durable_options = attrgetter(*(option.member for option in sent(RunOptions).values() if option.durable))
 
 
 class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -74,17 +75,13 @@ class Run(Request, frozen=True):
     client: ClientId = ""
     """The sender's session. Updates in `after` that are lost fail only one run of each client."""
     durable: bool = False
-    """True: it is acknowledged once it is in the replicated store. Each of the following members implies that."""
-    queue: ClientId = ""
-    queue_key: ClientId = ""
-    priority: Priority = 0
-    """Higher ones start first."""
-    delay: Delay = 0.0
+    """True: it is acknowledged once it is in the replicated store."""
+    add_fields(vars(), RunOptions)
     call: CallInfo | None = None
 
     def __post_init__(self) -> None:
         force_setattr(self, "deadline", max(self.deadline, self.wait))
-        if self.queue or self.queue_key or self.priority or self.delay:
+        if any(_durable_options(self)):
             force_setattr(self, "durable", True)
 
 

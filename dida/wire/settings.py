@@ -9,9 +9,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from dida.errors import BadRequest, shown
-from dida.wire.messages import Request
 
-R = TypeVar("R", bound=Request)
+R = TypeVar("R", bound=msgspec.Struct)
 Duration = float | timedelta | str
 """Seconds, or a text such as `90s` or `1h30m`."""
 
@@ -48,7 +47,7 @@ def parse_rate(text: str, name: str) -> float:
     return float(match[1]) / (float(match[2] or 1) * _UNITS[match[3] or "s"])
 
 
-_PARSERS = {"rate": parse_rate, "delay": parse_duration, "every": parse_duration, "run_deadline": parse_duration}
+_PARSERS = {"rate": parse_rate, "every": parse_duration}
 
 
 def build(kind: type[R], **settings: Any) -> R:
@@ -57,8 +56,8 @@ def build(kind: type[R], **settings: Any) -> R:
     for name, value in given.items():
         if isinstance(value, timedelta) and name != "rate":
             given[name] = value.total_seconds()
-        elif isinstance(value, str) and name in _PARSERS:
-            given[name] = _PARSERS[name](value, name)
+        elif isinstance(value, str) and (name in _PARSERS or name in getattr(kind, "duration_fields", ())):
+            given[name] = _PARSERS.get(name, parse_duration)(value, name)
     try:
         return msgspec.convert(given, kind)
     except UnicodeError:
