@@ -1,11 +1,23 @@
-"""DIDA: chains of Python operators over replicated, versioned storage.
+"""DIDA runs Python functions and durable flows across machines, with replicated state.
+
+A function becomes an operator, which workers run. A flow calls operators, and continues where it was after a crash:
 
     import dida
 
-    with dida.connect("localhost:2000") as d:
-        print(d.run("23", ["AddOperator"]).result(timeout=10).output)
+    @dida.operator
+    def double(number: int) -> int:
+        return 2 * number
 
-`dida.aio` has the same for asyncio. docs/explanation/architecture.md explains the packages.
+    @dida.flow
+    async def total(flow: dida.Flow, numbers: list[int]) -> int:
+        return sum(await flow.map(double, numbers))
+
+Put them in your project, start it with `dida up`, and call them from any program:
+
+    with dida.connect() as d:
+        print(d.call(total, [1, 2, 3]))
+
+`dida.aio` has the same client for asyncio, and `dida.testing.local_client` runs everything in a test's own process.
 """
 
 from __future__ import annotations
@@ -16,91 +28,81 @@ from typing import TYPE_CHECKING, Any
 
 from dida.compat import MovedModules
 
-if TYPE_CHECKING:
-    from dida import aio, errors
-    from dida.chains.records import StepMeta
-    from dida.client.outcomes import Outcome, RunFailed
-    from dida.client.sync import Client, Run, connect
-    from dida.errors import DidaError, Error, InvalidValue, NonRetryable
-    from dida.flows.api import Flow
-    from dida.flows.definition import flow
-    from dida.flows.errors import Cancelled, StepFailed
-    from dida.functions.context import AsyncContext, Context
-    from dida.functions.definition import Stop, operator
-    from dida.functions.middleware import middleware
-    from dida.functions.needs import Needs
-    from dida.functions.resources import resource
-    from dida.functions.state import AsyncState, State
-    from dida.functions.storage import AsyncStorage, Storage
-    from dida.functions.warnings import DidaWarning
-    from dida.records import Change, Committed, Page, Record
-    from dida.versions import Version
-
-__all__ = [
-    "AsyncContext",
-    "AsyncState",
-    "AsyncStorage",
-    "Cancelled",
-    "Change",
-    "Client",
-    "Committed",
-    "Context",
-    "DidaError",
-    "DidaWarning",
-    "Error",
-    "Flow",
-    "InvalidValue",
-    "Needs",
-    "NonRetryable",
-    "Outcome",
-    "Page",
-    "Record",
-    "Run",
-    "RunFailed",
-    "State",
-    "StepFailed",
-    "StepMeta",
-    "Stop",
-    "Storage",
-    "Version",
-    "aio",
-    "connect",
-    "errors",
-    "flow",
-    "middleware",
-    "operator",
-    "resource",
-]
 __version__ = "0.2.0"
 
-_EXPORTS = {
-    "functions.state": ("AsyncState", "State"),
-    "client.outcomes": ("Outcome", "RunFailed"),
-    "functions.storage": ("AsyncStorage", "Storage"),
-    "client.sync": ("Client", "Run", "connect"),
-    "chains.records": ("StepMeta",),
-    "errors": ("DidaError", "Error", "InvalidValue", "NonRetryable"),
-    "functions.context": ("AsyncContext", "Context"),
-    "functions.definition": ("Stop", "operator"),
-    "functions.middleware": ("middleware",),
-    "functions.needs": ("Needs",),
-    "flows.api": ("Flow",),
-    "flows.definition": ("flow",),
-    "flows.errors": ("Cancelled", "StepFailed"),
-    "functions.resources": ("resource",),
-    "functions.warnings": ("DidaWarning",),
-    "records": ("Change", "Committed", "Page", "Record"),
-    "versions": ("Version",),
+_PUBLIC = {
+    "functions": {
+        "functions.definition": "operator Stop",
+        "functions.resources": "resource",
+        "functions.middleware": "middleware",
+        "functions.context": "Context AsyncContext",
+        "functions.state": "State AsyncState",
+        "functions.needs": "Needs",
+    },
+    "flows": {"flows.definition": "flow", "flows.api": "Flow", "flows.errors": "StepFailed Cancelled"},
+    "clients": {"client.sync": "connect Client Run", "": "aio"},
+    "results": {"client.outcomes": "Outcome", "records": "Record Committed Page Change", "versions": "Version"},
+    "operators": {"functions.storage": "Storage AsyncStorage", "chains.records": "StepMeta"},
+    "errors": {
+        "errors": "Error DidaError NonRetryable InvalidValue",
+        "client.outcomes": "RunFailed",
+        "functions.warnings": "DidaWarning",
+        "": "errors",
+    },
 }
-"""Imported on first use, so that `import dida` stays fast."""
+"""The public names, by section of the API reference and by module. Each is imported on first use.
+
+`python -m tools.doc_tables` writes the reference from this list, and the imports below, which type checkers need.
+"""
+_MODULES = {name: module for part in _PUBLIC.values() for module, names in part.items() for name in names.split()}
+
+if TYPE_CHECKING:
+    # <!-- table: imports -->
+    from dida import aio as aio
+    from dida import errors as errors
+    from dida.chains.records import StepMeta as StepMeta
+    from dida.client.outcomes import Outcome as Outcome
+    from dida.client.outcomes import RunFailed as RunFailed
+    from dida.client.sync import Client as Client
+    from dida.client.sync import Run as Run
+    from dida.client.sync import connect as connect
+    from dida.errors import DidaError as DidaError
+    from dida.errors import Error as Error
+    from dida.errors import InvalidValue as InvalidValue
+    from dida.errors import NonRetryable as NonRetryable
+    from dida.flows.api import Flow as Flow
+    from dida.flows.definition import flow as flow
+    from dida.flows.errors import Cancelled as Cancelled
+    from dida.flows.errors import StepFailed as StepFailed
+    from dida.functions.context import AsyncContext as AsyncContext
+    from dida.functions.context import Context as Context
+    from dida.functions.definition import Stop as Stop
+    from dida.functions.definition import operator as operator
+    from dida.functions.middleware import middleware as middleware
+    from dida.functions.needs import Needs as Needs
+    from dida.functions.resources import resource as resource
+    from dida.functions.state import AsyncState as AsyncState
+    from dida.functions.state import State as State
+    from dida.functions.storage import AsyncStorage as AsyncStorage
+    from dida.functions.storage import Storage as Storage
+    from dida.functions.warnings import DidaWarning as DidaWarning
+    from dida.records import Change as Change
+    from dida.records import Committed as Committed
+    from dida.records import Page as Page
+    from dida.records import Record as Record
+    from dida.versions import Version as Version
+    # <!-- end -->
+else:
+    __all__ = list(_MODULES)
 
 sys.meta_path.insert(0, MovedModules())  # first: a leftover __pycache__ directory would pass for an empty package
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("aio", "errors"):
-        return import_module(f"dida.{name}")
-    for module, names in _EXPORTS.items():
-        if name in names:
-            return getattr(import_module(f"dida.{module}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if (module := _MODULES.get(name)) is None:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"dida.{module}"), name) if module else import_module(f"dida.{name}")
+
+
+def __dir__() -> list[str]:
+    return [*{*globals(), *_MODULES}]

@@ -15,7 +15,11 @@ myst_heading_anchors = 4
 default_role = "code"
 autodoc_member_order = "bysource"
 autodoc_class_signature = "separated"
-autodoc_preserve_defaults = True
+autodoc_default_options = {
+    "members": True,
+    "inherited-members": "BaseException, dict, tuple, Struct",
+    "exclude-members": "__init__, __new__",
+}
 autodoc_type_aliases = {"Concern": "Concern"}
 html_theme = "furo"
 html_title = "DIDA"

@@ -10,14 +10,18 @@ from __future__ import annotations
 import ast
 import json
 import os
+import pydoc
 import re
+import runpy
 import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from functools import cache
+from importlib import import_module
 from pathlib import Path
+from textwrap import dedent
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -41,9 +45,11 @@ from tools.doc_tables import (
     DOCUMENTS,
     ENVIRONMENT,
     ERRORS,
+    FUNCTIONS,
     HTTP,
     NODES,
     OPTIONS,
+    PACKAGE,
     PROTOCOL,
     PYTHON,
     README,
@@ -93,12 +99,28 @@ def test_the_interfaces_are_those_of_the_code() -> None:
     """Every call of the two interfaces of operators is in docs/reference/python.md."""
     text = PYTHON.read_text()
     assert with_tables(text) == text, "run: python -m tools.doc_tables"
-    assert {match[3] for match in _TABLE.finditer(text)} == {"IOperator", "IStorage"}
+    assert {match[3] for match in _TABLE.finditer(text)} > {"IOperator", "IStorage"}
 
 
-def test_every_public_name_is_in_the_reference():
-    """The page calls everything internal that it does not name."""
-    assert set(dida.__all__) - set(re.findall(r"\bdida\.(\w+)", PYTHON.read_text())) == set()
+def test_the_reference_has_exactly_the_public_names():
+    """Everything that is exported is documented, and the reverse, except for types that clients only return."""
+    modules = map(import_module, ("dida", "dida.aio", "dida.client", "dida.testing"))
+    exported = {f"{module.__name__}.{name}" for module in modules for name in module.__all__}
+    documented = set(re.findall(r"^\.\. \S+:: (.+)", PYTHON.read_text(), re.MULTILINE))
+    assert exported - documented == {"dida.aio", "dida.errors"}
+    assert documented - exported == {"dida.client.sync.Storage", "dida.client.results"}
+
+
+@pytest.mark.parametrize("path", [FUNCTIONS, PACKAGE], ids=lambda path: path.name)
+def test_the_run_options_and_the_typed_imports_are_current(path):
+    assert with_tables(path.read_text()) == path.read_text(), "run: python -m tools.doc_tables"
+
+
+def test_the_help_of_the_package_starts_with_a_working_function_and_flow(dida_client, tmp_path):
+    example = tmp_path / "example.py"
+    example.write_text(dedent(dida.__doc__.partition("crash:")[2].partition("Put them")[0]))
+    assert dida_client.call(runpy.run_path(str(example))["total"], [1, 2, 3]) == 12
+    assert "class Flow(" in pydoc.plain(pydoc.render_doc(dida))
 
 
 def test_every_command_of_the_console_is_explained() -> None:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 import types
 from collections.abc import Iterable, Mapping
+from importlib import import_module
+from inspect import isclass, isfunction, ismodule
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import attrs
@@ -16,6 +18,7 @@ import msgspec
 from twisted.python import usage
 from zope.interface.interface import Method
 
+import dida
 from dida import interfaces
 from dida.chains import records
 from dida.cli.main import main
@@ -31,11 +34,12 @@ from dida.services.node import NodeOptions
 from dida.storage.node import StorageNode
 from dida.versions import Version
 from dida.wire import messages
+from dida.wire import options as run_options
 from dida.wire.messages import NODE, Request, form_of
 from dida.worker.server.node import WorkerNode
 from tools.harness.nodes import ROOT
 
-_TABLE = re.compile(r"(<!-- table: (\w+) ?([\w ]*) -->\n)(.*?)(<!-- end -->)", re.DOTALL)
+_TABLE = re.compile(r"(<!-- table: (\w+) ?([\w ]*) -->\n)(.*?)((?:    # )?<!-- end -->)", re.DOTALL)
 
 README = ROOT / "README.md"
 DOCS = ROOT / "docs"
@@ -50,8 +54,10 @@ PYTHON = DOCS / "reference" / "python.md"
 CLI = DOCS / "reference" / "cli.md"
 HTTP = DOCS / "reference" / "http.md"
 ENVIRONMENT = DOCS / "reference" / "environment.md"
-GENERATED = (PROTOCOL, RELIABILITY, OPTIONS, PYTHON, CLI, HTTP, ENVIRONMENT)
-"""The pages that have such tables."""
+FUNCTIONS = DOCS / "reference" / "functions.md"
+PACKAGE = ROOT / "dida" / "__init__.py"
+GENERATED = (PROTOCOL, RELIABILITY, OPTIONS, PYTHON, CLI, HTTP, ENVIRONMENT, FUNCTIONS, PACKAGE)
+"""The files that have such tables."""
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/**/*.md"), *DOCS.rglob("*.md")])
 TYPES: dict[str, Any] = {
     "counter": messages.Counter,
@@ -317,6 +323,39 @@ def variable_table(old: Iterable[str]) -> list[str]:
     return [row("variable", "meaning"), "| --- | --- |", *(row(f"`{name}`", meanings.get(name, "")) for name in names)]
 
 
+def run_option_table() -> list[str]:
+    """The options of runs, and where else each applies."""
+    scopes = {"flows' calls": run_options.SingleRunOptions, "schedules": run_options.ScheduleOptions}
+    lines = [row("option", "meaning", "makes the run durable", "also for"), "| --- " * 4 + "|"]
+    for name, option in run_options.OPTIONS.items():
+        where = ", ".join(title for title, scope in scopes.items() if name in scope.__annotations__)
+        lines.append(row(f"`{name}`", option.help, "yes" if option.type and option.durable else "", where))
+    return lines
+
+
+def directives(section: str) -> list[str]:
+    """The autodoc directives of a section of `dida._PUBLIC`, or of the names that a package of `dida` exports."""
+    module = dida if section in dida._PUBLIC else import_module(f"dida.{section}")
+    names = " ".join(dida._PUBLIC[section].values()).split() if module is dida else module.__all__
+    lines = []
+    for name in names:
+        value = getattr(module, name)
+        if ismodule(value):
+            lines += directives(name) if hasattr(value, "__all__") else []
+            continue
+        kind = "autofunction" if isfunction(value) else "autoclass" if isclass(value) else "py:type"
+        lines.append(f".. {kind}:: {module.__name__}.{name}")
+        if name in ("DidaError", "MemoryStorage", "SchedulerClient", "StorageClient"):  # users call their constructors
+            lines.append("   :exclude-members: __new__")
+    return lines
+
+
+def public_imports() -> list[str]:
+    """The imports through which type checkers and editors see the public names."""
+    pairs = sorted((f"dida.{module}".rstrip("."), name) for name, module in dida._MODULES.items())
+    return [f"    from {module} import {name} as {name}" for module, name in pairs]
+
+
 def about_of(method: Any) -> str:
     """The first paragraph of a docstring, in one line."""
     return " ".join((method.__doc__ or "").split("\n\n")[0].split())
@@ -333,6 +372,9 @@ def with_tables(text: str) -> str:
             "types": type_table,
             "commands": lambda: [row("command", "what it does", "options"), "| --- " * 3 + "|", *command_rows(main)],
             "routes": route_table,
+            "run_options": run_option_table,
+            "names": lambda: ["```{eval-rst}", *directives(match[3]), "```"],
+            "imports": public_imports,
             "variables": lambda: variable_table(old),
             "transitions": transition_table,
             "options": lambda: option_table(match[3]),
