@@ -188,8 +188,8 @@ def test_a_run_that_goes_back() -> None:
 def test_a_step_that_another_worker_was_to_hand_on() -> None:
     """Who asks for another worker may wait no more, or die: unless it says soon who has the step, that is sent."""
     for sure in (True, False):
-        runs, reported = table(), table()
-        for each in (runs, reported):
+        runs, informed = table(), table()
+        for each in (runs, informed):
             run = start(each)
             request = replace(placement.next_request(each, run, "localhost:2000", (), 0, 1.0), next=1)
             new = placement.reassign(each, run.id, 1, ("w2",), WORKERS, 1.0, epoch=Epoch(), sure=sure)
@@ -198,7 +198,7 @@ def test_a_step_that_another_worker_was_to_hand_on() -> None:
             assert sorted(run.confirmed) == [0], "a report of the step before counts"
             assert recovery.doubtful_runs(each, {}, 1.5) == []
             request = replace(request.with_step(worker=new.worker, attempt=new.attempt), epoch=run.epoch)
-            if each is reported:
+            if each is informed:
                 adoption.adopt(each, request, 1.9)
             else:
                 adoption.adopt(each, request, 1.9, ago=1.5, late=1.5)  # it was so then

@@ -10,8 +10,8 @@ from attrs import evolve
 from twisted.logger import LogEvent
 
 from dida.addresses import NodeAddress
-from dida.chains.messages import Execute, ReportTo
 from dida.chains import recovery
+from dida.chains.messages import Execute, ReportTo
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
