@@ -19,6 +19,9 @@ MOVED = {
     "checking": "puppetmaster.refusals puppetmaster.checking",
     "commit": "replication.coordinator",
     "completion": "console.completion puppetmaster.files",
+    "console.commands": "puppetmaster.commands puppetmaster.commands.nodes puppetmaster.commands.runs"
+    " puppetmaster.commands.loading puppetmaster.commands.queries puppetmaster.commands.records"
+    " puppetmaster.commands.faults puppetmaster.commands.expectations puppetmaster.commands.others",
     "control_messages": "pcs.messages pcs.launch",
     "detection": "replication.detection",
     "editing": "console.editing",

@@ -32,8 +32,8 @@ from click.testing import CliRunner
 
 import dida.errors
 from dida.cli.main import main
-from dida.console.commands import COMMANDS as CONSOLE_COMMANDS
 from dida.placement import Ring
+from dida.puppetmaster.commands import COMMANDS as CONSOLE_COMMANDS
 from dida.replication.outputs import CHANGING, OTHER_VIEW
 from tests.support.traces import collecting
 from tools.doc_tables import (

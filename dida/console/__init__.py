@@ -1,4 +1,4 @@
-"""The console as values: scripts, the line editor, completion, tables, colours, the guide.
+"""The console as values: the syntax of commands, the line editor, completion, tables, colours, help.
 
-No Twisted, clock or socket is used here; `dida.puppetmaster` plays the scripts.
+No Twisted, clock or socket is used here; `dida.puppetmaster` has the commands and plays the scripts.
 """

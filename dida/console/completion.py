@@ -9,11 +9,10 @@ from collections.abc import Callable, Iterable, Sequence
 
 from attrs import frozen
 
-from dida.console.commands import COMMANDS
 from dida.console.words import Word, as_string, quoted, words_of
 
 COMMAND = "COMMAND"
-_NAMES = tuple(kind.usage.split()[0] for kind in COMMANDS)
+USAGE = "USAGE"
 
 
 @frozen
@@ -31,13 +30,13 @@ class Completion:
         return first[: same.index(False) if False in same else len(same)]
 
 
-def expected(before: Sequence[str]) -> tuple[str, tuple[str, ...]]:
+def expected(before: Sequence[str], usages: Iterable[str]) -> tuple[str, tuple[str, ...]]:
     """Return what comes after these words, as the usage line names it ("": nothing), and the possible flags."""
     if not before:
         return COMMAND, ()
-    for name, kind in zip(_NAMES, COMMANDS, strict=True):
+    for usage in usages:
+        name, *places = usage.replace("[", " ").replace("]", " ").split()
         if name.lower() == before[0].lower():
-            places = kind.usage.replace("[", " ").replace("]", " ").split()[1:]
             words = [place for place in places if not place.startswith("--")]
             given = sum(not word.startswith("--") for word in before[1:])
             flags = tuple(place for place in places if place.startswith("--") and place not in before)
@@ -50,15 +49,17 @@ def expected(before: Sequence[str]) -> tuple[str, tuple[str, ...]]:
 def complete(text: str, known: Callable[[str, str, str], Iterable[str]]) -> Completion:
     """Return the words that the last word of `text` may become.
 
-    `known` returns the words for a command, a place of its usage line, and the beginning of the word.
+    `known` returns the words for a command, a place of its usage line, and the beginning of the word. For the place
+    `USAGE`, it returns the usage lines of all commands.
     """
     words = words_of(text)
     ended = not words or (text[-1:].isspace() and not words[-1].problem)
     typed = Word(len(text), "", "") if ended else words.pop()
     last, before = typed.text, [word.text for word in words]
-    place, flags = expected(before)
+    usages = list(known("", USAGE, ""))
+    place, flags = expected(before, usages)
     if place == COMMAND:
-        found = [name for name in _NAMES if name.lower().startswith(last.lower())]
+        found = [name for name, *_ in map(str.split, usages) if name.lower().startswith(last.lower())]
     else:
         offers = [*known(before[0].lower(), place, last)] if place else []
         offers += flags if last or not place else ()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Annotated
+
 from dida.addresses import Address
 from dida.console.data_files import CSV_SEPARATORS, RAW
 from dida.errors import SHOWN, UserError, shown
@@ -87,3 +90,8 @@ def operator_names(words: str) -> tuple[str, ...]:
         if not is_class_name(name):
             raise UserError(f"invalid class name {shown(name)}: write it as in the operator's file")
     return names
+
+
+Id = Annotated[str, node_id]
+Milliseconds = Annotated[int, milliseconds]
+JsonFlag = Annotated[bool, partial(flag, "--json")]

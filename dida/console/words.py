@@ -7,7 +7,9 @@ words are taken as they stand. A word that begins with `#` begins a comment.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from itertools import takewhile
+from json import JSONDecoder
 
 import msgspec
 from attrs import frozen
@@ -49,6 +51,15 @@ def literal_words(line: str, start: int, comments: bool = True) -> list[Word]:
     """Return the words from `start` on, with quotes as ordinary characters."""
     words = (Word(found.start(), found[0], found[0]) for found in re.compile(r"\S+").finditer(line, start))
     return list(takewhile(lambda word: not (comments and word.text.startswith("#")), words))
+
+
+def end_of_json(text: str, start: int) -> int | None:
+    """Return where the JSON at `start` ends, if it is valid and at most a comment follows."""
+    with suppress(ValueError, RecursionError):
+        end = JSONDecoder().raw_decode(text, start)[1]
+        if not text[end : end + 1].strip() and not literal_words(text, end):
+            return end
+    return None
 
 
 def _string(start: int, written: str) -> Word:

@@ -49,6 +49,8 @@ class FoundNode:
     owner: str = ""
     """The owner with which the node ends, as its PCS reports it."""
     answers: bool = False
+    mode: str = ""
+    """`standby` for a scheduler that runs beside another."""
 
 
 @frozen

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from dida.addresses import HERE
-from dida.console.commands import NodeCommand
-from dida.console.script import Line
+from dida.console.syntax import Line
 from dida.errors import UserError
-from dida.puppetmaster.commands import action_of
+from dida.puppetmaster.commands.base import command_of
+from dida.puppetmaster.node_spec import NodeSpec
 from dida.puppetmaster.script_state import ScriptState
 
 
@@ -17,7 +17,7 @@ def check(
     folders: Sequence[str],
     machines: Iterable[str],
     operators: Collection[str] | None = None,
-    there: Iterable[NodeCommand] = (),
+    there: Iterable[NodeSpec] = (),
 ) -> list[tuple[Line, str]]:
     """Return the lines that cannot succeed, and why.
 
@@ -29,7 +29,7 @@ def check(
     wrong = []
     for line in lines:
         try:
-            action_of(line).check(state)
+            command_of(line).check(state)
         except UserError as problem:
             wrong.append((line, str(problem)))
     return wrong

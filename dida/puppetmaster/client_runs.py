@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred, DeferredSemaphore
 from twisted.internet.task import deferLater
 
 from dida.client.scheduler_client import RunResult
-from dida.console.script import Line
+from dida.console.syntax import Line
 from dida.errors import NO_SUCH_RUN, TIMED_OUT, UNAVAILABLE, DidaError
 from dida.puppetmaster.cluster import Cluster
 from dida.puppetmaster.console_storage import ConsoleStorage

@@ -9,22 +9,22 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable
+from copy import copy
 from typing import Any, Protocol
 
-from attrs import evolve
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 
 from dida.addresses import HERE, Address, NodeAddress, StorageAddress
 from dida.chains.messages import AddStorage, AddWorker, WorkerDebug
 from dida.client.scheduler_client import SchedulerClient
-from dida.console.commands import HttpCommand, NodeCommand, SchedulerCommand, StorageCommand, WorkerCommand
 from dida.errors import DidaError, UserError, plain
 from dida.pcs.client import Pcs
 from dida.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
 from dida.puppetmaster.attaching import RunningSystem
 from dida.puppetmaster.local_pcs import LocalPcs
 from dida.puppetmaster.node_calls import CLOSE_TIME, NodeCalls
+from dida.puppetmaster.node_spec import NodeSpec
 from dida.puppetmaster.nodes import ENDED, FAILED, PLANNED, READY, STARTING, Node, Nodes
 from dida.puppetmaster.pcs_directory import PcsDirectory
 from dida.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay
@@ -93,7 +93,7 @@ class Cluster:
 
     # --- nodes ----------------------------------------------------------------------------------
 
-    def plan(self, commands: Iterable[NodeCommand]) -> None:
+    def plan(self, commands: Iterable[NodeSpec]) -> None:
         """Add nodes that will be started: nodes that start earlier learn of them, too."""
         for command in commands:
             if self.nodes.clash(command) is None:
@@ -111,14 +111,8 @@ class Cluster:
         """Add nodes that run already: as if commands had started them, but they are left running."""
         pcs = {address: self.pcs_directory.take(address, status) for address, status in found.pcs.items()}
         for each in found.nodes.values():
-            command: NodeCommand = SchedulerCommand(each.id, each.address, "standby" if self.nodes.scheduler else "")
-            if each.role == "storage":
-                command = StorageCommand(each.id, each.address, each.gossip_delay)
-            elif each.role == "worker":
-                command = WorkerCommand(each.id, each.address, each.gossip_delay)
-            elif each.role == "http":
-                command = HttpCommand(each.id, each.address)
-            node = Node(command, each.replica, pid=each.pid, taken_up=True, owner=each.owner)
+            each.mode = "standby" if self.nodes.scheduler else ""
+            node = Node(each, each.replica, pid=each.pid, taken_up=True, owner=each.owner)
             node.pcs = pcs[each.pcs] if each.pcs is not None else None
             node.become(READY)
             node.looked.happen()
@@ -130,7 +124,7 @@ class Cluster:
 
     # --- starting -------------------------------------------------------------------------------
 
-    async def start(self, command: NodeCommand) -> Node:
+    async def start(self, command: NodeSpec) -> Node:
         """Start a node, which settles later. UserError when it cannot be in this system."""
         node = self.nodes.get(command.id)
         if node is None or node.command is not command or node.state != PLANNED:
@@ -330,14 +324,14 @@ class Cluster:
             raise no_delay(id, node.role)
         await self.calls.tell(node, Slow(milliseconds))
 
-    async def kill_for_restart(self, id: str, fresh: bool) -> NodeCommand:
+    async def kill_for_restart(self, id: str, fresh: bool) -> NodeSpec:
         """Kill a node, if it runs; return a command that starts it again, `fresh`: with an empty data folder."""
         node = self.nodes.get(id)
         if node is None or node.state == PLANNED or node.there:
             self._pcs_that_started(self.nodes.running(id))
             await self.crash(id)
         self._fresh[id] = fresh
-        return evolve(self.nodes[id].command)
+        return copy(self.nodes[id].command)
 
     def _pcs_that_started(self, node: Node) -> Pcs:
         if node.pcs is None and node.taken_up:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from attrs import define, field
 
-from dida.console.commands import NodeCommand
-from dida.console.script import Line
+from dida.console.syntax import Line
 from dida.puppetmaster.client_runs import ClientRuns
 from dida.puppetmaster.cluster import Cluster
 from dida.puppetmaster.console_storage import ConsoleStorage
 from dida.puppetmaster.line_work import LineWork, Output
+from dida.puppetmaster.node_spec import NodeSpec
 
 
 @define
@@ -25,6 +25,8 @@ class Context:
     work: LineWork
     storage: ConsoleStorage
     runs: ClientRuns
+    operators: Callable[[], Collection[str] | None] = tuple
+    """Returns the names of the workers' operators, or None if they are unknown."""
     waits_until: float | None = None
     """When the current wait ends."""
     _lines: dict[int, Line] = field(factory=dict)
@@ -35,10 +37,10 @@ class Context:
         for text in lines:
             self.output.say(text)
 
-    def named_by(self, command: NodeCommand, line: Line) -> None:
+    def named_by(self, command: NodeSpec, line: Line) -> None:
         """Remember the line that has named a node."""
         self._lines[id(command)] = line
 
-    def line_of(self, command: NodeCommand) -> Line | None:
+    def line_of(self, command: NodeSpec) -> Line | None:
         """Return the line that has named a node; None if the node ran before."""
         return self._lines.get(id(command))

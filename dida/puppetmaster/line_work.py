@@ -9,8 +9,8 @@ from attrs import define, field
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.logger import Logger
 
-from dida.console.script import Line
 from dida.console.style import BAD, Page
+from dida.console.syntax import Line
 from dida.console.tables import counted, numbered, printable
 from dida.errors import DidaError, plain
 

@@ -8,9 +8,9 @@ from attrs import define, field
 from twisted.internet.defer import Deferred, succeed
 
 from dida.addresses import Address
-from dida.console.commands import NodeCommand, StorageCommand
 from dida.errors import Unreachable, UserError
 from dida.pcs.client import Pcs
+from dida.puppetmaster.node_spec import NodeSpec
 from dida.puppetmaster.refusals import clash, gone, missing, unknown
 
 PLANNED, STARTING, READY, FAILED, ENDED = "planned", "starting", "ready", "failed", "ended"
@@ -43,7 +43,7 @@ class Event:
 class Node:
     """A node that a command names."""
 
-    command: NodeCommand
+    command: NodeSpec
     replica: int = 0
     """The storage node's number; 0 for other roles."""
     state: str = PLANNED
@@ -110,11 +110,11 @@ class Nodes:
         """Return the node with that id, in any state."""
         return self._nodes.get(id)
 
-    def add(self, command: NodeCommand) -> Node:
+    def add(self, command: NodeSpec) -> Node:
         """Add a planned node, in place of an earlier one with its id, whose replica number it takes over."""
         before = self._nodes.pop(command.id, None)
         node = self._nodes[command.id] = Node(command)
-        if isinstance(command, StorageCommand):
+        if command.role == "storage":
             if before is None or not before.replica:
                 self._replicas += 1
             node.replica = before.replica if before is not None and before.replica else self._replicas
@@ -127,11 +127,11 @@ class Nodes:
         self._nodes[node.id] = node
         self._replicas = max(self._replicas, node.replica)
 
-    def clash(self, command: NodeCommand) -> str | None:
+    def clash(self, command: NodeSpec) -> str | None:
         """Return why that node cannot be started; None if it can."""
         return clash(command, [node.command for node in self if node.there])
 
-    def knows(self, command: NodeCommand) -> bool:
+    def knows(self, command: NodeSpec) -> bool:
         """Return True if another command has named a node of that id."""
         node = self.get(command.id)
         return node is not None and node.command is not command

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches
 
-from dida.console.commands import NodeCommand, SchedulerCommand
 from dida.errors import UserError, shown
+from dida.puppetmaster.node_spec import NodeSpec
 
 CRASHED = "crashed by command"
 STOPPED = "stopped by command"
@@ -17,28 +17,25 @@ DELAYED = ("storage", "worker")
 """The roles of the nodes that take `slow`."""
 
 
-def clash(command: NodeCommand, there: Iterable[NodeCommand]) -> str | None:
+def clash(command: NodeSpec, there: Iterable[NodeSpec]) -> str | None:
     """Return why a node cannot be started beside those that run; None if it can."""
     for node in there:
         if node.id == command.id:
             return f"already in use: the id {node.id}, by a {node.role} at {node.address}: choose another id"
         if (node.address.port, node.address.machine) == (command.address.port, command.address.machine):
             return f"already in use: {node.address}, by {node.id}: choose another port"
-        if (
-            isinstance(command, SchedulerCommand)
-            and isinstance(node, SchedulerCommand)
-            and "standby" not in (command.mode, node.mode)
-        ):
+        modes = getattr(command, "mode", ""), getattr(node, "mode", "")
+        if command.role == node.role == "scheduler" and "standby" not in modes:
             return f"already started: the scheduler {node.id} at {node.address}, one is enough"
     return None
 
 
-def same(one: NodeCommand, other: NodeCommand) -> bool:
+def same(one: NodeSpec, other: NodeSpec) -> bool:
     """Return True if both name one node."""
     return _identity(one) == _identity(other)
 
 
-def _identity(command: NodeCommand) -> tuple[str, str, int, str]:
+def _identity(command: NodeSpec) -> tuple[str, str, int, str]:
     return command.role, command.id, command.address.port, command.address.machine
 
 

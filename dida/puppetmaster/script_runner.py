@@ -11,23 +11,21 @@ ends. What each command does is in `dida.puppetmaster.commands`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 from twisted.internet.defer import Deferred, succeed
 
-from dida.console.commands import ClientCommand, MapCommand, RunCommand
-from dida.console.script import Line, first_members
 from dida.console.style import GOOD, ODD
+from dida.console.syntax import Line
 from dida.console.tables import printable
 from dida.errors import UserError
 from dida.puppetmaster.client_runs import ClientRuns
 from dida.puppetmaster.cluster import Cluster
-from dida.puppetmaster.commands import action_of
-from dida.puppetmaster.commands.base import Action
+from dida.puppetmaster.commands.base import Command, Execution, command_of
 from dida.puppetmaster.console_storage import ConsoleStorage
 from dida.puppetmaster.context import Context
 from dida.puppetmaster.line_work import LineWork, Output, copied
 from dida.puppetmaster.nodes import Node
+from dida.puppetmaster.script import first_members
 
 
 class ScriptRunner:
@@ -52,32 +50,32 @@ class ScriptRunner:
     async def play(self, line: Line) -> None:
         """Execute one line; return when the next one may be given."""
         self.work.counts.commands += 1
-        action = action_of(line)
-        if action.at_once(self.context):
-            self.work.begin(line, action.run(self.context))
-        elif action.holds:
+        command = command_of(line)
+        try:
+            execute = command.prepare(self.context, line)
+        except UserError as problem:
+            self.work.fail(line, str(problem))
+            return
+        if command.at_once(self.context):
+            self.work.begin(line, execute())
+        elif command.holds:
             await copied(self._queued)
-            await action.run(self.context)
+            await execute()
         else:
-            try:
-                action.prepare(self.context)
-            except UserError as problem:
-                self.work.fail(line, str(problem))
-            else:
-                self._queue(action)
+            self._queue(line, command, execute)
 
-    def _queue(self, action: Action[Any]) -> None:
+    def _queue(self, line: Line, command: Command, execute: Execution) -> None:
         before = self._queued
         ids = [node.id for node in self.cluster.nodes.named()]
 
         async def in_turn() -> None:
             await copied(before)
-            if action.needs_nodes(self.context):
+            if command.needs_nodes(self.context):
                 for id in ids:  # a node may have been started again meanwhile
                     await self.cluster.nodes[id].settled.wait()
-            await action.run(self.context)
+            await execute()
 
-        self._queued = copied(self.work.begin(action.line, in_turn()))
+        self._queued = copied(self.work.begin(line, in_turn()))
 
     async def finish(self) -> None:
         """Wait for the commands, then for the runs; runs that go on at the deadline have failed."""
@@ -95,10 +93,7 @@ class ScriptRunner:
     async def close(self) -> None:
         """Cancel what still goes on; runs that are cut off have failed."""
         self._closed = True
-        self.work.cancel(
-            "interrupted by the puppetmaster's shutdown",
-            lambda line: isinstance(line.command, ClientCommand | RunCommand | MapCommand),
-        )
+        self.work.cancel("interrupted by the puppetmaster's shutdown", lambda line: command_of(line).starts_runs)
         self.work.close()
         self.context.storage.close()
 

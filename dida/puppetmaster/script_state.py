@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 
 from attrs import define, field
 
-from dida.console.commands import NodeCommand
 from dida.errors import UserError
+from dida.puppetmaster.node_spec import NodeSpec
 from dida.puppetmaster.refusals import clash, gone, missing, no_operator, no_pcs, same, unknown
 
 
@@ -19,14 +19,14 @@ class ScriptState:
     machines: Collection[str]
     operators: Collection[str] | None = None
     """The workers' operators; None: unknown."""
-    there: dict[str, NodeCommand] = field(factory=dict)
+    there: dict[str, NodeSpec] = field(factory=dict)
     gone: dict[str, str] = field(factory=dict)
     """Nodes that have ended, and how."""
-    ran: dict[str, NodeCommand] = field(factory=dict)
+    ran: dict[str, NodeSpec] = field(factory=dict)
     """Nodes that ran before the script and still do: a script may name them again."""
     clients: int = 0
 
-    def start(self, command: NodeCommand) -> None:
+    def start(self, command: NodeSpec) -> None:
         """Start a node; UserError if it cannot be in this system."""
         if any(same(command, other) for other in self.ran.values()):
             return
@@ -45,7 +45,7 @@ class ScriptState:
         self.ran.pop(id, None)
         self.gone[id] = how
 
-    def node(self, id: str) -> NodeCommand:
+    def node(self, id: str) -> NodeSpec:
         """Return a running node; UserError if there is none with that id."""
         if id in self.gone:
             raise gone(id, self.gone[id])

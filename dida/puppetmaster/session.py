@@ -25,19 +25,20 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.addresses import HERE
-from dida.console.commands import HelpCommand, QuitCommand
-from dida.console.script import SCRIPT, Line, first_members, in_order, parse_line, parse_script
+from dida.console.completion import USAGE
 from dida.console.style import BAD, FAINT, GOOD, ODD, STRONG
+from dida.console.syntax import SCRIPT, Line
 from dida.console.tables import counted, printable, progress_line
 from dida.errors import DidaError, UserError
 from dida.protocols.stdio import ConsoleListener, KeyReader
 from dida.puppetmaster.attaching import RunningSystem, who_listens
 from dida.puppetmaster.checking import check
 from dida.puppetmaster.cluster import Cluster, ClusterListener
+from dida.puppetmaster.commands import COMMANDS, HelpCommand, QuitCommand, command_class
 from dida.puppetmaster.debug_port import DebugPorts
-from dida.puppetmaster.files import usable_files
 from dida.puppetmaster.local_pcs import LocalPcs
 from dida.puppetmaster.nodes import STARTING, Node
+from dida.puppetmaster.script import first_members, in_order, parse_line, parse_script
 from dida.puppetmaster.script_runner import ScriptRunner
 from dida.puppetmaster.session_console import SessionConsole
 
@@ -80,6 +81,7 @@ class Session(ConsoleListener):
         self.runner = ScriptRunner(self._cluster, folders, self.console)
         self.cluster = self.runner.cluster
         self._known_operators = operators
+        self.runner.context.operators = self._operators
         self._typed_lines: DeferredQueue[Line | None] = DeferredQueue(size=MAX_TYPED_AHEAD)
         self._keys: DeferredQueue[None] = DeferredQueue()
         self._stopping = False
@@ -266,12 +268,9 @@ class Session(ConsoleListener):
         self.console.suspend()
 
     def words_at(self, command: str, place: str, last: str) -> Iterable[str]:
-        if place == "ID" and command not in ("scheduler", "storage", "worker", "http"):
-            role = "storage" if command == "listserver" else None
-            return [node.id for node in self.cluster.nodes.named(role) if node.there or command == "restart"]
-        if place == "OPERATOR…":
-            return sorted(self._operators() or ())
-        return usable_files(place, last, self.runner.folders)
+        if place == USAGE:
+            return [kind.usage for kind in COMMANDS]
+        return command_class(command).completions(self.runner.context, place, last)
 
     def _operators(self) -> Collection[str] | None:
         """Return the operators of the workers that are started here; None when they are unknown."""

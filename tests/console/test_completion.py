@@ -6,11 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from dida.console.completion import complete, expected
+from dida.console.completion import USAGE, complete, expected
+from dida.puppetmaster.commands import COMMANDS
 from dida.puppetmaster.files import usable_files
+
+USAGES = [kind.usage for kind in COMMANDS]
 
 
 def known(command: str, place: str, last: str) -> list[str]:
+    if place == USAGE:
+        return USAGES
     if place == "ID":
         return ["s1", "s2", "sc"] if command == "crash" else ["s1", "s2"]
     return {"APP_FILE": ["add", "app"], "DATA_FILE": ["four"], "FILE_OF_INPUTS": ["my inputs", "mine"]}.get(place, [])
@@ -51,11 +56,11 @@ def test_complete(text: str, start: int, words: tuple[str, ...]) -> None:
 
 def test_every_command() -> None:
     """The first word is a command; behind the last one nothing more is expected."""
-    assert expected([]) == ("COMMAND", ())
-    assert expected(["storage"]) == ("ID", ())
-    assert expected(["storage", "s1", "url"]) == ("GOSSIP_DELAY", ())
-    assert expected(["storage", "s1", "url", "0"]) == ("", ())
-    assert expected(["run", "13"]) == expected(["run", "13", "AddOperator"]) == ("OPERATOR…", ())
+    assert expected([], USAGES) == ("COMMAND", ())
+    assert expected(["storage"], USAGES) == ("ID", ())
+    assert expected(["storage", "s1", "url"], USAGES) == ("GOSSIP_DELAY", ())
+    assert expected(["storage", "s1", "url", "0"], USAGES) == ("", ())
+    assert expected(["run", "13"], USAGES) == expected(["run", "13", "AddOperator"], USAGES) == ("OPERATOR…", ())
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,12 @@ import re
 
 import pytest
 
+from dida.console.completion import USAGE
 from dida.console.editing import MAX_TYPED, EditedLine
 from dida.console.style import Page, Style
 from dida.protocols.stdio import ConsoleListener
 from dida.protocols.terminal import EditedConsole
+from dida.puppetmaster.commands import COMMANDS
 from tests.support.desk import Wire
 from tests.support.screens import Screen
 
@@ -44,7 +46,7 @@ class Typist(ConsoleListener):
         self.events.append("suspend")
 
     def words_at(self, command: str, place: str, last: str) -> list[str]:
-        return self.known.get(place, [])
+        return [kind.usage for kind in COMMANDS] if place == USAGE else self.known.get(place, [])
 
     def type(self, text: str, at_once: bool = False) -> None:
         """Key by key, an escape sequence being one key; or all at once, as it is pasted."""

@@ -17,13 +17,13 @@ from twisted.internet.task import Clock
 
 from dida.addresses import Address
 from dida.chains.messages import WorkerDebug
-from dida.console import script
 from dida.console.style import Page, Style
 from dida.errors import BadRequest, UserError
 from dida.pcs.messages import Start
 from dida.pcs.node import PcsNode
 from dida.protocols.lines import LineServerFactory, ok
 from dida.protocols.stdio import ConsoleListener, KeyReader, ScriptConsole, TypedConsole
+from dida.puppetmaster import script
 from dida.puppetmaster.checking import check
 from dida.puppetmaster.cluster import Cluster
 from dida.puppetmaster.commands.expectations import difference

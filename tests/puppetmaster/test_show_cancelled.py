@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dida.client.scheduler_client import RunResult
-from dida.puppetmaster.commands.runs import Show
+from dida.puppetmaster.commands.runs import ShowCommand
 
 
 @pytest.mark.parametrize(
@@ -20,5 +20,5 @@ def test_a_cancelled_plain_run_is_shown_as_cancelled(state, text, label):
     """An output of that text cancels nothing."""
     said = []
     context = SimpleNamespace(say=said.append, output=SimpleNamespace(page=SimpleNamespace(width=80)))
-    Show._say_report(None, context, RunResult(state, text, {"run": "r1-x"}))
+    ShowCommand._say_report(None, context, RunResult(state, text, {"run": "r1-x"}))
     assert said[0] == f"run      r1-x  {label}, 0.0 ms"

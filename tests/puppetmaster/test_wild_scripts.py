@@ -9,7 +9,7 @@ import pytest
 import pytest_twisted
 from twisted.internet.defer import Deferred
 
-from dida.console import script
+from dida.puppetmaster import script
 from tests.puppetmaster.test_script_runner import NODES, Scene
 from tests.support.fakes import until
 from tests.support.wild import WILD

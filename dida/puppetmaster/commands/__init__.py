@@ -1,67 +1,85 @@
-"""What each command of the console does: one class per command, with `check` and `run` side by side.
-
-`check` predicts, without a system, whether a command can succeed after the commands before it; `run` executes it. The
-commands as values, and their parsers, are in `dida.console.commands`.
-"""
+"""The console's commands. Each is one subclass of `Command` in a module of this package."""
 
 from __future__ import annotations
 
-from typing import Any
+from difflib import get_close_matches
+from typing import Annotated
 
-from dida.console import commands
-from dida.console.commands import Command
-from dida.console.script import Line
-from dida.puppetmaster.commands.base import Action, Invalid
-from dida.puppetmaster.commands.expectations import Expect, ExpectRun
-from dida.puppetmaster.commands.nodes import Crash, PauseOrResume, Restart, Slow, StartNode, Stop
-from dida.puppetmaster.commands.others import Debug, Help, Quit, Wait
-from dida.puppetmaster.commands.queries import ListGlobal, ListRuns, ListServer, Status
-from dida.puppetmaster.commands.records import Commit, List, Populate, Read, Unwatch, Update, Versions, Watch
-from dida.puppetmaster.commands.runs import Cancel, Client, Map, Run, Show
+from attrs import frozen
 
-ACTIONS: dict[type[Command], type[Action[Any]]] = {
-    commands.SchedulerCommand: StartNode,
-    commands.StorageCommand: StartNode,
-    commands.WorkerCommand: StartNode,
-    commands.HttpCommand: StartNode,
-    commands.ClientCommand: Client,
-    commands.RunCommand: Run,
-    commands.MapCommand: Map,
-    commands.ShowCommand: Show,
-    commands.CancelCommand: Cancel,
-    commands.PopulateCommand: Populate,
-    commands.StatusCommand: Status,
-    commands.ListServerCommand: ListServer,
-    commands.ListGlobalCommand: ListGlobal,
-    commands.ListRunsCommand: ListRuns,
-    commands.ReadCommand: Read,
-    commands.WriteCommand: Update,
-    commands.UpdateIfCommand: Update,
-    commands.ReplaceCommand: Update,
-    commands.CreateCommand: Update,
-    commands.DeleteCommand: Update,
-    commands.CommitCommand: Commit,
-    commands.VersionsCommand: Versions,
-    commands.ListCommand: List,
-    commands.WatchCommand: Watch,
-    commands.UnwatchCommand: Unwatch,
-    commands.DebugCommand: Debug,
-    commands.CrashCommand: Crash,
-    commands.StopCommand: Stop,
-    commands.PauseCommand: PauseOrResume,
-    commands.ResumeCommand: PauseOrResume,
-    commands.SlowCommand: Slow,
-    commands.RestartCommand: Restart,
-    commands.ExpectCommand: Expect,
-    commands.ExpectRunCommand: ExpectRun,
-    commands.WaitCommand: Wait,
-    commands.HelpCommand: Help,
-    commands.QuitCommand: Quit,
-}
+from dida.console.guide import help_lines
+from dida.console.syntax import Line
+from dida.errors import UserError, shown
+from dida.puppetmaster.commands import expectations, faults, loading, nodes, others, queries, records, runs
+from dida.puppetmaster.commands.base import Command
+from dida.puppetmaster.context import Context
 
 
-def action_of(line: Line) -> Action[Any]:
-    """Return what a line does."""
-    if line.command is None:
-        return Invalid(line, Command())
-    return ACTIONS[type(line.command)](line, line.command)
+def _topic(word: str) -> str:
+    return command_class(word).name()
+
+
+@frozen
+class HelpCommand(Command):
+    usage = "help [COMMAND]"
+    about = "show this list, or more about one command"
+    details = (
+        "Keys: Tab completes, arrows move and go through the history, Ctrl-R searches it, Ctrl-C drops the line, "
+        "Ctrl-D ends."
+    )
+    examples = ("help", "help client")
+    topic: Annotated[str, _topic] = ""
+
+    def at_once(self, context: Context) -> bool:
+        return True
+
+    async def execute(self, context: Context, line: Line) -> None:
+        page = context.output.page
+        context.say(*help_lines(COMMANDS, self.topic, page.width, page.paint))
+
+
+@frozen
+class QuitCommand(Command):
+    usage = "quit"
+    about = "stop the nodes started here, and end the session"
+    examples = ("quit",)
+    suggested_for = ("exit",)
+
+    async def execute(self, context: Context, line: Line) -> None:
+        """Do nothing: the session ends when it sees this command."""
+
+
+_MODULES = (nodes, runs, loading, queries, records, faults, expectations, others)
+COMMANDS: tuple[type[Command], ...] = tuple(
+    kind
+    for names in (*map(vars, _MODULES), globals())
+    for kind in names.values()
+    if isinstance(kind, type) and issubclass(kind, Command) and kind.usage and kind.__module__ == names["__name__"]
+)
+"""All commands, in the order in which `help` lists them."""
+BY_NAME = {name.lower(): kind for kind in COMMANDS for name in (kind.name(), *kind.aliases)}
+_IN_SHELL = (
+    *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
+    *("drain", "top", "backup", "restore", "data", "init", "completion", "ca", "token", "shell"),
+)
+"""The commands of `dida` that the console lacks."""
+
+
+def command_class(name: str) -> type[Command]:
+    """Return the class of the command with that name; UserError suggests the nearest one."""
+    if (word := name.lower()) in BY_NAME:
+        return BY_NAME[word]
+    near = " or ".join(BY_NAME[each].name() for each in _near(word))
+    hint = f"did you mean {near}?" if near else "help lists the commands"
+    if word in _IN_SHELL:
+        hint = f"use dida {word} in a shell"
+        if near[:-1] == word or near == word[:-1]:  # one letter from a command of the console
+            hint = f"did you mean {near}? If not, {hint}"
+    raise UserError(f"unknown command {shown(name)}: {hint}")
+
+
+def _near(word: str) -> list[str]:
+    """Return the commands that may be meant by a word that is none."""
+    names = [kind.name().lower() for kind in COMMANDS]
+    near = [name for name in names if word in BY_NAME[name].suggested_for]
+    return near or [name for name in names if name.startswith(word)] or get_close_matches(word, names, n=1)

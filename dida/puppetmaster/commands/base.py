@@ -1,28 +1,38 @@
-"""The base of what commands do."""
+"""The base class of the console's commands."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from typing import Generic, TypeVar
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
+from typing import Any, ClassVar
 
-from dida.console.commands import Command
-from dida.console.script import Line
+from attrs import frozen
+
+from dida.console.syntax import Line, Syntax
 from dida.errors import UserError
 from dida.puppetmaster.context import Context
+from dida.puppetmaster.files import usable_files
 from dida.puppetmaster.script_state import ScriptState
 
-_Command = TypeVar("_Command", bound=Command)
+Execution = Callable[[], Coroutine[Any, Any, None]]
 
 
-class Action(ABC, Generic[_Command]):
-    """What the command of one line does. All methods raise UserError, or DidaError, when it cannot."""
+@frozen
+class Command(Syntax):
+    """One command: its syntax, help, completion and behaviour. Its methods raise DidaError to fail the line."""
 
-    def __init__(self, line: Line, command: _Command) -> None:
-        self.line = line
-        self.command = command
+    requires: ClassVar[tuple[str, ...]] = ()
+    """The roles of the nodes that it needs."""
+    holds: ClassVar[bool] = False
+    """Whether all later commands, even those that start nodes, wait until it has been executed."""
+    starts_runs: ClassVar[bool] = False
 
-    holds = False
-    """Whether the commands after it wait until `run` returns, as those before it must have been executed."""
+    @classmethod
+    def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:
+        """Return the words that Tab offers for the argument that `usage` calls `place`."""
+        if place == "ID":
+            return [node.id for node in context.cluster.nodes.named() if node.there]
+        return usable_files(place, prefix, context.folders)
 
     def at_once(self, context: Context) -> bool:
         """Return True if the command does not wait for those before it."""
@@ -33,24 +43,34 @@ class Action(ABC, Generic[_Command]):
         return True
 
     def check(self, state: ScriptState) -> None:
-        """Predict whether the command can succeed, and apply it to the state."""
+        """Predict, without a system, whether the command can succeed, and apply it to the state."""
+        state.need(*self.requires)
 
-    def prepare(self, context: Context) -> None:
-        """Do what does not wait for the command's turn: read the files that it names."""
+    def prepare(self, context: Context, line: Line) -> Execution:
+        """Return what to call in the command's turn. Override it for work that comes earlier, such as reading files."""
+        return partial(self.execute, context, line)
 
-    @abstractmethod
-    async def run(self, context: Context) -> None:
-        """Execute the command; return when the next one may be executed."""
+    async def execute(self, context: Context, line: Line) -> None:
+        """Execute the command, and return when the next one may begin."""
+        raise NotImplementedError
 
 
-class Invalid(Action[Command]):
+@frozen
+class Invalid(Command):
     """A line that is not a command."""
+
+    problem: str
 
     def at_once(self, context: Context) -> bool:
         return True
 
     def check(self, state: ScriptState) -> None:
-        raise UserError(self.line.problem)
+        raise UserError(self.problem)
 
-    async def run(self, context: Context) -> None:
-        raise UserError(self.line.problem)
+    async def execute(self, context: Context, line: Line) -> None:
+        raise UserError(self.problem)
+
+
+def command_of(line: Line) -> Command:
+    """Return a line's command, or one that reports what is wrong with the line."""
+    return line.command if isinstance(line.command, Command) else Invalid(line.problem)

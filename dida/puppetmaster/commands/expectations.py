@@ -6,14 +6,20 @@ after it wait for it. A run whose failure is expected does not make its line fai
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Annotated
+
+from attrs import frozen
 from twisted.internet.task import deferLater
 
 from dida.client.storage_client import StorageClient
-from dida.console.commands import ExpectCommand, ExpectRunCommand
+from dida.console import fields
+from dida.console.syntax import Line
 from dida.console.tables import printable
+from dida.console.words import Word, end_of_json, literal_words, words_of
 from dida.errors import LOST_UPDATE, NO_SUCH_RECORD, DidaError, UserError, plain
 from dida.puppetmaster.client_runs import ClientRun
-from dida.puppetmaster.commands.base import Action
+from dida.puppetmaster.commands.base import Command, Execution
 from dida.puppetmaster.context import Context
 from dida.puppetmaster.refusals import no_client
 from dida.puppetmaster.script_state import ScriptState
@@ -24,14 +30,32 @@ POLL_INTERVAL = 0.1
 """Time between two reads of that record, in seconds."""
 
 
-class Expect(Action[ExpectCommand]):
-    """`expect`: wait until a record has a value."""
+class _Expectation(Command):
+    """A command whose last argument is free text, which keeps its quotes if it is JSON or has unbalanced ones."""
 
-    def check(self, state: ScriptState) -> None:
-        state.need("storage")
+    @classmethod
+    def split(cls, text: str) -> list[Word]:
+        words, at = words_of(text), len(cls.usage.split()) - 1
+        if at >= len(words):
+            return super().split(text)
+        start = words[at].start
+        if text[start] in "{[" and (end := end_of_json(text, start)):
+            return words[:at] + literal_words(text[:end], start, comments=False)
+        return words[:at] + literal_words(text, start) if words[-1].problem else words
 
-    async def run(self, context: Context) -> None:
-        key, value = self.command.key, self.command.value
+
+@frozen
+class ExpectCommand(_Expectation):
+    usage = "expect KEY VALUE…"
+    about = "wait until a record has a value; fails after 10 s"
+    details = "The value that was found instead is shown."
+    examples = ("expect 13 success",)
+    requires = ("storage",)
+    key: str
+    value: str
+
+    async def execute(self, context: Context, line: Line) -> None:
+        key, value = self.key, self.value
         reactor = context.cluster.reactor
         seconds = min(EXPECT_TIME, context.cluster.deadline)
         began = reactor.seconds()
@@ -49,25 +73,35 @@ class Expect(Action[ExpectCommand]):
     async def _found(self, client: StorageClient, seconds: float) -> tuple[str | None, str]:
         """Return the record's value, or None and why there is none."""
         try:
-            return (await client.read_as(client.seen, self.command.key, None, seconds)).value, ""
+            return (await client.read_as(client.seen, self.key, None, seconds)).value, ""
         except DidaError as problem:
             return None, "no such record" if problem.code in (NO_SUCH_RECORD, LOST_UPDATE) else plain(problem)
 
 
-class ExpectRun(Action[ExpectRunCommand]):
-    """`expect-run`: wait for the end of a client command's run."""
-
-    _run: ClientRun
+@frozen
+class ExpectRunCommand(_Expectation):
+    usage = "expect-run LAST done OUTPUT…"
+    about = "wait for a run's end; or: expect-run NUMBER failed REASON"
+    details = (
+        "LAST is the run of the last client command, a number N that of the N-th. Without OUTPUT, any output is right."
+        " REASON is a part of the reason of a failed run, which then does not count as failed."
+    )
+    examples = ("expect-run LAST done 4", "expect-run 2 failed no-such-record")
+    which: Annotated[int, fields.client_number]
+    """The number of the client command, from 1; 0: the last one before this."""
+    state: Annotated[str, fields.outcome]
+    text: str = ""
+    """The output, or a part of the reason; empty: whatever."""
 
     def check(self, state: ScriptState) -> None:
-        if self.command.which > state.clients or not state.clients:
-            raise no_client(self.command.which)
+        if self.which > state.clients or not state.clients:
+            raise no_client(self.which)
 
-    def prepare(self, context: Context) -> None:
-        self._run = context.runs.expected(self.command.which)
+    def prepare(self, context: Context, line: Line) -> Execution:
+        return partial(self._expect, context, context.runs.expected(self.which))
 
-    async def run(self, context: Context) -> None:
-        run, state, text = self._run, self.command.state, self.command.text
+    async def _expect(self, context: Context, run: ClientRun) -> None:
+        state, text = self.state, self.text
         deadline = context.cluster.deadline
         await run.ended.wait().addTimeout(deadline, context.cluster.reactor, lambda result, seconds: None)
         if not run.ended.happened:

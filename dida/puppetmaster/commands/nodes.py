@@ -1,26 +1,20 @@
-"""Commands that start, end, pause and slow single nodes."""
+"""Commands that start nodes."""
 
 from __future__ import annotations
 
-from dida.console.commands import (
-    CrashCommand,
-    HttpCommand,
-    NodeCommand,
-    PauseCommand,
-    RestartCommand,
-    ResumeCommand,
-    SchedulerCommand,
-    SlowCommand,
-    StopCommand,
-    StorageCommand,
-    WorkerCommand,
-)
-from dida.console.script import Line
-from dida.console.style import ODD
-from dida.puppetmaster.commands.base import Action
+from collections.abc import Iterable
+from typing import Annotated
+
+from attrs import frozen
+
+from dida.addresses import Address
+from dida.console import fields
+from dida.console.syntax import Line
+from dida.puppetmaster.commands.base import Command
 from dida.puppetmaster.context import Context
+from dida.puppetmaster.node_spec import NodeSpec
 from dida.puppetmaster.nodes import Node
-from dida.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay, same
+from dida.puppetmaster.refusals import same
 from dida.puppetmaster.script_state import ScriptState
 
 
@@ -29,7 +23,7 @@ def node_line(what: str, node: Node) -> str:
     return f"{what:<8} {node.id:<6} {node.role:<10} {node.address}"
 
 
-def begin_start(context: Context, line: Line, command: NodeCommand) -> None:
+def begin_start(context: Context, line: Line, command: NodeSpec) -> None:
     """Start a node; the commands after it do not wait for that."""
 
     async def start() -> None:
@@ -40,84 +34,69 @@ def begin_start(context: Context, line: Line, command: NodeCommand) -> None:
     context.work.begin(line, start())
 
 
-class StartNode(Action[SchedulerCommand | StorageCommand | WorkerCommand | HttpCommand]):
-    """`scheduler`, `storage`, `worker`: start a node. At once, unless the id was used before."""
+@frozen
+class NodeCommand(Command):
+    """A command that starts a node. It does not wait for earlier commands, unless the id was used before."""
+
+    id: fields.Id
+    address: Annotated[Address, fields.address]
+
+    @property
+    def role(self) -> str:
+        return self.name()
+
+    @classmethod
+    def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:
+        return ()
 
     def at_once(self, context: Context) -> bool:
-        return not context.cluster.nodes.knows(self.command)
+        return not context.cluster.nodes.knows(self)
 
     def check(self, state: ScriptState) -> None:
-        state.start(self.command)
+        state.start(self)
 
-    async def run(self, context: Context) -> None:
-        node = context.cluster.nodes.get(self.command.id)
-        if node is not None and node.there and node.taken_up and same(self.command, node.command):
+    async def execute(self, context: Context, line: Line) -> None:
+        node = context.cluster.nodes.get(self.id)
+        if node is not None and node.there and node.taken_up and same(self, node.command):
             context.say(node_line("there", node))
         else:
-            begin_start(context, self.line, self.command)
+            begin_start(context, line, self)
 
 
-class Crash(Action[CrashCommand]):
-    """`crash`: kill a node at once."""
-
-    def check(self, state: ScriptState) -> None:
-        state.end(self.command.id, CRASHED)
-
-    async def run(self, context: Context) -> None:
-        node = context.cluster.nodes.running(self.command.id)
-        await context.cluster.crash(node.id)
-        context.say(context.output.page.paint.word(ODD, node_line("crashed", node)))
+@frozen
+class SchedulerCommand(NodeCommand):
+    usage = "scheduler ID URL"
+    about = "start the scheduler"
+    details = "A system has one. Client commands wait for it."
+    examples = ("scheduler sc1 http://localhost:2000",)
+    mode: Annotated[str, fields.scheduler_mode] = ""
+    """`standby` allows it beside another scheduler. Scripts in the wild have a number here, which is ignored."""
 
 
-class Stop(Action[StopCommand]):
-    """`stop`: end a node in order."""
-
-    def check(self, state: ScriptState) -> None:
-        state.end(self.command.id, STOPPED)
-
-    async def run(self, context: Context) -> None:
-        node = context.cluster.nodes.running(self.command.id)
-        await context.cluster.stop(node.id)
-        context.say(node_line("stopped", node))
-
-
-class PauseOrResume(Action[PauseCommand | ResumeCommand]):
-    """`pause`, `resume`: stop a node's process, or continue it."""
-
-    def check(self, state: ScriptState) -> None:
-        state.node(self.command.id)
-
-    async def run(self, context: Context) -> None:
-        paused = isinstance(self.command, PauseCommand)
-        await context.cluster.pause(self.command.id, paused)
-        context.say(node_line("paused" if paused else "resumed", context.cluster.nodes[self.command.id]))
+@frozen
+class StorageCommand(NodeCommand):
+    usage = "storage ID URL [GOSSIP_DELAY]"
+    about = "start a storage node; the delay is in milliseconds"
+    details = (
+        "Replicas are numbered in the order of their commands; those before all other commands are the first members. "
+        "The delay is the time before an update is sent on, in ms."
+    )
+    examples = ("storage s1 http://localhost:5001 100", "storage s2 localhost:5002 0")
+    gossip_delay: fields.Milliseconds = 0
 
 
-class Slow(Action[SlowCommand]):
-    """`slow`: set a node's gossip delay."""
-
-    def check(self, state: ScriptState) -> None:
-        role = state.node(self.command.id).role
-        if role not in DELAYED:
-            raise no_delay(self.command.id, role)
-
-    async def run(self, context: Context) -> None:
-        id, milliseconds = self.command.id, self.command.milliseconds
-        await context.cluster.slow(id, milliseconds)
-        context.say(f"slowed   {id:<6} gossip delay {milliseconds} ms")
+@frozen
+class WorkerCommand(NodeCommand):
+    usage = "worker ID URL [GOSSIP_DELAY]"
+    about = "start a worker; the delay is in milliseconds"
+    details = "The delay is the time before it forwards a request, in ms."
+    examples = ("worker w1 http://localhost:4001 0",)
+    gossip_delay: fields.Milliseconds = 0
 
 
-class Restart(Action[RestartCommand]):
-    """`restart`: kill a node, if it runs, and start it again."""
-
-    def check(self, state: ScriptState) -> None:
-        if self.command.id not in state.gone:
-            state.node(self.command.id)
-
-    def needs_nodes(self, context: Context) -> bool:
-        """Return False for a node that is down: others may wait for it, when all have crashed."""
-        node = context.cluster.nodes.get(self.command.id)
-        return node is None or node.there
-
-    async def run(self, context: Context) -> None:
-        begin_start(context, self.line, await context.cluster.kill_for_restart(self.command.id, self.command.fresh))
+@frozen
+class HttpCommand(NodeCommand):
+    usage = "http ID URL"
+    about = "start a gateway: runs and records over HTTP"
+    details = "The URL is for browsers and curl; /v1/openapi.json there describes what it takes."
+    examples = ("http g1 http://localhost:8080",)

@@ -6,13 +6,14 @@ Each prints a table for people or, with `--json`, one line of JSON for programs.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from attrs import evolve
+from attrs import evolve, frozen
 
-from dida.console.commands import ListGlobalCommand, ListRunsCommand, ListServerCommand, StatusCommand
+from dida.console import fields
 from dida.console.style import ODD, STRONG
+from dida.console.syntax import Line
 from dida.console.tables import (
     NodeState,
     Records,
@@ -26,28 +27,36 @@ from dida.console.tables import (
     table,
 )
 from dida.errors import DidaError, UserError, plain
-from dida.puppetmaster.commands.base import Action
+from dida.puppetmaster.commands.base import Command
 from dida.puppetmaster.context import Context
 from dida.puppetmaster.line_work import all_of
 from dida.puppetmaster.nodes import Node
 from dida.puppetmaster.refusals import no_records
 from dida.puppetmaster.script_state import ScriptState
 from dida.wire import messages as wire
-from dida.wire.runs import ListRuns as RunsRequest
+from dida.wire.runs import ListRuns
 
 STATUS_TIME = 5.0
 """Time-out for a node's status, or a page of its records, in seconds; a node that is silent may be paused."""
 
 
-class Status(Action[StatusCommand]):
-    """`status`: the state of every node."""
+@frozen
+class StatusCommand(Command):
+    usage = "status [--json]"
+    about = "show the state of every node"
+    details = (
+        "A table: the nodes that each considers alive or dead, its view, how many of its updates others still lack "
+        "(lag), its counters. --json prints all of it on one line."
+    )
+    examples = ("status", "status --json")
+    json: fields.JsonFlag = False
 
-    async def run(self, context: Context) -> None:
+    async def execute(self, context: Context, line: Line) -> None:
         nodes = context.cluster.nodes.named()
         if not nodes:
             raise UserError("no node was started yet")
         states = await all_of(_state_of(context, node) for node in nodes)
-        if self.command.json:
+        if self.json:
             _say_json(context, nodes=[_state_object(state) for state in states])
             return
         groups = len({state.members["group"] for state in states if "group" in state.members}) > 1
@@ -57,31 +66,44 @@ class Status(Action[StatusCommand]):
         context.say(*status_lines(rows, page.width, page.paint, groups))
 
 
-class ListServer(Action[ListServerCommand]):
-    """`listServer`: the records of one storage node."""
+@frozen
+class ListServerCommand(Command):
+    usage = "listServer ID [--json]"
+    about = "list the records of one storage node"
+    details = "The newest version of a record has a star. --json prints one line."
+    examples = ("listServer s1", "listServer s1 --json")
+    id: fields.Id
+    json: fields.JsonFlag = False
+
+    @classmethod
+    def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:
+        return [node.id for node in context.cluster.nodes.named("storage") if node.there]
 
     def check(self, state: ScriptState) -> None:
-        id = self.command.id
+        id = self.id
         if (role := state.node(id).role) != "storage":
             raise no_records(id, role)
 
-    async def run(self, context: Context) -> None:
-        id = self.command.id
+    async def execute(self, context: Context, line: Line) -> None:
+        id = self.id
         records = await context.cluster.calls.records(context.cluster.nodes.running(id), STATUS_TIME)
-        if self.command.json:
+        if self.json:
             _say_json(context, node=id, records=records)
             return
         context.say(context.output.page.paint(STRONG, f"records on {id}:"))
         _say_records(context, record_rows(records))
 
 
-class ListGlobal(Action[ListGlobalCommand]):
-    """`listGlobal`: the records of the whole system, and the nodes that hold them."""
+@frozen
+class ListGlobalCommand(Command):
+    usage = "listGlobal [--json]"
+    about = "list the records of the whole system"
+    details = "Each version once, with the nodes that have it; the newest has a star. --json prints one line."
+    examples = ("listGlobal", "listGlobal --json")
+    requires = ("storage",)
+    json: fields.JsonFlag = False
 
-    def check(self, state: ScriptState) -> None:
-        state.need("storage")
-
-    async def run(self, context: Context) -> None:
+    async def execute(self, context: Context, line: Line) -> None:
         nodes = context.cluster.nodes.reachable("storage")
         answers = await all_of(_held_by(context, node) for node in nodes)
         held_by = {node.id: answer for node, answer in zip(nodes, answers, strict=True)}
@@ -92,7 +114,7 @@ class ListGlobal(Action[ListGlobalCommand]):
             problems = "; ".join(f"{id}: {problem}" for id, problem in silent.items())
             raise UserError(f"no storage node answers: {problems}")
         held = held_versions(found, groups)
-        if self.command.json:
+        if self.json:
             members = ("key", "version", "value", "newest", "on", "group")
             records = [{name: getattr(each, name) for name in members} for each in held]
             _say_json(context, records=records, **({"silent": silent} if silent else {}))
@@ -103,21 +125,24 @@ class ListGlobal(Action[ListGlobalCommand]):
             context.say(context.output.page.paint(ODD, printable(f"  missing {id}: {problem}")))
 
 
-class ListRuns(Action[ListRunsCommand]):
-    """`runs`: the runs that the scheduler knows."""
+@frozen
+class ListRunsCommand(Command):
+    usage = "runs [--json]"
+    about = "list the runs that the scheduler knows, newest first"
+    details = "The scheduler's runs, the newest first. --json prints one line."
+    examples = ("runs", "runs --json")
+    requires = ("scheduler",)
+    json: fields.JsonFlag = False
 
-    def check(self, state: ScriptState) -> None:
-        state.need("scheduler")
-
-    async def run(self, context: Context) -> None:
+    async def execute(self, context: Context, line: Line) -> None:
         runs: list[dict[str, Any]] = []
         cursor: str | None = ""
         while cursor is not None:
-            found = (await context.cluster.scheduler.ask(RunsRequest(from_=cursor))).object
+            found = (await context.cluster.scheduler.ask(ListRuns(from_=cursor))).object
             runs += found.get("runs", [])
             cursor = found.get("next")
         page = context.output.page
-        if self.command.json:
+        if self.json:
             _say_json(context, runs=runs)
         else:
             context.say(*runs_table(runs, page.width, page.paint) if runs else ["  none"])

@@ -2,47 +2,25 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Sequence
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Annotated, Any, ClassVar
 
-from attrs import astuple
+from attrs import astuple, frozen
 
-from dida.console import commands
-from dida.console.commands import (
-    CreateCommand,
-    DeleteCommand,
-    PopulateCommand,
-    ReadCommand,
-    ReplaceCommand,
-    UpdateIfCommand,
-    WriteCommand,
-)
-from dida.console.commits import conflict_text
-from dida.console.data_files import Row, parse_data
+from dida.console import fields
+from dida.console.commits import NewTransaction, conflict_text, parse_transaction
+from dida.console.syntax import Line
 from dida.console.tables import counted, printable
+from dida.console.words import Word, end_of_json, words_of
 from dida.errors import NoSuchRecord
-from dida.puppetmaster.commands.base import Action
+from dida.puppetmaster.commands.base import Command
 from dida.puppetmaster.console_storage import going_on
 from dida.puppetmaster.context import Context
-from dida.puppetmaster.files import read_file
-from dida.puppetmaster.populate import populate
-from dida.puppetmaster.script_state import ScriptState
+from dida.versions import Version
 from dida.wire import messages
 
 ACCESS_TIME = 10.0
 """Time-out for one access to a record, in seconds."""
-
-
-_Command = TypeVar("_Command", bound=commands.Command)
-_UPDATES: dict[type[commands.Command], tuple[type[messages.Request], str]] = {
-    WriteCommand: (messages.Write, "written"),
-    UpdateIfCommand: (messages.UpdateIf, "updated"),
-    ReplaceCommand: (messages.Replace, "replaced"),
-    CreateCommand: (messages.Create, "created"),
-    DeleteCommand: (messages.Delete, "deleted"),
-}
-"""Each update's request, which has the command's fields, and the word that reports it."""
 
 
 async def _call(context: Context, request: messages.Request) -> Any:
@@ -50,65 +28,40 @@ async def _call(context: Context, request: messages.Request) -> Any:
     return await going_on(lambda: client.call_as(client.seen, request, min(ACCESS_TIME, context.cluster.deadline)))
 
 
-class Populate(Action[PopulateCommand]):
-    """`populate`: write the records of a file."""
+@frozen
+class ReadCommand(Command):
+    usage = "read KEY [VERSION]"
+    about = "show a record: its newest version, or VERSION"
+    details = "Sees what this console and populate have written before."
+    examples = ("read 13", "read 13 4.1")
+    suggested_for = ("get",)
+    requires = ("storage",)
+    key: str
+    version: Annotated[Version | None, fields.version] = None
 
-    path: str
-    rows: Sequence[Row]
-
-    def _read(self, folders: Sequence[str]) -> None:
-        self.path, data = read_file(self.command.file, folders)
-        self._warnings: list[str] = []
-        self.rows = parse_data(data, self.path, self.command.form, self._warnings.append)
-
-    def check(self, state: ScriptState) -> None:
-        self._read(state.folders)
-        state.need("storage")
-
-    def prepare(self, context: Context) -> None:
-        self._read(context.folders)
-
-    async def run(self, context: Context) -> None:
-        for text in self._warnings:
-            context.say(printable(f"warning: {text}"))
-        quoted = next((row for row in self.rows if row.value.startswith('"')), None)
-        if quoted and not self.command.form:  # a JSON string, or CSV quoting
-            context.say(
-                printable(f"note: {self.path} line {quoted.line}: the value keeps its quotes; --csv removes them")
-            )
-        began = context.cluster.reactor.seconds()
-        client = context.storage.client()
-        await context.storage.drop_lost()
-        await populate(client, self.path, self.rows)
-        name = printable(os.path.basename(self.path))
-        ms = (context.cluster.reactor.seconds() - began) * 1000
-        context.say(f"populate {name}: {counted(len(self.rows), 'record')} written, {ms:.0f} ms")
-
-
-class _OnRecords(Action[_Command]):
-    def check(self, state: ScriptState) -> None:
-        state.need("storage")
-
-
-class Read(_OnRecords[ReadCommand]):
-    """`read`: show a record, the newest version or a given one."""
-
-    async def run(self, context: Context) -> None:
-        record = await _call(context, messages.Read(self.command.key, self.command.version))
+    async def execute(self, context: Context, line: Line) -> None:
+        record = await _call(context, messages.Read(self.key, self.version))
         context.say(printable(f"read     {record.key} {record.version} -> {record.value}"))
 
 
-class Update(_OnRecords[WriteCommand | UpdateIfCommand | ReplaceCommand | CreateCommand | DeleteCommand]):
+class _Update(Command):
     """Any update. If its condition does not hold, the record is shown; that does not count as a failure."""
 
-    async def run(self, context: Context) -> None:
-        kind, done = _UPDATES[type(self.command)]
-        words = astuple(self.command)
-        key = words[0]
-        if version := await _call(context, kind(*words)):
-            context.say(
-                printable(f"{done:8} {key} {version}" + ("" if kind is messages.Delete else f" -> {words[-1]}"))
-            )
+    requires = ("storage",)
+    request: ClassVar[Callable[..., messages.Request]]
+    """The request to send, which has the same fields as the command."""
+    done: ClassVar[str]
+    """The word that reports success."""
+
+    @classmethod
+    def split(cls, text: str) -> list[Word]:
+        return words_of(text)  # never store a quoting mistake
+
+    async def execute(self, context: Context, line: Line) -> None:
+        key, *rest = astuple(self)
+        if version := await _call(context, self.request(key, *rest)):
+            value = "" if self.request is messages.Delete else f" -> {rest[-1]}"
+            context.say(printable(f"{self.done:8} {key} {version}{value}"))
             return
         try:
             record = await _call(context, messages.Read(key))
@@ -118,11 +71,85 @@ class Update(_OnRecords[WriteCommand | UpdateIfCommand | ReplaceCommand | Create
         context.say(printable(f"refused  {found}: nothing was changed"))
 
 
-class Commit(_OnRecords[commands.CommitCommand]):
-    """`commit`. As with other updates, a refusal does not count as a failure."""
+@frozen
+class WriteCommand(_Update):
+    usage = "write KEY VALUE"
+    about = "write a new version of a record"
+    examples = ("write 13 1", 'write greeting "hello world"')
+    suggested_for = ("put", "set")
+    request = messages.Write
+    done = "written"
+    key: str
+    value: str
 
-    async def run(self, context: Context) -> None:
-        given = self.command.transaction
+
+@frozen
+class UpdateIfCommand(_Update):
+    usage = "updateif KEY OLD NEW"
+    about = "write NEW if the record's value is OLD"
+    details = "Executed by all storage nodes of the key at once. If the value is not OLD, it is shown."
+    examples = ("updateif 13 1 2",)
+    request = messages.UpdateIf
+    done = "updated"
+    key: str
+    old: str
+    new: str
+
+
+@frozen
+class ReplaceCommand(_Update):
+    usage = "replace KEY VERSION NEW"
+    about = "write NEW if VERSION is the record's newest version"
+    examples = ("replace 13 4.1 2",)
+    request = messages.Replace
+    done = "replaced"
+    key: str
+    version: Annotated[Version, fields.version]
+    new: str
+
+
+@frozen
+class CreateCommand(_Update):
+    usage = "create KEY VALUE"
+    about = "write a record unless it exists"
+    examples = ("create 13 1",)
+    request = messages.Create
+    done = "created"
+    key: str
+    value: str
+
+
+@frozen
+class DeleteCommand(_Update):
+    usage = "delete KEY [VERSION]"
+    about = "delete a record; with VERSION, only if that is the newest"
+    examples = ("delete 13", "delete 13 4.1")
+    request = messages.Delete
+    done = "deleted"
+    key: str
+    version: Annotated[Version | None, fields.version] = None
+
+
+@frozen
+class CommitCommand(Command):
+    usage = "commit JSON"
+    about = "change several records atomically if all version checks hold"
+    details = "JSON has checks, writes or both. A null check means absent, and a null write deletes."
+    examples = ('commit {"writes": {"a": "1", "b": "2"}}', 'commit {"checks": {"a": "4.1"}}')
+    requires = ("storage",)
+    transaction: Annotated[NewTransaction, parse_transaction]
+
+    @classmethod
+    def split(cls, text: str) -> list[Word]:
+        """Take unquoted JSON as one word, exactly as it is written."""
+        words = words_of(text)
+        if len(words) < 2 or words[1].written.startswith('"'):
+            return super().split(text)
+        json = text[words[1].start : end_of_json(text, words[1].start)]
+        return [words[0], Word(words[1].start, json, json)]
+
+    async def execute(self, context: Context, line: Line) -> None:
+        given = self.transaction
         result = await _call(context, messages.Commit(given.checks, given.writes))
         if result:
             versions = ", ".join(f"{key} {version or 'absent'}" for key, version in result.versions.items())
@@ -131,11 +158,17 @@ class Commit(_OnRecords[commands.CommitCommand]):
             context.say(printable(f"refused  {conflict_text(result.stale)}"))
 
 
-class Versions(_OnRecords[commands.VersionsCommand]):
-    """`versions`: show the history of a record."""
+@frozen
+class VersionsCommand(Command):
+    usage = "versions KEY"
+    about = "list the retained versions of a record, newest first"
+    examples = ("versions 13",)
+    suggested_for = ("history",)
+    requires = ("storage",)
+    key: str
 
-    async def run(self, context: Context) -> None:
-        key = self.command.key
+    async def execute(self, context: Context, line: Line) -> None:
+        key = self.key
         versions = await _call(context, messages.Versions(key))
         if not versions:
             raise NoSuchRecord(key)
@@ -143,13 +176,18 @@ class Versions(_OnRecords[commands.VersionsCommand]):
             context.say(printable(f"version  {key} {version} -> {value}"))
 
 
-class List(_OnRecords[commands.ListCommand]):
-    """`list`: show the newest version of each record under a prefix."""
+@frozen
+class ListCommand(Command):
+    usage = "list [PREFIX]"
+    about = "list the records whose keys begin with PREFIX"
+    examples = ("list", "list orders/")
+    requires = ("storage",)
+    prefix: str = ""
 
-    async def run(self, context: Context) -> None:
+    async def execute(self, context: Context, line: Line) -> None:
         start, count = "", 0
         while True:
-            page = await context.storage.page(start, self.command.prefix)
+            page = await context.storage.page(start, self.prefix)
             for key, ((version, value), *_) in page.records.items():
                 context.say(printable(f"record   {key} {version} -> {value}"))
             count += len(page.records)
@@ -159,16 +197,25 @@ class List(_OnRecords[commands.ListCommand]):
         context.say(f"listed   {counted(count, 'record')}")
 
 
-class Watch(_OnRecords[commands.WatchCommand]):
-    """`watch`: print changes in the background."""
+@frozen
+class WatchCommand(Command):
+    usage = "watch KEY"
+    about = "print a record's changes from now on; PREFIX* watches many"
+    examples = ("watch 13", "watch orders/*")
+    requires = ("storage",)
+    key: str
 
-    async def run(self, context: Context) -> None:
-        await context.storage.watch(self.command.key)
-        context.say(printable(f"watching {self.command.key}"))
+    async def execute(self, context: Context, line: Line) -> None:
+        await context.storage.watch(self.key)
+        context.say(printable(f"watching {self.key}"))
 
 
-class Unwatch(Action[commands.UnwatchCommand]):
-    """`unwatch`: end a watch."""
+@frozen
+class UnwatchCommand(Command):
+    usage = "unwatch KEY"
+    about = "stop watching KEY"
+    examples = ("unwatch 13",)
+    key: str
 
-    async def run(self, context: Context) -> None:
-        context.storage.unwatch(self.command.key)
+    async def execute(self, context: Context, line: Line) -> None:
+        context.storage.unwatch(self.key)

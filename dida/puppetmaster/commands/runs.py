@@ -3,99 +3,90 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Annotated
 
+from attrs import frozen
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError
 
 from dida.chains.records import short_id
 from dida.client.outcomes import may_have_begun
 from dida.client.scheduler_client import RunResult
+from dida.console import fields
 from dida.console.application import Application
 from dida.console.cancellation import CANCEL_WAIT, ended, requested
-from dida.console.commands import CancelCommand, ClientCommand, Command, MapCommand, RunCommand, ShowCommand
 from dida.console.data_files import parse_inputs
 from dida.console.run_report import Outcome, run_report
-from dida.console.script import Line
 from dida.console.style import GOOD
+from dida.console.syntax import Line
 from dida.console.tables import printable, run_line
 from dida.console.words import quoted
 from dida.errors import TIMED_OUT, DidaError, UserError, plain
 from dida.puppetmaster.batch import Batch
 from dida.puppetmaster.client_runs import ClientRun
-from dida.puppetmaster.commands.base import Action
+from dida.puppetmaster.commands.base import Command, Execution
 from dida.puppetmaster.context import Context
 from dida.puppetmaster.files import read_file
 from dida.puppetmaster.script_state import ScriptState
 from dida.wire import grammar
 from dida.wire import runs as wire
 
-_Command = TypeVar("_Command", bound=Command)
 
-
-class _OneRun(Action[_Command]):
+@frozen
+class _OneRun(Command):
     """A command that starts one run; the commands after it wait until the run has an id, not until it ends."""
 
+    starts_runs = True
     input: str
-    name: str
-    """How the run's application is shown."""
-    operators: tuple[str, ...] = ()
 
-    def __init__(self, line: Line, command: _Command) -> None:
-        super().__init__(line, command)
-        self._run = ClientRun(line, 0)
-
-    def read(self, folders: Sequence[str]) -> None:
-        """Find out the operators."""
+    def chain(self, folders: Sequence[str]) -> tuple[str, tuple[str, ...]]:
+        """Return the name under which the run is shown, and its operators."""
+        raise NotImplementedError
 
     def check(self, state: ScriptState) -> None:
         state.clients += 1
-        self.read(state.folders)
-        state.need_to_run(self.operators)
+        state.need_to_run(self.chain(state.folders)[1])
 
-    def prepare(self, context: Context) -> None:
-        self._run = context.runs.add(self.line)
+    def prepare(self, context: Context, line: Line) -> Execution:
+        run = context.runs.add(line)
         try:
-            self.read(context.folders)
+            return partial(self._start, context, run, *self.chain(context.folders))
         except UserError as problem:
-            self._run.end("failed", str(problem))
+            run.end("failed", str(problem))
             raise
 
-    async def run(self, context: Context) -> None:
+    async def _start(self, context: Context, run: ClientRun, name: str, operators: Sequence[str]) -> None:
         counts, scheduler = context.work.counts, context.cluster.scheduler
         try:
             await context.runs.require_nodes()
-            request = scheduler.request(self.input, self.operators, context.storage.after, self.name)
-            self._run.run = await scheduler.start_once(request)
+            request = scheduler.request(self.input, operators, context.storage.after, name)
+            run.run = await scheduler.start_once(request)
         except DidaError as problem:
             if not may_have_begun(problem):
-                self._run.end("failed", plain(problem))
+                run.end("failed", plain(problem))
                 raise
         except CancelledError:
             counts.runs += 1  # it may have begun
             raise
         counts.runs += 1
-        context.work.begin(self.line, self._result(context) if self._run.run else self._begun(context, request))
+        context.work.begin(run.line, self._follow(context, run, name, request))
 
-    async def _begun(self, context: Context, request: wire.Run) -> None:
-        """Ask a scheduler for the run whose reply was lost; other commands go on meanwhile."""
-        try:
-            again = replace(request, retry=True)
-            self._run.run = await context.cluster.scheduler.start(again, lambda: context.runs.hopeless)
-        except DidaError as problem:
-            self._run.end("failed", plain(problem))
-            raise
-        await self._result(context)
-
-    async def _result(self, context: Context) -> None:
-        """Wait for the end of the run, and show it."""
-        counts, run = context.work.counts, self._run.run
-        scheduler = context.cluster.nodes.scheduler
+    async def _follow(self, context: Context, run: ClientRun, name: str, request: wire.Run) -> None:
+        """Wait for the end of the run, and show it. If the reply with its id was lost, ask for that first."""
+        if not run.run:
+            try:
+                run.run = await context.cluster.scheduler.start(
+                    replace(request, retry=True), lambda: context.runs.hopeless
+                )
+            except DidaError as problem:
+                run.end("failed", plain(problem))
+                raise
+        counts = context.work.counts
         counts.going_on += 1
         try:
-            result = await context.runs.result(run, scheduler)
+            result = await context.runs.result(run.run, context.cluster.nodes.scheduler)
         finally:
             counts.going_on -= 1
         text = result.text
@@ -103,62 +94,82 @@ class _OneRun(Action[_Command]):
             counts.done += 1
             outcome = grammar.structure(result.members, Outcome)
             page = context.output.page
-            shown = run_line(run, quoted(self.input), self.name, text, outcome.steps, outcome.ms, page.width)
+            shown = run_line(run.run, quoted(self.input), name, text, outcome.steps, outcome.ms, page.width)
             context.say(page.paint.word(GOOD, shown))
         else:
-            context.work.fail(self.line, f"run {short_id(run)} failed: {text}")
-        self._run.end(result.state, text)
+            context.work.fail(run.line, f"run {short_id(run.run)} failed: {text}")
+        run.end(result.state, text)
 
 
-class Client(_OneRun[ClientCommand]):
-    """`client`: run an application."""
+@frozen
+class ClientCommand(_OneRun):
+    usage = "client INPUT APP_FILE"
+    about = "run an application"
+    details = (
+        "The file has lines `operator CLASSNAME SEQ`, and is looked up in the current directory, then under pmscripts."
+        " You can type other commands while the run is in progress."
+    )
+    examples = ("client 13 add_update_add", 'client "hello world" my_app')
+    file: str
 
-    def read(self, folders: Sequence[str]) -> None:
-        self.input, self.name = self.command.input, self.command.file
-        self.operators = _application(self.command.file, folders).operators
+    def chain(self, folders: Sequence[str]) -> tuple[str, tuple[str, ...]]:
+        return self.file, _operators(self.file, folders)
 
 
-class Run(_OneRun[RunCommand]):
-    """`run`: run operators without an application file."""
+@frozen
+class RunCommand(_OneRun):
+    usage = "run INPUT OPERATOR…"
+    about = "run these operators one after the other, without an application file"
+    details = "Like client, with the names of operators in place of a file."
+    examples = ("run 13 AddOperator IncrementOperator",)
+    operators: Annotated[tuple[str, ...], fields.operator_names]
 
-    def read(self, folders: Sequence[str]) -> None:
-        self.input, self.operators = self.command.input, self.command.operators
-        self.name = ",".join(self.operators)
+    @classmethod
+    def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:
+        return (context.operators() or ()) if place == "OPERATOR…" else ()
+
+    def chain(self, folders: Sequence[str]) -> tuple[str, tuple[str, ...]]:
+        return ",".join(self.operators), self.operators
 
 
-class Map(Action[MapCommand]):
-    """`map`: run an application once per line of a file; the commands after it wait for the first run's id."""
+@frozen
+class MapCommand(Command):
+    usage = "map APP_FILE FILE_OF_INPUTS"
+    about = "run an application once per line of a file"
+    details = "Up to 100 runs execute concurrently. Failures are shown with their input line, followed by a summary."
+    examples = ("map add_update_add inputs.txt",)
+    starts_runs = True
+    file: str
+    inputs: str
 
-    application: Application
-    path: str
-    inputs: Sequence[tuple[int, str]]
-
-    def _read(self, folders: Sequence[str]) -> None:
-        self.application = _application(self.command.file, folders)
-        self.path, data = read_file(self.command.inputs, folders)
-        self.inputs = parse_inputs(data, self.path)
+    def _read(self, folders: Sequence[str]) -> tuple[Sequence[str], str, Sequence[tuple[int, str]]]:
+        operators = _operators(self.file, folders)
+        path, data = read_file(self.inputs, folders)
+        return operators, path, parse_inputs(data, path)
 
     def check(self, state: ScriptState) -> None:
-        self._read(state.folders)
-        state.need_to_run(self.application.operators)
+        state.need_to_run(self._read(state.folders)[0])
 
-    def prepare(self, context: Context) -> None:
-        self._read(context.folders)
+    def prepare(self, context: Context, line: Line) -> Execution:
+        return partial(self._start, context, line, *self._read(context.folders))
 
-    async def run(self, context: Context) -> None:
+    async def _start(
+        self, context: Context, line: Line, operators: Sequence[str], path: str, inputs: Sequence[tuple[int, str]]
+    ) -> None:
+        """Start the runs. The commands after this one wait until the first run has an id."""
         context.cluster.nodes.ready("scheduler")
         await context.runs.require_nodes()
-        operators, name = self.application.operators, self.command.file
+        name = self.file
         batch = Batch(
             context.cluster,
             context.runs,
             lambda input: context.cluster.scheduler.run(input, operators, context.storage.after, name),
-            self.inputs,
-            self.path,
-            partial(context.work.fail, self.line),
+            inputs,
+            path,
+            partial(context.work.fail, line),
             context.output,
         )
-        context.work.begin(self.line, self._run_batch(context, batch))
+        context.work.begin(line, self._run_batch(context, batch))
         await batch.begun.wait()
 
     async def _run_batch(self, context: Context, batch: Batch) -> None:
@@ -168,29 +179,32 @@ class Map(Action[MapCommand]):
             context.output.progress("")
             context.work.counts.runs += batch.done + batch.failed
             context.work.counts.done += batch.done
-        names = f"{os.path.basename(self.command.file)} over {os.path.basename(self.command.inputs)}"
+        names = f"{os.path.basename(self.file)} over {os.path.basename(self.inputs)}"
         context.say(f"map      {printable(names)}: {batch.summary()}")
 
 
-class Show(Action[ShowCommand]):
-    """`show`: report the steps of a run, later if it has not ended."""
+@frozen
+class ShowCommand(Command):
+    usage = "show RUN"
+    about = "report the steps of a run: workers, times, records read and written"
+    details = "A prefix of the run's id is enough. An unfinished run is shown when it ends."
+    examples = ("show r7",)
+    requires = ("scheduler",)
+    run: fields.Id
 
-    def check(self, state: ScriptState) -> None:
-        state.need("scheduler")
-
-    async def run(self, context: Context) -> None:
+    async def execute(self, context: Context, line: Line) -> None:
         try:
-            result = await context.cluster.scheduler.result(self.command.run)
+            result = await context.cluster.scheduler.result(self.run)
         except DidaError as problem:
             if problem.code != TIMED_OUT:
                 raise
             context.say(f"{problem.words[0].partition(':')[0]}; it will be shown when it ends")
-            context.work.begin(self.line, self._show_later(context))
+            context.work.begin(line, self._show_later(context))
         else:
             self._say_report(context, result)
 
     async def _show_later(self, context: Context) -> None:
-        self._say_report(context, await context.runs.result(self.command.run))
+        self._say_report(context, await context.runs.result(self.run))
 
     def _say_report(self, context: Context, result: RunResult) -> None:
         phase = wire.final_phase(result.state, "" if result.done else result.text)
@@ -199,11 +213,16 @@ class Show(Action[ShowCommand]):
             context.say(each)
 
 
-class Cancel(Action[CancelCommand]):
-    """`cancel`: end a run."""
+@frozen
+class CancelCommand(Command):
+    usage = "cancel RUN"
+    about = "cancel a run; its writes remain"
+    details = "A prefix of the run's id is enough. The current step is abandoned, and no further step begins."
+    examples = ("cancel r7",)
+    run: fields.Id
 
-    async def run(self, context: Context) -> None:
-        run, scheduler = self.command.run, context.cluster.scheduler
+    async def execute(self, context: Context, line: Line) -> None:
+        run, scheduler = self.run, context.cluster.scheduler
         if not await scheduler.cancel(run):
             context.say(f"run {run} had already ended")
             return
@@ -216,6 +235,6 @@ class Cancel(Action[CancelCommand]):
             context.say(ended(run, state if state == wire.DONE else wire.final_phase(state, text)))
 
 
-def _application(file: str, folders: Sequence[str]) -> Application:
+def _operators(file: str, folders: Sequence[str]) -> tuple[str, ...]:
     path, data = read_file(file, folders)
-    return Application.parse(data, path)
+    return Application.parse(data, path).operators
