@@ -1,28 +1,26 @@
 """Discovery of a running system from the URL of one of its nodes, or of a PCS.
 
-`RunningSystem` asks each node which others it knows, then asks those, and joins the replies. It also looks for a PCS at
-the usual port of each node's machine. That PCS belongs to the system if it has started the very process of the node.
+The client's discovery finds the nodes. `RunningSystem` adds what is needed to control them: each node's process, and
+the PCS that started that very process. It also looks for a PCS at the usual port of each node's machine.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field, frozen
 
 from dida.addresses import Address, node_id
+from dida.client.conversation import Conversation
+from dida.client.system_client import Connections
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unreachable, UserError
-from dida.pcs.gateway_link import GatewayLink, link_to
+from dida.pcs.gateway_link import link_to
 from dida.pcs.messages import ROLES, Elsewhere, NodeEntry, Nodes
-from dida.protocols.links import ReconnectingClient
 from dida.puppetmaster.line_work import all_of
 from dida.wire import grammar
-from dida.wire.messages import Member, Ok, Request, Status, System
-from dida.wire.whole import KnownNode, KnownNodes
-
-_T = TypeVar("_T")
+from dida.wire.messages import Ok, Request, Status
 
 ASK_TIME = 3.0
 """Time-out for the questions to one node, in seconds."""
@@ -61,15 +59,6 @@ class _Tables:
     elsewhere: list[Elsewhere] = field(factory=list)
 
 
-@frozen
-class _Replies:
-    """The replies from one address: its status, and the nodes it knows. Empty if nothing replied."""
-
-    address: Address
-    status: Mapping[str, Any] = field(factory=dict)
-    known: Mapping[str, Any] = field(factory=dict)
-
-
 class RunningSystem:
     """The nodes and PCSs found so far.
 
@@ -95,65 +84,78 @@ class RunningSystem:
     async def find(self) -> None:
         """Find the system; raise UserError if a named address is neither a node nor a PCS."""
         asked: set[Address] = set()
+        discovered: set[Address] = set()
         wave = list(dict.fromkeys(self._named))
         while wave and len(asked) < MAX_NODES:
             asked.update(wave)
-            replies = await all_of([self._meet(address) for address in wave])
-            known = [found for each in replies for found in self._take(each)]
-            candidates = self._candidates - self._tables.keys() - asked
-            await all_of([self._ask_candidate(address) for address in candidates])
-            known += self._beside()
-            wave = [address for address in dict.fromkeys(known) if address not in asked]
+            statuses = dict(zip(wave, await all_of(map(self._status, wave)), strict=True))
+            known = [found for address in wave for found in self._enter(address, statuses[address])]
+            entries = [each for each in wave if statuses[each] and each not in discovered and each not in self.pcs]
+            for talk in await all_of(map(self._discover, entries)):
+                known += (found := self._enter_discovered(talk))
+                discovered.update(found)
+            while len(self._tables) < MAX_NODES and (candidates := self._candidates - self._tables.keys()):
+                await all_of(map(self._status, candidates))
+            wave = [address for address in dict.fromkeys(known + self._beside()) if address not in asked]
         self._match()
 
-    # --- one node after the other ---------------------------------------------------------------
-
-    async def _meet(self, address: Address) -> _Replies:
-        """Ask the node at an address for its status and for the nodes it knows."""
-        role = next((node.role for node in self.nodes.values() if node.address == address), "")
-        link = link_to(self.reactor, role, address)
+    async def _discover(self, entry: Address) -> Conversation:
+        """Return a client's conversation that has found the system from one node, as far as it could."""
+        talk = Conversation([str(entry)], "", self.reactor.seconds, self.ask_time)
+        connections = Connections(self.reactor)
         try:
-            status = (await _ask(link, Status(deadline=self.ask_time))).object
+            with suppress(DidaError):  # a node may know no other
+                await connections.result(talk.find(everywhere=True))
+        finally:
+            await connections.close()
+        return talk
+
+    def _enter_discovered(self, talk: Conversation) -> list[Address]:
+        storage, others = talk.nodes.replicas.living, talk.nodes.others
+        for member in storage:
+            if node := self._node(member.id, "storage", member.address):
+                node.replica = member.replica
+        self._candidates.update(_addresses(others.get("pcs", {}).values()))
+        urls = [url for role in ("schedulers", "workers") for url in others.get(role, {}).values()]
+        return [*(member.address for member in storage), *_addresses(urls)]
+
+    async def _status(self, address: Address) -> Mapping[str, Any]:
+        """Return the status at an address, or an empty one if nothing replies. Read the tables of a PCS, too."""
+        role = next((node.role for node in self.nodes.values() if node.address == address), "")
+        tables = _Tables()
+        try:
+            status = await _ask(self.reactor, address, Status(deadline=self.ask_time), role)
             node_id(str(status.get("id", "")))
-            request = Nodes(deadline=self.ask_time) if status.get("role") == "pcs" else System(deadline=self.ask_time)
-            try:
-                return _Replies(address, status, (await _ask(link, request)).object)
-            except DidaError:
-                return _Replies(address, status)
         except DidaError as problem:
             if address in self._named:
                 raise _nobody(address, problem) from None
-            return _Replies(address)
-        finally:
-            await link.stop()
+            status = {}
+        if status.get("role") == "pcs":
+            self.pcs[address] = status
+            with suppress(DidaError):
+                tables = grammar.structure(await _ask(self.reactor, address, Nodes(deadline=self.ask_time)), _Tables)
+        self._tables[address] = tables
+        self._candidates.update(_addresses(each.pcs for each in tables.elsewhere))
+        return status
 
-    def _take(self, replies: _Replies) -> list[Address]:
-        """Enter the replies of a node or a PCS; return the addresses of the nodes it knows, or raise UserError."""
-        address, status = replies.address, replies.status
+    def _enter(self, address: Address, status: Mapping[str, Any]) -> list[Address]:
+        """Enter a node, or the nodes of a PCS. Return the addresses that the PCS knows."""
         role = status.get("role")
         if role == "pcs":
-            self.pcs[address] = status
-            return self._take_tables(address, _shaped(replies.known, _Tables))
+            tables = self._tables[address]
+            urls = [*(each.url for each in tables.elsewhere), *(each.pcs for each in tables.elsewhere)]
+            return [*(found for entry in tables.nodes for found in self._started(entry)), *_addresses(urls)]
         if role in ROLES:
-            self._enter(str(status["id"]), str(role), address, status)
             self._candidates.add(Address(address.host, PCS_PORT))
-        elif role != "puppetmaster":
-            if status and address in self._named:
-                raise UserError(f"unexpected role {role} at {address}: neither a node nor a PCS, check the URL")
-            return []
-        known = _shaped(replies.known, KnownNodes)
-        self._candidates.update(_addresses(known.pcs))
-        return [*self._storage(known.storage), *_addresses([*known.schedulers, *known.workers])]
-
-    def _enter(self, id: str, role: str, address: Address, status: Mapping[str, Any]) -> None:
-        node = self._node(id, role, address)
-        if node is None:
-            return
-        node.answers = True
-        self._mentioned.update(map(str, status.get("alive", ())))
-        node.pid = _number(status, "pid") or node.pid
-        node.gossip_delay = _number(status, "gossip_delay")
-        node.replica = _number(status, "replica") or node.replica
+            if node := self._node(str(status["id"]), str(role), address):
+                node.answers = True
+                self._mentioned.update(map(str, status.get("alive", ())))
+                node.pid = _number(status, "pid") or node.pid
+                node.gossip_delay = _number(status, "gossip_delay")
+                node.replica = _number(status, "replica") or node.replica
+        elif status and role != "puppetmaster" and address in self._named:
+            raise UserError(f"unexpected role {role} at {address}: neither a node nor a PCS, check the URL")
+        return []
 
     def _node(self, id: str, role: str, address: Address) -> FoundNode | None:
         """Return the node with that id, or None if a node at another address has it."""
@@ -163,46 +165,14 @@ class RunningSystem:
         self.notes.append(f"{id} is at {node.address} and at {address}: attaching only to the first")
         return None
 
-    def _take_tables(self, address: Address, tables: _Tables) -> list[Address]:
-        self._tables[address] = tables
-        known = []
-        for entry in tables.nodes:
-            if entry.state != "ended":
-                known += self._started(entry)
-        return [
-            *known,
-            *_addresses(tables.elsewhere),
-            *_addresses([KnownNode(each.id, each.pcs) for each in tables.elsewhere]),
-        ]
-
     def _started(self, entry: NodeEntry) -> list[Address]:
-        """Enter a node of a PCS; return its address, unless another node has its id."""
-        for address in _addresses([entry] if entry.role in ROLES else []):
+        """Enter a running node of a PCS; return its address, unless another node has its id."""
+        for address in _addresses([entry.url] if entry.role in ROLES and entry.state != "ended" else []):
             node = self._node(entry.id, entry.role, address)
             if node is not None:
                 node.pid = node.pid or entry.pid
                 return [address]
         return []
-
-    def _storage(self, members: Iterable[Member]) -> list[Address]:
-        known = []
-        for member in members:
-            for address in _addresses([member]):
-                node = self._node(member.id, "storage", address)
-                if node is not None:
-                    node.replica = member.replica
-                known.append(address)
-        return known
-
-    # --- the PCSs -------------------------------------------------------------------------------
-
-    async def _ask_candidate(self, address: Address) -> None:
-        """Ask a PCS that was not named; its nodes do not yet belong to the system."""
-        replies = await self._meet(address)
-        self._tables[address] = _Tables()
-        if replies.status.get("role") == "pcs":
-            self._tables[address] = _shaped(replies.known, _Tables)
-            self.pcs[address] = replies.status
 
     def _beside(self) -> list[Address]:
         """Return the addresses of further nodes that belong to the system, from the tables of its PCSs.
@@ -214,7 +184,7 @@ class RunningSystem:
         for address in {node.pcs for node in self.nodes.values() if node.pcs is not None}:
             alone = bool(self.pcs[address].get("serves"))
             for entry in self._tables[address].nodes:
-                if entry.state != "ended" and (alone or entry.id in self._mentioned):
+                if alone or entry.id in self._mentioned:
                     known += self._started(entry)
         return known
 
@@ -242,37 +212,30 @@ class RunningSystem:
 
 async def who_listens(reactor: Any, address: Address) -> str:
     """Return the node that listens there, in words; empty if none replies within a second."""
-    link = ReconnectingClient(reactor, address.host, address.port)
     try:
-        status = (await _ask(link, Status(deadline=LOOK_TIME))).object
+        status = await _ask(reactor, address, Status(deadline=LOOK_TIME))
     except DidaError:
         return ""
-    finally:
-        await link.stop()
     return f"the {status.get('role', 'node')} {status.get('id', '')}".strip()
 
 
-async def _ask(link: ReconnectingClient | GatewayLink, request: Request) -> Ok:
-    reply = await link.ask(request, request.deadline)
+async def _ask(reactor: Any, address: Address, request: Request, role: str = "") -> Mapping[str, Any]:
+    link = link_to(reactor, role, address)
+    try:
+        reply = await link.ask(request, request.deadline)
+    finally:
+        await link.stop()
     if not isinstance(reply, Ok):
         raise UserError("unexpected error reply")
-    return reply
+    return reply.object
 
 
-def _shaped(members: Mapping[str, Any], shape: type[_T]) -> _T:
-    """Return the decoded reply, or an empty one if it cannot be decoded."""
-    try:
-        return grammar.structure(members, shape)
-    except DidaError:
-        return shape()
-
-
-def _addresses(others: Iterable[Any]) -> list[Address]:
-    """Return the addresses in their URLs; skip invalid ones."""
+def _addresses(urls: Iterable[str]) -> list[Address]:
+    """Return the addresses in the valid URLs."""
     found = []
-    for other in others:
+    for url in urls:
         with suppress(UserError):
-            found.append(Address.parse(other.url))
+            found.append(Address.parse(url))
     return found
 
 
