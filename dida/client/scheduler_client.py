@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Unpack
+from typing import Any, TypeVar, Unpack
 
 from attrs import frozen
 from twisted.internet.defer import Deferred, succeed
@@ -27,6 +27,8 @@ from dida.protocols.links import ReconnectingClient
 from dida.timestamps import Timestamp
 from dida.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request, expect_ok
 from dida.wire.runs import DONE, ListRuns, Result, Run
+
+T = TypeVar("T")
 
 MAX_APPLICATION = 200
 """The most characters of an application's name; of a longer one the end is sent."""
@@ -49,7 +51,7 @@ class RunResult:
         return self.state == DONE
 
 
-class _Direct(Conversation):
+class DirectConversation(Conversation):
     """A conversation that is told where its scheduler is, and so discovers nothing."""
 
     def __init__(self, find: Callable[[], Address], now: Callable[[], float]) -> None:
@@ -99,7 +101,7 @@ class SchedulerClient:
     ) -> None:
         self.deadline = deadline
         self._find = find
-        self._talk = _Direct(find, reactor.seconds)
+        self._talk = DirectConversation(find, reactor.seconds)
         self._driver = _OneLink(reactor, avoid)
         self._ids = RequestIds(uuid.uuid4().hex[:16])
         self._count = 0
@@ -165,6 +167,10 @@ class SchedulerClient:
         """Send a request and return its `ok` reply. Raises `Unreachable` if there is no scheduler."""
         step = Ask(self._find(), request, request.deadline + 2 * GRACE)
         return Deferred.fromCoroutine(self._driver.ask(step)).addCallback(expect_ok)
+
+    def drive(self, call: Call[T]) -> Deferred[T]:
+        """Carry out a call of a `DirectConversation` on this client's connection."""
+        return self._driver.drive(call)
 
     def stop(self) -> Deferred[None]:
         """Close the connection; requests in flight end with Unavailable."""

@@ -1,20 +1,26 @@
-"""Many runs of one application, one for each input, a bounded number of them at a time."""
+"""The console's `map`: the client's `Map`, with a progress bar, the lines that failed and a summary."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
 
 from dida.chains.records import short_id
+from dida.client.conversation import Call
+from dida.client.outcomes import Outcome
+from dida.client.scheduler_client import DirectConversation
+from dida.client.streams import Map, Mapped
 from dida.console.style import cut
+from dida.console.syntax import Line
 from dida.console.tables import counted, progress_bar
-from dida.errors import DidaError, UserError, plain
-from dida.puppetmaster.client_runs import ClientRuns
-from dida.puppetmaster.cluster import Cluster
-from dida.puppetmaster.line_work import Output, all_of
+from dida.errors import DidaError, plain
+from dida.puppetmaster.context import Context
 from dida.puppetmaster.nodes import Event
 
-AT_ONCE = 100
-"""Runs that go on at a time."""
+CONCURRENCY = 100
 MAX_SHOWN = 40
 """Longest part of an input that a failure shows, in characters."""
 MAX_FAILURES = 20
@@ -23,71 +29,73 @@ PROGRESS_INTERVAL = 0.1
 """Time between two updates of the progress bar, in seconds."""
 
 
-class Batch:
-    """One run per input; `inputs` come with their line numbers in `file`, and `start` starts a run of one."""
+class Batch(DirectConversation):
+    """The runs of one `map` command. `inputs` come with their line numbers in `file`."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        runs: ClientRuns,
-        start: Callable[[str], Awaitable[str]],
-        inputs: Sequence[tuple[int, str]],
-        file: str,
-        fail: Callable[[str], None],
-        output: Output,
-    ) -> None:
-        self.size = len(inputs)
-        self.done = self.failed = 0
+    def __init__(self, context: Context, line: Line, file: str, inputs: Sequence[tuple[int, str]]) -> None:
+        super().__init__(context.cluster.nodes.scheduler_address, context.cluster.reactor.seconds)
+        self.deadline = context.cluster.deadline
         self.begun = Event()
         """Happens when the first run has an id, or could not be started."""
-        self._began = self._shown = 0.0
-        self._cluster = cluster
-        self._runs = runs
-        self._start = start
-        self._inputs = iter(inputs)
-        self._file = file
-        self._fail = fail
-        self._output = output
+        self._context, self._line, self._file, self._inputs = context, line, file, inputs
+        self._done = self._failed = 0
+        self._shown_at = 0.0
 
-    async def run(self) -> None:
-        """Start all runs; return when they have ended."""
-        self._began = self._cluster.reactor.seconds()
+    def outcome(self, input: str, operators: Sequence[Any], application: str = "", *_: Any, **__: Any) -> Call[Outcome]:
+        """Run one input and wait for it as the console does. An error fails only this input."""
+        cluster, storage = self._context.cluster, self._context.storage
+        try:
+            run = yield from self.start(cluster.scheduler.request(input, operators, storage.after, application))
+            if not self.begun.happened:  # later, because the next command must not run inside this call
+                cluster.reactor.callLater(0, self.begun.happen)
+            result = yield from self._context.runs.until_ended(run.id)
+        except DidaError as problem:
+            return Outcome("", "failed", "", plain(problem), {})
+        if result.done:
+            return Outcome(run.id, "done", result.text, "", result.members)
+        return Outcome(run.id, "failed", "", f"run {short_id(run.id)} failed: {result.text}", result.members)
+
+    async def execute(self, operators: Sequence[str], application: str) -> str:
+        """Run all inputs and return the summary."""
+        began, size = self._now(), len(self._inputs)
+        unstarted = iter(self._inputs)
+        waiting: deque[Deferred[None]] = deque()
+
+        def start(call: Call[Mapped]) -> Deferred[None]:
+            return self._context.cluster.scheduler.drive(call).addCallback(self._on_ended, *next(unstarted))
+
         self._show_progress()
         try:
-            await all_of(self._run_some() for _ in range(min(AT_ONCE, self.size)))
+            inputs = (input for _, input in self._inputs)
+            for run in Map(self, operators, application, None).submit(inputs, start, CONCURRENCY, waiting):
+                await run
         finally:
+            for run in waiting:
+                run.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
             self.begun.happen()
-        if self.failed > MAX_FAILURES:
-            self._fail(f"{self.failed - MAX_FAILURES} more failed")
+            self._context.output.progress("")
+        if self._failed > MAX_FAILURES:
+            self._context.work.fail(self._line, f"{self._failed - MAX_FAILURES} more failed")
+        took = self._now() - began
+        rate = f"{took:.1f} s, {size / max(took, 0.001):.0f}/s"
+        return f"{counted(size, 'run')}, {self._done} done, {self._failed or 'none'} failed, {rate}"
+
+    def _on_ended(self, outcome: Any, number: int, input: str) -> None:
+        work = self._context.work
+        work.counts.runs += 1
+        if outcome.state == "done":
+            self._done += 1
+            work.counts.done += 1
+        else:
+            self._failed += 1
+            if self._failed <= MAX_FAILURES:
+                work.fail(self._line, f"{self._file} line {number} ({cut(input, MAX_SHOWN)}): {outcome.reason}")
+        self.begun.happen()
+        if self._now() >= self._shown_at + PROGRESS_INTERVAL:
+            self._shown_at = self._now()
+            self._show_progress()
 
     def _show_progress(self) -> None:
-        width = self._output.page.width
-        if width is not None:
-            self._output.progress(progress_bar("map", self.done, self.failed, self.size, width))
-
-    def summary(self) -> str:
-        """Return the result, in one line."""
-        took = self._cluster.reactor.seconds() - self._began
-        failed = f"{self.failed} failed" if self.failed else "none failed"
-        rate = f"{took:.1f} s, {self.size / max(took, 0.001):.0f}/s"
-        return f"{counted(self.size, 'run')}, {self.done} done, {failed}, {rate}"
-
-    async def _run_some(self) -> None:
-        for number, input in self._inputs:
-            try:
-                run = await self._start(input)
-                self.begun.happen()
-                result = await self._runs.until_ended(run)
-                if not result.done:
-                    raise UserError(f"run {short_id(run)} failed: {result.text}")
-            except DidaError as problem:
-                self.failed += 1
-                if self.failed <= MAX_FAILURES:
-                    self._fail(f"{self._file} line {number} ({cut(input, MAX_SHOWN)}): {plain(problem)}")
-            else:
-                self.done += 1
-            self.begun.happen()
-            now = self._cluster.reactor.seconds()
-            if now >= self._shown + PROGRESS_INTERVAL:
-                self._shown = now
-                self._show_progress()
+        output = self._context.output
+        if output.page.width is not None:
+            output.progress(progress_bar("map", self._done, self._failed, len(self._inputs), output.page.width))

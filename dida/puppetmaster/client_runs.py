@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from attrs import define, field
-from twisted.internet.defer import Deferred, DeferredSemaphore
-from twisted.internet.task import deferLater
+from twisted.internet.defer import DeferredSemaphore
 
+from dida.client.conversation import Ask, Call
+from dida.client.operations import Pause
 from dida.client.scheduler_client import RunResult
 from dida.console.syntax import Line
 from dida.errors import NO_SUCH_RUN, TIMED_OUT, UNAVAILABLE, DidaError
+from dida.protocols.lines import GRACE
 from dida.puppetmaster.cluster import Cluster
 from dida.puppetmaster.console_storage import ConsoleStorage
 from dida.puppetmaster.nodes import Event, Node
 from dida.puppetmaster.refusals import no_client
+from dida.wire.messages import expect_ok
+from dida.wire.runs import Result
 
 RESULT_TIME = 30.0
 """Time that one request for a run's result stays open, in seconds."""
@@ -82,16 +86,19 @@ class ClientRuns:
 
     async def result(self, run: str, scheduler: Node | None = None) -> RunResult:
         """Wait for the end of a run, with a bounded number of open requests."""
-        return await self._requests.run(lambda: Deferred.fromCoroutine(self.until_ended(run, scheduler)))
+        return await self._requests.run(lambda: self._cluster.scheduler.drive(self.until_ended(run, scheduler)))
 
-    async def until_ended(self, run: str, began: Node | None = None) -> RunResult:
+    def until_ended(self, run: str, began: Node | None = None) -> Call[RunResult]:
         """Wait for the end of a run that `began` runs. If that scheduler ends, a later one hears of the run from the
         workers."""
         scheduler = began = began or self._cluster.nodes.scheduler
-        ends = 0.0
+        request, ends = Result(run, timeout=RESULT_TIME), 0.0
         while True:
             try:
-                result = await self._cluster.scheduler.result(run, RESULT_TIME)
+                reply = expect_ok(
+                    (yield Ask(self._cluster.nodes.scheduler_address(), request, request.deadline + 2 * GRACE))
+                )
+                result = RunResult(reply.words[0], reply.words[1], reply.object)
                 self._storage.on_result(result)
                 return result
             except DidaError as problem:
@@ -106,4 +113,4 @@ class ClientRuns:
                 if self._cluster.reactor.seconds() >= ends or self.hopeless:
                     self._cluster.nodes.ready("scheduler")
                     raise
-            await deferLater(self._cluster.reactor, RETRY_INTERVAL)
+            yield Pause(RETRY_INTERVAL)

@@ -520,6 +520,21 @@ async def test_map(scene: Scene, tmp_path: Path) -> None:
 
 
 @pytest_twisted.ensureDeferred
+async def test_a_map_that_is_cut_off(scene: Scene) -> None:
+    """The next command follows once a run has an id, and runs that end behind an unfinished one are counted."""
+    scene.scheduler.end_at_once = False
+    scene.scheduler.outcomes["r2"] = ok("done", "24")
+    for line in scene.lines(NODES + "map app numbers\nruns\n"):
+        await scene.player.play(line)
+    await until(lambda: scene.player.work.counts.done == 1 and "result r3" in scene.scheduler.log)
+    await until(lambda: any("AddOperator" in text for text in scene.said))
+    await scene.player.close()
+    assert scene.player.work.summary() == "6 commands, 1 run: 1 done; failed: line 5"
+    scene.scheduler.time_out("r1")
+    scene.scheduler.time_out("r3")
+
+
+@pytest_twisted.ensureDeferred
 async def test_map_escapes_the_names_of_its_files(scene: Scene, tmp_path: Path) -> None:
     (tmp_path / "in\x1bputs").write_text("13")
     await scene.play(NODES + 'map app "in\\u001bputs"\n')

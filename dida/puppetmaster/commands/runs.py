@@ -159,28 +159,14 @@ class MapCommand(Command):
         """Start the runs. The commands after this one wait until the first run has an id."""
         context.cluster.nodes.ready("scheduler")
         await context.runs.require_nodes()
-        name = self.file
-        batch = Batch(
-            context.cluster,
-            context.runs,
-            lambda input: context.cluster.scheduler.run(input, operators, context.storage.after, name),
-            inputs,
-            path,
-            partial(context.work.fail, line),
-            context.output,
-        )
-        context.work.begin(line, self._run_batch(context, batch))
-        await batch.begun.wait()
+        batch = Batch(context, line, path, inputs)
 
-    async def _run_batch(self, context: Context, batch: Batch) -> None:
-        try:
-            await batch.run()
-        finally:
-            context.output.progress("")
-            context.work.counts.runs += batch.done + batch.failed
-            context.work.counts.done += batch.done
-        names = f"{os.path.basename(self.file)} over {os.path.basename(self.inputs)}"
-        context.say(f"map      {printable(names)}: {batch.summary()}")
+        async def report() -> None:
+            names = f"{os.path.basename(self.file)} over {os.path.basename(self.inputs)}"
+            context.say(f"map      {printable(names)}: {await batch.execute(operators, self.file)}")
+
+        context.work.begin(line, report())
+        await batch.begun.wait()
 
 
 @frozen
