@@ -21,7 +21,7 @@ MOVED = {
     "completion": "console.completion puppetmaster.files",
     "console.commands": "puppetmaster.commands puppetmaster.commands.nodes puppetmaster.commands.runs"
     " puppetmaster.commands.loading puppetmaster.commands.queries puppetmaster.commands.records"
-    " puppetmaster.commands.faults puppetmaster.commands.expectations puppetmaster.commands.others",
+    " puppetmaster.commands.faults puppetmaster.commands.expectations",
     "control_messages": "pcs.messages pcs.launch",
     "detection": "replication.detection",
     "editing": "console.editing",
@@ -74,6 +74,7 @@ MOVED = {
     "protocols.trials": "puppetmaster.commands.expectations puppetmaster.client_runs",
     "protocols.worker": "worker.node worker.attempts",
     "protocols.workers": "scheduler.workers",
+    "puppetmaster.commands.others": "puppetmaster.commands puppetmaster.commands.expectations",
     "redo": "chains.redo chains.records",
     "replica": "replication.replica",
     "replicas": "client.replicas Replicas=ReplicaDirectory",

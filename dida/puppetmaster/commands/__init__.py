@@ -10,7 +10,7 @@ from attrs import frozen
 from dida.console.guide import help_lines
 from dida.console.syntax import Line
 from dida.errors import UserError, shown
-from dida.puppetmaster.commands import expectations, faults, loading, nodes, others, queries, records, runs
+from dida.puppetmaster.commands import expectations, faults, loading, nodes, queries, records, runs
 from dida.puppetmaster.commands.base import Command
 from dida.puppetmaster.context import Context
 
@@ -49,7 +49,7 @@ class QuitCommand(Command):
         """Do nothing: the session ends when it sees this command."""
 
 
-_MODULES = (nodes, runs, loading, queries, records, faults, expectations, others)
+_MODULES = (nodes, runs, loading, queries, records, faults, expectations)
 COMMANDS: tuple[type[Command], ...] = tuple(
     kind
     for names in (*map(vars, _MODULES), globals())

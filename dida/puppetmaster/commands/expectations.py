@@ -1,4 +1,4 @@
-"""Commands that make a script a test: `expect` and `expect-run`.
+"""Commands that wait: `wait`, and `expect` and `expect-run`, which make a script a test.
 
 An expectation is executed when it has come true, or never will; it waits for that, with a deadline, and the commands
 after it wait for it. A run whose failure is expected does not make its line fail.
@@ -112,6 +112,26 @@ class ExpectRunCommand(_Expectation):
             raise UserError(difference(f"the run of {run.line} had a different outcome", expected, found))
         context.work.forgive(run.line)
         context.say(printable(f"expected {run.run or 'no run'} {run.state} {run.text}"))
+
+
+@frozen
+class WaitCommand(Command):
+    usage = "wait MS"
+    about = "sleep before the next command"
+    details = "Commands that are typed meanwhile are executed after it. Ctrl-C drops it."
+    examples = ("wait 1000",)
+    suggested_for = ("sleep",)
+    aliases = ("wait_interval",)
+    holds = True
+    milliseconds: fields.Milliseconds
+
+    async def execute(self, context: Context, line: Line) -> None:
+        reactor, seconds = context.cluster.reactor, self.milliseconds / 1000
+        context.waits_until = reactor.seconds() + seconds
+        try:
+            await deferLater(reactor, seconds)
+        finally:
+            context.waits_until = None
 
 
 def difference(problem: str, expected: str, found: str) -> str:
