@@ -256,7 +256,7 @@ def test_keep(console: Console) -> None:
     status, lines = console.play("worker w1 localhost:4001 0\nworker s1 localhost:4002 0\n")
     assert status == 1
     (failed,) = [line for line in lines if line.startswith("script line")]
-    assert "s1 runs already, as storage at" in failed
+    assert "already running: s1, a storage at" in failed
     assert lines[-1] == "stopped  1 node"
     assert _listens(console.ports["5001"])
     with Netcat(console.pcs) as pcs:

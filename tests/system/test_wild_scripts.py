@@ -84,8 +84,8 @@ def test_check(console: Console) -> None:  # noqa: F811
     assert (status, lines) == (0, ["checked  4 commands: nothing is wrong"])
     status, lines = console.play(ONE_OF_EACH + "client 13 nofile\ncrash s9\nfrob\n", "--check")
     assert status == 1
-    assert [re.sub(r"(no file 'nofile').*", r"\1", line) for line in lines] == [
-        "script line 4: client 13 nofile: no file 'nofile'",
+    assert [re.sub(r"(cannot find file 'nofile').*", r"\1", line) for line in lines] == [
+        "script line 4: client 13 nofile: cannot find file 'nofile'",
         "script line 5: crash s9: unknown node s9: there are s1, w1, sc",
         "script line 6: frob: unknown command 'frob': help lists the commands",
         "checked  6 commands: wrong: 3",
