@@ -74,6 +74,7 @@ MOVED = {
     "protocols.trials": "puppetmaster.commands.expectations puppetmaster.client_runs",
     "protocols.worker": "worker.node worker.attempts",
     "protocols.workers": "scheduler.workers",
+    "console.script": "puppetmaster.script console.syntax",
     "puppetmaster.commands.others": "puppetmaster.commands puppetmaster.commands.expectations",
     "redo": "chains.redo chains.records",
     "replica": "replication.replica",

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from itertools import chain, islice
-from typing import TYPE_CHECKING
 
 from dida.errors import BadRequest
+from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Interrupt
+from dida.ledger.flows import Flows
+from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.queues import Backlog
 from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, ENDED, PARKED, QUEUED, Job
 from dida.wire.flows import Event
-
-if TYPE_CHECKING:
-    from dida.ledger.jobs import Jobs
 
 MAX_PURGED = 50_000
 """The most runs that one request purges: more would hold up the heartbeat."""
@@ -23,8 +22,8 @@ FORCE_AFTER = 10.0
 class Cancellation:
     """A queued run ends at once, a running step ends when it is fenced, and a flow receives an event."""
 
-    def __init__(self, jobs: Jobs) -> None:
-        self._jobs, self._families = jobs, jobs.families
+    def __init__(self, jobs: Lifecycle, flows: Flows, compensations: Compensations) -> None:
+        self._jobs, self._families, self._flows, self._compensations = jobs, jobs.families, flows, compensations
 
     def cancel(self, job: Job) -> bool:
         """Cancel a run for a client, and return False if it has ended. Raises BadRequest for a compensation."""
@@ -37,7 +36,7 @@ class Cancellation:
                 if not self._is_immune(child):
                     self.cancel(child)
             return job.phase not in ENDED
-        (self.force if self._is_overdue(job) else self.request)(job)
+        (self._flows.force_cancellation if self._is_overdue(job) else self.request)(job)
         return True
 
     def purge(self, backlog: Backlog) -> int:
@@ -53,14 +52,14 @@ class Cancellation:
     def _is_overdue(self, job: Job) -> bool:
         if not (job.flow and job.cancelling and job.phase in ACTIVE):
             return False
-        asked = (each.time for each in self._jobs.flows.histories[job.id].events if each.kind == "cancel")
-        return self._jobs.flows.now() >= max(asked, default=0.0) + FORCE_AFTER
+        asked = (each.time for each in self._flows.histories[job.id].events if each.kind == "cancel")
+        return self._flows.now() >= max(asked, default=0.0) + FORCE_AFTER
 
     def request(self, job: Job | None) -> None:
         """Ask a run to stop, unless it is gone, has ended or is compensating."""
         if job is None or job.phase in (*ENDED, COMPENSATING):
             return
-        flows = self._jobs.flows
+        flows = self._flows
         if job.phase == QUEUED or (job.flow and (job.phase == PARKED or not flows.histories[job.id].commands)):
             self._jobs.end(job, CANCELLED)
         elif not (job.flow and job.cancelling):
@@ -74,20 +73,12 @@ class Cancellation:
     def interrupt(self, job: Job) -> None:
         """Stop a run's current step. If a compensation may follow, the step ends by itself so that they cannot race."""
         near = chain(self._families.lineage(job), islice(self._families.children.get(job.parent, ()), 100))
-        gently = any(each.undo or each.id in self._jobs.compensations.pending for each in near)
+        gently = any(each.undo or each.id in self._compensations.pending for each in near)
         self._jobs.table.effects.append(Interrupt(job.child, gently))
-
-    def force(self, job: Job) -> None:
-        """End a flow without its code. If that has not seen the cancellation, a retry must not deliver it."""
-        history = self._jobs.flows.histories[job.id]
-        for number in range(history.seen, len(history.events)):
-            if history.events[number].kind == "cancel":
-                job.rewind, job.cleanup = (number, len(history.commands)), ()
-        self._jobs.end(job, CANCELLED)
 
     def abandon(self, parent: Job, id: str) -> None:
         """Cancel a call whose result nobody wants, and undo it at once if it succeeds or has succeeded."""
-        self._jobs.compensations.start_all(parent, id)
+        self._compensations.start_all(parent, id)
         if (child := self._jobs.all.get(id)) and child.phase not in ENDED and not child.undoing:
             child.unwanted = True
             self._jobs.table.put(child)

@@ -52,9 +52,9 @@ class Commands:
             job.rewind, job.cleanup, job.planned = command.rewind, command.cleanup, command.planned
             self._jobs.end(job, CANCELLED)
         elif command.kind == "restart":
-            self._flows.restart(job, Input(command.value, command.call.form if command.call else ""))
+            self._jobs.restart(job, Input(command.value, command.call.form if command.call else ""))
         elif command.kind == "raise" and job.idle_retry and job.fresh and not job.cancelling:
-            self._flows.restart(job)
+            self._jobs.restart(job)
         elif command.kind == "raise":
             job.rewind, job.cleanup, job.planned = command.rewind, command.cleanup, command.planned
             job.failure = self._failure(job, command, worker)

@@ -6,22 +6,17 @@ waits for its children to end, and then runs its compensations one by one, newes
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from dida.chains.run_ids import computed
-from dida.ledger.history import digest
-from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, ENDED, Job, Marker, PendingCompensation
+from dida.ledger.lifecycle import Lifecycle
+from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, ENDED, Job, PendingCompensation
 from dida.wire.flows import CallOptions
 from dida.wire.options import SingleRunOptions, options_of, sent
-
-if TYPE_CHECKING:
-    from dida.ledger.jobs import Jobs
 
 
 class Compensations:
     """Keeps compensations until they are due, starts them in order, and remembers those that have failed."""
 
-    def __init__(self, jobs: Jobs) -> None:
+    def __init__(self, jobs: Lifecycle) -> None:
         self._jobs, self._table, self._families = jobs, jobs.table, jobs.families
         self.pending: dict[str, dict[str, list[PendingCompensation]]] = {}
         """Maps an owner and an origin to the compensations that are not due yet, oldest first."""
@@ -98,8 +93,6 @@ class Compensations:
         job.not_before = max(self._jobs.environment.wall() + delay if delay else 0.0, after and after + 0.001)
         job.queue_key = "" if self._would_deadlock(owner, queue, job.queue_key) else job.queue_key
         self._jobs.add_child(owner, job)
-        if history := self._jobs.flows.histories.get(owner.id):
-            history.append(Marker("compensation", job.id, job.operator, input=digest(job.input)))
         return job.not_before
 
     def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -15,6 +14,7 @@ from dida.functions.signature import Input
 from dida.functions.warnings import MAX_WARNINGS
 from dida.ledger.history import History
 from dida.ledger.inbox import number_of
+from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import (
     ACTIVE,
     CANCELLED,
@@ -30,9 +30,6 @@ from dida.ledger.rows import (
     Segment,
 )
 from dida.wire.flows import MAX_BYTES, Command, Event
-
-if TYPE_CHECKING:
-    from dida.ledger.jobs import Jobs
 
 TOO_LONG = (
     f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
@@ -55,7 +52,7 @@ class Session(Struct, gc=False):
 class Flows:
     """Starts flows, and records timeouts and the outcomes of calls as events in their histories."""
 
-    def __init__(self, jobs: Jobs) -> None:
+    def __init__(self, jobs: Lifecycle) -> None:
         self._jobs, table = jobs, jobs.table
         runs = (id[:-2] for id in table[Segment] if id.endswith("/0"))
         self.histories = {run: History(table, run) for run in runs}
@@ -129,13 +126,6 @@ class Flows:
         history.replace([*history.carried_over(), *earlier, start])
         self._jobs.table.put(job)
 
-    def restart(self, job: Job, input: Input | None = None) -> None:
-        """Start a flow over with a new input. A retry passes none, and gets the one that the flow last began with."""
-        self.suspend(job)
-        self.start(job, input or self.input_of(job), retry=input is None)
-        self._jobs.cancellation.abandon_children(job)
-        self._jobs.launch(job)
-
     def input_of(self, job: Job) -> Input:
         """Return the input of a flow's current history."""
         start = self.histories[job.id].start
@@ -201,13 +191,21 @@ class Flows:
     def park(self, job: Job, why: str) -> None:
         """Give a flow no turns until it is retried. Its children, timers and signals go on."""
         if job.cancelling:
-            self._jobs.cancellation.force(job)
+            self.force_cancellation(job)
             return
         job.failure = Failure(f"{job.operator} {why}")
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
         self._jobs.backlogs[job.queue].running.discard(job)
         self._jobs.enter(job, PARKED)
+
+    def force_cancellation(self, job: Job) -> None:
+        """End a flow without its code. If that has not seen the cancellation, a retry must not deliver it."""
+        history = self.histories[job.id]
+        for number in range(history.seen, len(history.events)):
+            if history.events[number].kind == "cancel":
+                job.rewind, job.cleanup = (number, len(history.commands)), ()
+        self._jobs.end(job, CANCELLED)
 
     def forget(self, job: Job) -> None:
         """Delete the history of a run that is no longer kept."""

@@ -10,11 +10,13 @@ from sortedcontainers import SortedSet
 
 from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
+from dida.functions.signature import Input
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Changed, Launch, LedgerEnvironment, Release
 from dida.ledger.families import Families
 from dida.ledger.flows import Flows
+from dida.ledger.history import digest
 from dida.ledger.labels import LabelledSteps
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.retention import Retention
@@ -30,6 +32,7 @@ from dida.ledger.rows import (
     RUNNING,
     Failure,
     Job,
+    Marker,
     Queue,
 )
 from dida.ledger.table import Table
@@ -74,8 +77,8 @@ class Jobs:
         """A delayed run has the entry (time, run), and a flow's timer has the entry (time, run, command)."""
         self.families = Families(self.all)
         self.compensations = Compensations(self)
-        self.cancellation = Cancellation(self)
         self.flows = Flows(self)
+        self.cancellation = Cancellation(self, self.flows, self.compensations)
         self._load()
 
     def _load(self) -> None:
@@ -122,6 +125,8 @@ class Jobs:
         child.parent, child.code, child.traceparent = parent.id, parent.code, parent.traceparent
         child.application = child.application or parent.application
         self.add(child)
+        if child.undoing and (history := self.flows.histories.get(parent.id)):
+            history.append(Marker("compensation", child.id, child.operator, input=digest(child.input)))
 
     def activate(self, job: Job) -> None:
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
@@ -206,6 +211,13 @@ class Jobs:
         self.table.effects.append(Launch(job, job.child, inherited))
         if job.cancelling:
             self.cancellation.interrupt(job)
+
+    def restart(self, job: Job, input: Input | None = None) -> None:
+        """Start a flow over with a new input. A retry passes none, and gets the one that the flow last began with."""
+        self.flows.suspend(job)
+        self.flows.start(job, input or self.flows.input_of(job), retry=input is None)
+        self.cancellation.abandon_children(job)
+        self.launch(job)
 
     def on_saved(self, change: Changed) -> None:
         """Note that a change of phase is committed."""

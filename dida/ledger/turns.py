@@ -157,7 +157,7 @@ class Turns:
 
     def _diverged(self, job: Job, session: Session, how: str) -> None:
         if job.fresh and not job.cancelling:
-            self._flows.restart(job)
+            self._jobs.restart(job)
         else:
             causes = "Its code has changed, or depends on a clock, chance or the order of a set"
             self._flows.park(job, f"diverged on replay at command {session.commands}: {how}. {causes}: {RESUME}")

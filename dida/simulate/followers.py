@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from dida.chains.messages import Ended, Failed, ReportTo
 from dida.chains.worker.effects import Report
+from dida.chains.worker.state import WorkerState
 from dida.flows.sessions import Sessions
 from dida.simulate.flows import FLOWS
 from dida.simulate.operators import Done
@@ -17,14 +18,19 @@ from dida.wire.flows import Turn
 from dida.wire.grammar import unstructure
 from dida.wire.messages import No, Ok, Reply
 
-if TYPE_CHECKING:
-    from dida.simulate.runs import SimulatedRuns
+
+class Workers(Protocol):
+    """What the followers use of `dida.simulate.runs`."""
+
+    states: dict[str, WorkerState]
+
+    def report(self, worker: Process, report: Report, log: Sequence[Done] = ()) -> None: ...
 
 
 class Followers:
     """The outcomes and flows that each life of a worker keeps: so few flows that many turns replay."""
 
-    def __init__(self, world: SimulatedRuns) -> None:
+    def __init__(self, world: Workers) -> None:
         self._world = world
         self._outcomes: dict[str, dict[str, tuple[Report, Sequence[Done]]]] = defaultdict(dict)
         self._sessions: dict[str, Sessions] = defaultdict(partial(Sessions, 2))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING
+from random import Random
+from typing import Protocol
 
 from dida import errors
 from dida.addresses import Address, NodeAddress
@@ -21,15 +22,14 @@ from dida.scheduling.context import Context, FixedStorage
 from dida.scheduling.machine import Answer, SchedulerMachine
 from dida.scheduling.tasks import Tasks
 from dida.simulate.flows import FLOWS
+from dida.simulate.followers import Followers, Workers
+from dida.simulate.network import Cluster
 from dida.simulate.operators import PROGRAMS, Done
 from dida.simulate.process import Later, Process
 from dida.wire import grammar
 from dida.wire.flows import Turn
 from dida.wire.messages import Error, Fence, Ok, Reply, Request
 from dida.wire.runs import DONE
-
-if TYPE_CHECKING:
-    from dida.simulate.runs import SimulatedRuns
 
 RUN_DEADLINE = 60.0
 STORAGE = "storage"
@@ -43,12 +43,35 @@ FINAL = (errors.SUPERSEDED, errors.SESSION_EXPIRED, errors.LOST_UPDATE, errors.N
 """The storage's errors after which a request is not sent again."""
 
 
+class World(Workers, Protocol):
+    """What a scheduler uses of `dida.simulate.runs`."""
+
+    cluster: Cluster
+    rng: Random
+    workers: dict[str, Process]
+    schedulers: dict[str, Scheduler]
+    followers: Followers
+    cut: set[tuple[str, str]]
+
+    def ask(
+        self, source: Process, target: Process, arrive: Callable[[], Reply | Later], then: Callable[..., None]
+    ) -> None: ...
+    def storage(
+        self, shard: int, request: Callable[[], Request], then: Callable[..., None], codes: tuple[str, ...]
+    ) -> None: ...
+    def fence(self, request: Fence, then: Callable[..., None], ask: Callable[..., None]) -> None: ...
+    def receive(self, worker: Process, request: Execute) -> Reply: ...
+    def take(self, run: RunRecord, log: list[Done]) -> None: ...
+    def forget(self, run: str) -> None: ...
+    def on_ledger(self, request: Request, reply: Reply | None) -> None: ...
+
+
 class Scheduler(Process):
     """One scheduler, through all its lives. It is also the machine's `WorkerDirectory`."""
 
     ready = True
 
-    def __init__(self, name: str, world: SimulatedRuns, failover: bool = False) -> None:
+    def __init__(self, name: str, world: World, failover: bool = False) -> None:
         super().__init__(name)
         self.url = f"{name}:1"
         self.world = world

@@ -11,9 +11,9 @@ from dida.addresses import Address
 from dida.cli import main
 from dida.console import commands
 from dida.console.data_files import parse_data, parse_inputs
-from dida.console.script import first_members, in_order, parse_command, parse_script
 from dida.errors import UserError
 from dida.puppetmaster.files import find_file, read_file
+from dida.puppetmaster.script import first_members, in_order, parse_command, parse_script
 from dida.versions import Version
 
 

@@ -1,0 +1,31 @@
+"""What the parts of `dida.ledger.jobs.Jobs` may use of it."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from sortedcontainers import SortedSet
+
+from dida.ledger.effects import LedgerEnvironment
+from dida.ledger.families import Families
+from dida.ledger.labels import LabelledSteps
+from dida.ledger.queues import Backlog
+from dida.ledger.rows import Job
+from dida.ledger.table import Table
+
+
+class Lifecycle(Protocol):
+    """The state that the parts share, and the transitions that they may cause."""
+
+    table: Table
+    environment: LedgerEnvironment
+    all: dict[str, Job]
+    backlogs: dict[str, Backlog]
+    timers: SortedSet
+    families: Families
+    labels: LabelledSteps
+
+    def add_child(self, parent: Job, child: Job) -> None: ...
+    def enter(self, job: Job, phase: str) -> None: ...
+    def end(self, job: Job, phase: str) -> None: ...
+    def finish(self, job: Job, phase: str) -> None: ...
