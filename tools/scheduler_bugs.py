@@ -15,6 +15,8 @@ from tools.deliberate import Bug, around
 from tools.ledger_bugs import FAILOVERS
 
 PLAIN = FAILOVERS | {"durable": "0", "runs": "40"}
+LONG = FAILOVERS | {"faults": "20"}
+"""Leaves time for a takeover after most faults."""
 
 
 def _trusted(adopt: Any, *arguments: Any) -> Any:
@@ -56,9 +58,9 @@ SCHEDULER_BUGS = tuple(
         (
             "a deposed leader outbids the next",
             ((Leadership, "certain", property(lambda it: bool(it.ledger))),),
-            FAILOVERS,
+            LONG,
         ),
         ("a cancellation is not fenced", ((PlainRuns, "settle", _announced_at_once),), PLAIN),
-        ("a standby keeps its plain runs", ((PlainRuns, "hand_over", lambda *rest: None),), FAILOVERS),
+        ("a standby keeps its plain runs", ((PlainRuns, "hand_over", lambda *rest: None),), LONG),
     )
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct, to_builtins
@@ -74,8 +74,6 @@ class RunView(Struct, frozen=True):
     chain: Sequence[Assignment] = ()
     steps: Sequence[Step] = ()
     """Those that have finished."""
-    confirmed: Collection[int] = ()
-    """Their positions."""
     ms: float = 0.0
     after: Timestamp = {}
     client_id: str = ""
@@ -106,7 +104,6 @@ class RunView(Struct, frozen=True):
             run.input,
             run.chain,
             run.executed,
-            run.confirmed,
             run.ms,
             run.after,
             run.client_id,
@@ -200,7 +197,7 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
         if failure and failure.attempt:
             members["attempt"] = failure.attempt
         if run.state != DONE:
-            members["remaining"] = [step.operator for step in run.chain if step.position not in run.confirmed]
+            members["remaining"] = [step.operator for step in run.chain[len(run.steps) :]]
         if plain and plain.values:
             members["values"] = [[key, version, value] for (key, version), value in plain.values.items()]
     if run.current and execution and execution.reported and execution.reported[0] not in execution.confirmed:

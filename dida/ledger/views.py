@@ -65,7 +65,6 @@ class Views:
             input=job.input,
             chain=chain,
             steps=job.steps,
-            confirmed=range(position),
             after=self._ledger.after,
             client_id=job.client_id,
             application=job.application,

@@ -22,7 +22,8 @@ class Results:
         self._find = find
         self._now = now
         self._deadlines = deadlines
-        self._waiting: dict[str, dict[Deferred[Reply], Deadline]] = {}
+        self._waiting: dict[str, dict[Deferred[Reply], tuple[Deadline, bool]]] = {}
+        """By run: each client's deadline, and whether it wants the details."""
 
     def waiting(self, run: str) -> int:
         """Return the number of clients that wait for the result of a run."""
@@ -43,28 +44,28 @@ class Results:
 
         def cancelled(answer: Deferred[Reply]) -> None:
             if answer in waiting:
-                self._deadlines.cancel(waiting.pop(answer))
+                self._deadlines.cancel(waiting.pop(answer)[0])
 
         answer: Deferred[Reply] = Deferred(cancelled)
-        waiting[answer] = self._deadlines.add(seconds, too_late)
+        waiting[answer] = self._deadlines.add(seconds, too_late), detail
         return answer
 
     def on_end(self, run: RunView) -> None:
         """Reply to the clients that wait for a run that has ended."""
-        for answer in self._pop(run.id):
-            answer.callback(result(run))
+        for answer, detail in self._pop(run.id):
+            answer.callback(result(run, detail))
 
     def close(self, problem: DidaError) -> None:
         """Fail all that wait."""
         for run in list(self._waiting):
-            for answer in self._pop(run):
+            for answer, _ in self._pop(run):
                 answer.errback(problem)
 
-    def _pop(self, run: str) -> list[Deferred[Reply]]:
+    def _pop(self, run: str) -> list[tuple[Deferred[Reply], bool]]:
         """Return those that wait for a run; they wait no longer."""
         waiting = self._waiting.pop(run, {})
-        for deadline in waiting.values():
+        for deadline, _ in waiting.values():
             self._deadlines.cancel(deadline)
-        answers = list(waiting)
+        answers = [(answer, detail) for answer, (_, detail) in waiting.items()]
         waiting.clear()
         return answers

@@ -6,7 +6,7 @@ A method that cannot reply at once returns a procedure, which the driver passes 
 from __future__ import annotations
 
 from dida.chains import adoption, endings
-from dida.chains.messages import Adopt, CancelStep, Completed, Defaults, Ended, Failed, Holding, Reassign
+from dida.chains.messages import Adopt, CancelStep, Completed, Defaults, Ended, Failed, Holding, Permit, Reassign
 from dida.chains.reported import on_report
 from dida.chains.run_record import RunRecord
 from dida.chains.run_view import RunView
@@ -107,6 +107,8 @@ class SchedulerMachine:
     def on_report(self, report: Request) -> Answer:
         """Take a worker's report. Raises no-such-run if the worker must send `adopt` first."""
         runs, id = self.runs, getattr(report, "run", "")
+        if isinstance(report, Permit):
+            return self.requests.read(report)
         if is_child(id) and id not in runs and not isinstance(report, Completed | Defaults):
             return Ok()  # workers keep outcomes for the next leader
         if is_child(id) and isinstance(report, Reassign) and not self.election.state.certain:

@@ -25,7 +25,7 @@ AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 class DurableRuns(SimulatedRuns):
     """In place of the plain runs of a simulation."""
 
-    _thinking_until = 0.0
+    _thinking_until = _stall = 0.0
 
     def _new_schedulers(self) -> Sequence[Scheduler]:
         self.audit = Audit(self)
@@ -59,6 +59,7 @@ class DurableRuns(SimulatedRuns):
     def thinking_time(self) -> float:
         """Some steps take long enough to outlast their leader."""
         seconds = 0.0 if self.calm else self.rng.choices((0.0, 0.3, 5.0), (24, 8, 1))[0] * self.rng.uniform(0.5, 1.2)
+        seconds, self._stall = max(seconds, self._stall), 0.0
         self._thinking_until = max(self._thinking_until, self.cluster.now + seconds)
         return seconds
 
@@ -117,11 +118,26 @@ class DurableRuns(SimulatedRuns):
         leaders = [each for each in self.candidates if each.machine.election.state.certain]
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.07 else list(self.workers.values()))
 
+    def on_update(self, worker: Process, run: str, asked: float) -> None:
+        """Now and then, leave a leader alone with a half-done step, which a client cancels through its successor."""
+        super().on_update(worker, run, asked)
+        standby, leader = self._by_role()
+        job = self.audit.jobs.get(run.partition("~")[0])
+        if job and not (job.parent or self.calm or self.cut) and self.rng.random() < 0.03:
+            self.cluster.say(f"{leader.name} IS CUT OFF with {worker.name}, which has {run}")
+            self.cut |= {(leader.name, STORAGE), (standby.name, worker.name), (worker.name, standby.name)}
+            self._stall = 6.0
+            self._submit(Cancel(job.id), delay=LOSS)
+            self.cluster.at(8.0, self.cut.clear)
+
+    def _by_role(self) -> list[Scheduler]:
+        return sorted(self.candidates, key=lambda each: each.alive and each.machine.election.state.certain)
+
     def _depose(self) -> None:
         """Kill or pause the leader, or cut it off from the storage together with some workers."""
         if self.calm:
             return
-        standby, leader = sorted(self.candidates, key=lambda each: each.alive and each.machine.election.state.certain)
+        standby, leader = self._by_role()
         fault, seconds = self.rng.choice(("dies", "pauses", "is cut off")), self.rng.choice(AWAY_FOR)
         self.cluster.say(f"{leader.name} {fault} for {seconds} s")
         if fault == "dies":

@@ -22,7 +22,7 @@ from attrs import define
 from msgspec.structs import replace
 
 from dida import errors
-from dida.chains.messages import Adopt, Execute, adoption, aged
+from dida.chains.messages import Adopt, Ended, Execute, adoption, aged
 from dida.chains.run_ids import computed
 from dida.chains.run_record import RunRecord
 from dida.chains.worker.deltas import Deltas
@@ -107,6 +107,7 @@ class SimulatedRuns:
         self.cut: set[tuple[str, str]] = set()
         """Directed pairs of names between which nothing passes now."""
         self.told: dict[str, Told] = {}
+        self._withheld: dict[str, set[tuple[str, str]]] = {}
         self._cancelled: dict[str, float] = {}
         """When a client heard that a run was cancelled and fenced. A scheduler that restarts forgets that."""
         self.secured: dict[str, set[tuple[str, str]]] = {}
@@ -362,8 +363,26 @@ class SimulatedRuns:
             scheduler = self.scheduler_of(worker, report.request)
             self.ask(worker, scheduler, partial(arrive, scheduler), answered)
 
+        if isinstance(report.message, Ended) and self.pausing and not (self.calm or self._withheld):
+            self._withhold(worker, report.message.run)
         self.followers.keep(worker, report, log)
         send()
+
+    def _withhold(self, worker: Process, run: str) -> None:
+        """Now and then, cut a worker off just before its outcome leaves, so that another one executes the step too."""
+        if self.rng.random() < 0.1:
+            self.cluster.say(f"{worker.name} IS CUT OFF with the outcome of {run}")
+            pairs = {
+                pair for it in self.schedulers.values() for pair in ((it.name, worker.name), (worker.name, it.name))
+            }
+            self.cut |= pairs
+            self._withheld[run] = pairs
+            for scheduler in self.schedulers.values():
+                scheduler.broken_at[worker.name] = self.cluster.now
+            self.cluster.at(2.0, partial(self._release, run))
+
+    def _release(self, run: str) -> None:
+        self.cut -= self._withheld.pop(run, set())
 
     def scheduler_of(self, worker: Process, request: Execute) -> Scheduler:
         """Return the scheduler to which a worker reports on that step."""
@@ -379,10 +398,14 @@ class SimulatedRuns:
         if run.cancelled and not text.endswith(UNSURE):
             self._cancelled[run.id] = self.cluster.now
 
-    def on_update(self, run: str, asked: float) -> None:
+    def on_update(self, worker: Process, run: str, asked: float) -> None:
         """Note that the storage has made an update which a run asked for at that time."""
         if asked > self._cancelled.get(run, NEVER):
             self.wrong.append(f"{run} has made an update after its cancellation was acknowledged")
+        if run in self._withheld and not self.calm:  # the outcome is now wrong: let a new scheduler hear of it
+            self._release(run)
+            for scheduler in [each for each in self.schedulers.values() if each.alive and run in each.table]:
+                self._kill(scheduler, [0.05])
 
     def on_ledger(self, request: Request, reply: Reply | None) -> None:
         """Note that a scheduler sends a request to the ledger, or has its reply."""

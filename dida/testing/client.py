@@ -121,8 +121,8 @@ class LocalSystem(Driver):
                 return scheduler.answer(lambda: machine.submit(request))
             case Result():
                 if (run := self._find(request.run)).state == GOING_ON:
-                    raise still_running(run, True, scheduler.now())
-                return result(run, detail=True)
+                    raise still_running(run, request.detail, scheduler.now())
+                return result(run, request.detail)
             case Cancel() | Retry() | Signal() | Tree():
                 return scheduler.answer(lambda: machine.on_request(self._find(request.run), request, request.deadline))
             case _ if isinstance(request, DURABLE):

@@ -149,10 +149,13 @@ class LocalScheduler:
         """Lose everything but the records."""
         self.machine.election.resign(pause=0.0)
         self.close()
-        for lost in (self._turns, self._steps):
-            while lost:
-                self._tasks.resume(lost.pop()[0], Unreachable())
+        turns, self._turns = self._turns, deque()
+        while self._steps:
+            self._tasks.resume(self._steps.pop()[0], Unreachable())
         self._lead()
+        self.machine.tick()
+        for query, _ in turns:  # only now, so that a signal's sender goes on waiting for its verdict
+            self._tasks.resume(query, Unreachable())
 
     def close(self) -> None:
         """Discard the coroutines of waiting flows."""

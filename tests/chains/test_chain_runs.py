@@ -203,7 +203,7 @@ def test_a_step_that_another_worker_was_to_hand_on() -> None:
             else:
                 adoption.adopt(each, request, 1.9, ago=1.5, late=1.5)  # it was so then
         assert [each.id for each in recovery.doubtful_runs(runs, {}, 2.1)] == [run.id]
-        assert reported.doubtful({}, 9.0) == []
+        assert recovery.doubtful_runs(informed, {}, 9.0) == []
 
 
 def test_a_worker_that_has_another_ones_step() -> None:

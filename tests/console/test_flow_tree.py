@@ -20,7 +20,7 @@ class Approval:
 
     def __init__(self, *chain):
         self.stored = stored = StoredLedger()
-        stored.around.catalog.is_flow = lambda name, code="": name == "approve"
+        stored.environment.catalog.is_flow = lambda name, code="": name == "approve"
         self.id = stored.submit(operators=chain)
         self.job = stored.jobs.all[self.id]
         stored.advance()
@@ -43,7 +43,9 @@ class Approval:
         run = Views(self.stored.ledger, RunIndex("x", 10, 10**6, 10)).of(self.job)
         tree = load_tree(self.id, lambda run, **page: self.stored.answer(Tree(run, **page)).object)
         shown = structure({**outcome(run, detail=True), "steps": []}, Outcome)
-        return run_report(run.state, run.reason, evolve(shown, steps=tuple(run.steps)), 80, tree)
+        return run_report(
+            run.state, run.failure.reason if run.failure else "", evolve(shown, steps=tuple(run.steps)), 80, tree
+        )
 
     def rows(self):
         return [" ".join(line.split()[:2]) for line in self.lines() if line.split()[0] in (*"012", "└─", "├─")]

@@ -20,6 +20,10 @@ def double(number: int) -> int:
 def note(ctx, key: str, item: int) -> list[int]:
     return ctx.state.update(key, list[int], lambda items: [*items, item], default=[])
 
+@dida.operator
+def take_back(ctx, key: str, item: int) -> None:
+    ctx.state.update(key, list[int], lambda items: [*items, -item])
+
 @dida.operator(retries=1, backoff=0.01)
 def fail(number: int) -> int:
     raise ValueError(f"not {number}")
@@ -38,8 +42,7 @@ async def add_signal(flow, number: int) -> int:
 @dida.flow
 async def saga(flow, key: str) -> None:
     for item in (1, 2):
-        await flow.call(note, key, item)
-        flow.compensate(note, key, -item)
+        await flow.options(undo=take_back).call(note, key, item)
     await flow.call(fail, 3)
 """
 
@@ -106,7 +109,7 @@ def test_unknown_names_are_refused(d):
 def test_a_retry_of_a_durable_run_repeats_no_update(d, key):
     run = d.options(durable=True).submit("count_then_check", key)
     assert run.outcome().state == "failed"
-    d.state.put(f"{key}/ready", True)
+    d.state.set(f"{key}/ready", True)
     assert run.retry().value() == 1
     with pytest.raises(BadRequest, match="only a failed or cancelled run"):
         run.retry()
@@ -115,7 +118,7 @@ def test_a_retry_of_a_durable_run_repeats_no_update(d, key):
 def test_a_plain_run_that_has_written_is_only_retried_afresh(d, key):
     run = d.submit("count_then_check", key)
     assert run.outcome().state == "failed"
-    d.state.put(f"{key}/ready", True)
+    d.state.set(f"{key}/ready", True)
     with pytest.raises(BadRequest, match="retry with --fresh"):
         run.retry()
     assert (run.retry(fresh=True).value(), run.status()["durable"]) == (2, True)
@@ -137,7 +140,7 @@ def test_a_flow_takes_only_a_signal_of_its_type(d):
     with pytest.raises(BadRequest, match="the flow is still waiting"):
         run.signal("go", "x")
     run.signal("go", 1)
-    assert (run.value(), run.children().total) == (5, 1)
+    assert (run.value(), run.children().total) == (5, 2)
     with pytest.raises(BadRequest, match="has already ended"):
         run.signal("go", 1)
 

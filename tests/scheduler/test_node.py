@@ -224,10 +224,10 @@ async def test_a_run_that_can_not_go_on(
     await until(lambda: len(silent.requests) == 2)
     on_lost = recovery.on_lost
 
-    def wrong(runs: Any, run: RunRecord, *arguments: Any) -> RunRecord | None:
+    def wrong(table: Any, run: RunRecord, *arguments: Any) -> RunRecord | None:
         if run.id == runs[0]:
             raise problem
-        return on_lost(runs, run, *arguments)
+        return on_lost(table, run, *arguments)
 
     monkeypatch.setattr(recovery, "on_lost", wrong)
     other = system.worker("w1")
