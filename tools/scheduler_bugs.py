@@ -15,7 +15,7 @@ from tools.deliberate import Bug, around
 from tools.ledger_bugs import FAILOVERS
 
 PLAIN = FAILOVERS | {"durable": "0", "runs": "40"}
-LONG = FAILOVERS | {"faults": "20"}
+LONG = FAILOVERS | {"faults": "16", "durable": "60"}
 """Leaves time for a takeover after most faults."""
 
 
@@ -50,7 +50,7 @@ def _unfenced(term: Any, run: Any) -> Any:
 SCHEDULER_BUGS = tuple(
     Bug(f"scheduler: {name}", patches, plan)
     for name, patches, plan in (
-        ("an adopted outcome is not verified", around(adoption, "adopt", _trusted), FAILOVERS),
+        ("an adopted outcome is not verified", around(adoption, "adopt", _trusted), LONG),
         ("every outcome is borne out", ((verification, "borne_out", lambda *rest: True),), PLAIN),
         ("a timed-out step was never begun", around(Dispatcher, "_refused", _surely_not_begun), PLAIN),
         ("a refused step counts as sent", around(Dispatcher, "_refused", _taken_as_sent), PLAIN),

@@ -17,12 +17,13 @@ from typing import Any
 import msgspec
 from attrs import define, field
 
+from dida import errors
 from dida.records import is_child
 from dida.replication.batches import batches
 from dida.replication.keys import client_key
 from dida.timestamps import Timestamp, merge_into
 from dida.versions import Version
-from dida.wire.messages import FIRST, Epoch, Journal, KnownUpdate, No, Ok, Reply
+from dida.wire.messages import FIRST, Epoch, Error, Journal, KnownUpdate, No, Ok, Reply
 
 PROMISE = 500
 """About the memory that the promise of a run takes, in bytes."""
@@ -115,6 +116,8 @@ class ReplyCache:
     _sessions: dict[str, _Session] = field(factory=dict)
     _expired: dict[str, bool] = field(factory=dict)
     """Name to True if its client has ended it."""
+    _last_epochs: dict[str, int] = field(factory=dict)
+    """The number of the epoch to which each of those was fenced, unless that is 0."""
     size: int = 0
     bytes: int = 0
 
@@ -218,10 +221,17 @@ class ReplyCache:
         if session is not None:
             self.size -= len(session.answers) + (session.promised is not FIRST)
             self.bytes -= session.bytes
+            if session.promised.number:
+                self._last_epochs[name] = session.promised.number
         self._expired.pop(name, None)
         self._expired[name] = ended
         if len(self._expired) > REMEMBERED:
-            del self._expired[next(iter(self._expired))]
+            del self._expired[oldest := next(iter(self._expired))]
+            self._last_epochs.pop(oldest, None)
+
+    def refusal(self, run: str) -> Error:
+        """Return the reply to the fence of a run that has expired. It tells which of its outcomes can be true."""
+        return Error(errors.SESSION_EXPIRED, (run,), {"last": last} if (last := self._last_epochs.get(run)) else {})
 
     # --- runs -----------------------------------------------------------------------------------
 
@@ -297,12 +307,20 @@ class ReplyCache:
 
     @property
     def expired_sessions(self) -> list[str]:
-        """The names of expired sessions, which a node that joins must know, too: it never executes their updates."""
-        return list(self._expired)
+        """The names of expired sessions, which a node that joins must know, too: it never executes their updates.
+
+        Their last epochs follow as further names, NAME and NUMBER on two lines, which earlier releases just keep.
+        """
+        return [*self._expired, *(f"{name}\n{number}" for name, number in self._last_epochs.items())]
 
     def load(self, dumped: list[Any], expired: list[str], now: float) -> None:
         """Add a part of a dump."""
-        self._expired.update(dict.fromkeys(expired, False))
+        for text in expired:
+            name, newline, last = text.rpartition("\n")
+            if newline and last.isdecimal() and name in self._expired:
+                self._last_epochs[name] = int(last)
+            else:
+                self._expired[text] = False
         for name, age, lowest, promised, answers in dumped:
             epoch = msgspec.convert(promised, Epoch)
             session = self._sessions.setdefault(name, _Session(now - age, lowest))

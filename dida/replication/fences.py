@@ -87,7 +87,7 @@ class Fences:
     def _promise(self, run: str, epoch: Epoch, now: float) -> Error | None:
         executed = self.state.executed
         if executed.has_expired(run):
-            return Error(errors.SESSION_EXPIRED, (run,))
+            return executed.refusal(run)
         if by := self.state.fence(run, epoch, now):
             return superseded(by)
         self.on_promise(run, epoch)
@@ -138,7 +138,7 @@ class Fences:
             self.state.fetch(fencing.after, now)
             return
         if self.state.executed.has_expired(fencing.run):
-            self._end(fencing, Error(errors.SESSION_EXPIRED, (fencing.run,)))
+            self._end(fencing, self.state.executed.refusal(fencing.run))
             return
         if by := self.state.executed.superseded(f"{fencing.run}:0", fencing.epoch):
             self._end(fencing, superseded(by))

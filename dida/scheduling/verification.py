@@ -62,7 +62,12 @@ class Verifier:
                 return SUPERSEDED
             if isinstance(shards, DidaError) and shards.code != errors.SESSION_EXPIRED:
                 raise shards
-            # A journal that the storage has forgotten belongs to an outcome that a scheduler has taken before.
+            # The storage forgets a journal once a scheduler has taken an outcome, which was that of its last epoch.
+            if (
+                isinstance(shards, DidaError)
+                and report.epoch.number % epochs.SEAL < shards.object.get("last", 0) % epochs.SEAL
+            ):
+                return SUPERSEDED
             good = not isinstance(shards, list) or borne_out(report.mark, shards)
             epochs.on_sealed(self._runs, run, sealed, now(), good)
             return self._take(report, sealed) if good else SUPERSEDED

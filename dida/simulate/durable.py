@@ -123,19 +123,24 @@ class DurableRuns(SimulatedRuns):
         super().on_update(worker, run, asked)
         standby, leader = self._by_role()
         job = self.audit.jobs.get(run.partition("~")[0])
-        if job and not (job.parent or self.calm or self.cut) and self.rng.random() < 0.03:
+        whole = not self.cut and standby.alive and standby.machine.election.standby and leader.alive
+        if job and whole and job.operator == "two" and not (job.parent or self.calm) and self.rng.random() < 0.1:
             self.cluster.say(f"{leader.name} IS CUT OFF with {worker.name}, which has {run}")
             self.cut |= {(leader.name, STORAGE), (standby.name, worker.name), (worker.name, standby.name)}
-            self._stall = 6.0
+            self._stall, self.staged = 6.0, True
             self._submit(Cancel(job.id), delay=LOSS)
-            self.cluster.at(8.0, self.cut.clear)
+            self.cluster.at(7.5, self._end_staging)
+
+    def _end_staging(self) -> None:
+        self.cut.clear()
+        self.staged = False
 
     def _by_role(self) -> list[Scheduler]:
         return sorted(self.candidates, key=lambda each: each.alive and each.machine.election.state.certain)
 
     def _depose(self) -> None:
         """Kill or pause the leader, or cut it off from the storage together with some workers."""
-        if self.calm:
+        if self.calm or self.staged:
             return
         standby, leader = self._by_role()
         fault, seconds = self.rng.choice(("dies", "pauses", "is cut off")), self.rng.choice(AWAY_FOR)

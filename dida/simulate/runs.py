@@ -53,6 +53,7 @@ LOSS = 0.5
 """Time after which the sender of a message that was lost gives up waiting, in seconds."""
 AGAIN = 0.1
 """Pause before a message is sent again, in seconds."""
+STUCK = "was not confirmed within"
 NO_ANSWER = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 
 
@@ -99,6 +100,8 @@ class SimulatedRuns:
         self.rng = rng
         self.wrong = wrong
         self.calm = False
+        self.staged = False
+        """True while a rare situation is being played out, which other faults of processes would spoil."""
         self.unanswered = 0
         self.workers = {f"w{n}": Process(f"w{n}") for n in range(1, WORKERS + 1)}
         self.states = {name: self._new_state(worker) for name, worker in self.workers.items()}
@@ -261,7 +264,7 @@ class SimulatedRuns:
         if self.calm:
             return
         process = self._victim()
-        if process.alive and not process.paused:
+        if process.alive and not (process.paused or self.staged):
             if self.rng.random() < 0.5:
                 seconds = self.rng.choice([0.1, 0.5, 2.0, 5.0])
                 for each in self.workers.values() if self.rng.random() < 0.1 else [process]:
@@ -363,14 +366,14 @@ class SimulatedRuns:
             scheduler = self.scheduler_of(worker, report.request)
             self.ask(worker, scheduler, partial(arrive, scheduler), answered)
 
-        if isinstance(report.message, Ended) and self.pausing and not (self.calm or self._withheld):
-            self._withhold(worker, report.message.run)
+        if isinstance(report.message, Ended) and self.pausing and not (self.calm or self.staged or self._withheld):
+            self._withhold(worker, report.message.run, report.request.assignment.operator)
         self.followers.keep(worker, report, log)
         send()
 
-    def _withhold(self, worker: Process, run: str) -> None:
+    def _withhold(self, worker: Process, run: str, operator: str) -> None:
         """Now and then, cut a worker off just before its outcome leaves, so that another one executes the step too."""
-        if self.rng.random() < 0.1:
+        if self.rng.random() < (0.7 if operator == "tail" else 0.02):  # that one may do more the second time
             self.cluster.say(f"{worker.name} IS CUT OFF with the outcome of {run}")
             pairs = {
                 pair for it in self.schedulers.values() for pair in ((it.name, worker.name), (worker.name, it.name))
@@ -395,6 +398,8 @@ class SimulatedRuns:
         first = self.told.setdefault(run.id, Told(run.state, text, log, self.updates_of(run.id)))
         if first.state == DONE == run.state and first.output != text:
             self.wrong.append(f"{run.id} has two outputs: {first.output!r} and {text!r}")
+        if first.state == DONE and STUCK in text:
+            self.wrong.append(f"{run.id} was done, and another scheduler has waited for it in vain")
         if run.cancelled and not text.endswith(UNSURE):
             self._cancelled[run.id] = self.cluster.now
 
@@ -547,7 +552,7 @@ class SimulatedRuns:
             if told.state != DONE:
                 # an update does not outlive what its run has read before it, unless in another shard
                 discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
-                stuck = "was not confirmed within" in told.output or "did not get the request" in told.output
+                stuck = STUCK in told.output or "did not get the request" in told.output
                 if stuck or discarded or ("deterministic" in told.output and CHANCE not in self.started[run]):
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue
