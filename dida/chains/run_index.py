@@ -1,4 +1,4 @@
-"""Lookup, listing and retention of a scheduler's runs. What becomes of a run is decided in `dida.chains.runs`."""
+"""Lookup, listing and retention of a scheduler's runs."""
 
 from __future__ import annotations
 
