@@ -231,7 +231,7 @@ def remove(name: str) -> None:
     Every node refuses them within seconds, on open connections too.
     """
     folder, machine = _membership()
-    if (name := name.lower()) == machine.name and machine.role == "server":
+    if (name := name.lower()) == machine.name:
         raise UserError(f"{name} is this machine: run dida leave, or remove it from another one")
     replies = _ask_servers(folder, RemoveMember(name), but=name)
     roles = _one_success(replies).object["roles"]

@@ -211,7 +211,7 @@ class Conversation:
                 reply = yield Ask(address, System(), min(timeout, self.deadline))
                 nodes = structure(expect_ok(reply).object, KnownNodes)
             except DidaError as caught:
-                problem = caught
+                problem = problem if problem.code in (FORBIDDEN, TLS_REQUIRED) else caught  # a refusal says most
                 silent.add(address)
                 unreachable |= {address.host} if caught.object.get("host_is_down") else set()
                 continue
