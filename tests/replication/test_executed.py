@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from dida.replication import executed
 from dida.replication.executed import ReplyCache, answered, split, whole
-from dida.wire.messages import No, Ok
+from dida.wire.messages import Epoch, No, Ok
 
 
 def test_a_session_forgets_what_it_no_longer_asks_for() -> None:
@@ -197,3 +197,13 @@ def test_the_journal_of_a_durable_step_outlasts_an_outage_of_the_schedulers():
     for run in ("r1-plain", "r2-durable~0.0"):
         cache.note(f"{run}:1", 0, Ok(("1.1",)), 0.0)
     assert [cache.tick(days * 86_400.0) for days in (1, 6, 8)] == [["r1-plain"], [], ["r2-durable~0.0"]]
+
+
+def test_a_forgotten_run_keeps_its_last_epoch_for_nodes_that_join():
+    cache, joined = ReplyCache(), ReplyCache()
+    cache.promise("r1-a", Epoch(2, "sc"), 0.0)
+    for run in ("r1-a", "r2-b"):
+        cache.forget(run)
+    joined.load([], cache.expired_sessions, 0.0)
+    assert [joined.refusal(run).object for run in ("r1-a", "r2-b")] == [{"last": 2}, {}]
+    assert joined.sessions == 2
