@@ -290,6 +290,7 @@ class LocalScheduler:
         for position, text in defaults.items() - run.defaults.items():
             self._commit()
             self._start(self.machine.on_report(Defaults(run.id, text, position)))
+        self._commit()  # a heartbeat may be overdue, and until then the machine fences nothing
         self._start(self.machine.on_report(report))
 
     def wait(self, run: str) -> None:

@@ -19,3 +19,14 @@ def test_a_timer_that_came_due_between_two_calls_wakes_its_flow(dida_client):
     run = dida_client.submit(nap)
     dida_client.system.storage.node.tick(0.01)  # as the backoff of a transaction does
     assert run.value() == "awake"
+
+
+def test_a_durable_step_may_fail_after_seconds_of_virtual_time(dida_client):
+    """The scheduler fences a failed step only while it is certain to lead, and the step has delayed its heartbeat."""
+
+    @dida.operator
+    def slow(number: int) -> int:
+        dida_client.system.storage.node.tick(5.0)  # as conflicting transactions do
+        raise ValueError("late")
+
+    assert "ValueError: late" in dida_client.options(durable=True).submit(slow, 1).outcome().reason
