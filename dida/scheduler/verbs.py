@@ -130,7 +130,8 @@ class ClientVerbs(NodeCommands, ABC):
 
     def cmd_cancel(self, request: Cancel | Retry | Signal | Tree) -> Answer:
         def answer(run: RunView, request: Any, seconds: float) -> Any:
-            return self._when_saved(self._answer(self.machine.on_request(run, request, seconds)), run.id)
+            reply = self._answer(self.machine.on_request(run, request, seconds))
+            return self._when_saved(reply, run.id) if isinstance(request, Cancel) else reply
 
         return self._about(request, answer)
 

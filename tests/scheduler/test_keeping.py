@@ -235,6 +235,16 @@ async def test_a_full_disk(disks: Disks, system: System, monkeypatch: Any, logge
 
 
 @pytest_twisted.ensureDeferred
+async def test_a_question_about_a_run_does_not_wait_for_the_disk(disks: Disks, system: System) -> None:
+    scheduler = system.start(0, (system.node("w9", Silent()),), keeping=disks.keeping())
+    run = (await system.ask("run 13 AddOperator")).words[0]
+    disks.all[0].free.clear()
+    scheduler.machine.plain.save(scheduler.runs[run])
+    assert (await system.ask(f"tree {run}")).object["total"] == 0
+    assert scheduler._keeping.saved(run) is not None
+
+
+@pytest_twisted.ensureDeferred
 async def test_a_disk_that_fails(disks: Disks, system: System, logged_errors: list[Any]) -> None:
     """The process ends: what was written then can't be known."""
     system.start(keeping=disks.keeping())
