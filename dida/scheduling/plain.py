@@ -150,9 +150,12 @@ class PlainRuns:
                     run.after = merged(run.after, *(each.after for each in shards))  # a retry starts from it
         except (DidaError, Hole):
             endings.amend(runs, run, run.reason + UNSURE)
-        finally:
+        except Exception as bug:  # noqa: BLE001 - the run must end all the same
+            self._perform(Log("error", f"cancelling run {run.id} ended in a bug", bug))
+        try:
             endings.finalize(runs, run)
             self.on_ended(run)
+        finally:
             self._settling.remove(run)
             self._context.tasks.notify(run)
 

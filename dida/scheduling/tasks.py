@@ -1,4 +1,7 @@
-"""Runs the scheduler's procedures: generators that yield a query and are sent its result."""
+"""Runs the scheduler's procedures: generators that yield a query and are sent its result.
+
+A procedure must not yield inside `try` with `finally`: that clause would run when a discarded machine is collected.
+"""
 
 from __future__ import annotations
 

@@ -54,9 +54,9 @@ class Verifier:
         if not self._is_doubtful(run, report):
             return self._take(report, report.epoch)
         self._verifying.add(run.id)
+        sealed, now = epochs.seal(self._runs, run), self._context.now
+        shards = None if self._context.storage.unknown else (yield FenceRun(run.id, sealed, run.ends - now()))
         try:
-            sealed, now = epochs.seal(self._runs, run), self._context.now
-            shards = None if self._context.storage.unknown else (yield FenceRun(run.id, sealed, run.ends - now()))
             if isinstance(shards, DidaError) and shards.code == errors.SUPERSEDED:
                 epochs.on_superseded(self._runs, run.id, epoch_in(shards.object), now())
                 return SUPERSEDED
