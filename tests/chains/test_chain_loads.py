@@ -9,16 +9,20 @@ import pytest
 from attrs import define, field
 from msgspec.structs import replace
 
-from dida.chains import adoption, endings, placement, recovery, reported
+from dida.addresses import Address, NodeAddress
+from dida.chains import adoption, endings, placement, reported
 from dida.chains.messages import Execute
 from dida.chains.records import Assignment
-from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import POLICIES
 from dida.chains.steps import Steps
-from dida.errors import DidaError
-from dida.wire.messages import FIRST, Epoch
-from dida.wire.runs import GOING_ON
+from dida.errors import DidaError, Unavailable, Unreachable
+from dida.scheduling.context import Context, FixedStorage
+from dida.scheduling.effects import AskWorker, Effect, Log
+from dida.scheduling.machine import SchedulerMachine
+from dida.scheduling.tasks import Tasks
+from dida.wire.messages import Epoch, Ok
+from dida.wire.runs import GOING_ON, Run
 
 
 @define(eq=False)
@@ -34,7 +38,12 @@ class Worker:
 
 
 class World:
-    """A scheduler's table, workers, and words between them that arrive in any order, or die with who says them."""
+    """A scheduler's machine, workers, and words between them that arrive in any order, or die with who says them.
+
+    It is also the machine's `WorkerDirectory`.
+    """
+
+    silent = ()
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
@@ -47,13 +56,22 @@ class World:
         self.deaths = 0
         self.begun: set[tuple[str, int, Epoch]] = set()
         """Steps that were begun as ones that nobody has begun before: their updates say so to the storage."""
+        self.tasks, me = Tasks(self.perform), NodeAddress("sc", Address("sc", 1))
+        context = Context(me, self.runs, self, FixedStorage(), self.tasks, lambda: self.now, lambda: self.now, str)
+        self.machine = SchedulerMachine(context)
         for number in range(3):
             self.join(f"w{number}")
 
     # --- workers --------------------------------------------------------------------------------
 
+    def __len__(self) -> int:
+        return len(self.workers)
+
+    def has(self, step: Assignment) -> bool:
+        return True
+
     @property
-    def places(self) -> dict[str, tuple[str, int]]:
+    def reachable(self) -> dict[str, tuple[str, int]]:
         return {id: (id, 1) for id, worker in self.workers.items() if worker.alive and not worker.leaving}
 
     @property
@@ -106,7 +124,9 @@ class World:
     def choose(self, worker: Worker, following: Execute, told: Assignment) -> None:
         """The worker has asked who is to execute the next step; it may not get the answer, and keeps to its plan."""
         id, position, round = following.meta.run, told.position, following.round
-        new = reported.on_completed(self.runs, id, position, self.now, 1.0, told, round, self.places, following.epoch)
+        new = reported.on_completed(
+            self.runs, id, position, self.now, 1.0, told, round, self.reachable, following.epoch
+        )
         if self.dice.random() < 0.3:
             planned = following
             self.say(worker, lambda: adoption.adopt(self.runs, planned, self.now))
@@ -128,7 +148,7 @@ class World:
             avoid = (request.assignment.worker,)
             run, epoch, sure = request.meta.run, request.epoch, self.dice.random() < 0.5
             new = placement.reassign(
-                self.runs, run, request.next, avoid, self.places, self.now, request.round, epoch, sure=sure
+                self.runs, run, request.next, avoid, self.reachable, self.now, request.round, epoch, sure=sure
             )
         except DidaError as problem:
             if problem.code == "unavailable":
@@ -140,18 +160,17 @@ class World:
 
     # --- the scheduler --------------------------------------------------------------------------
 
-    def send(self, run: RunRecord) -> None:
-        """As the scheduler sends the request of a run to the worker of its current step."""
-        step = run.current
-        if step is None or run.state != GOING_ON:
-            return
-        if self.receive(placement.next_request(self.runs, run, "sc:1", (), 0, self.now)):
-            run.redispatch_reason = ""
-            run.progress = max(run.progress, self.now)
-        else:
-            run.redispatch_reason = "it did not take it"
-            if self.places:
-                placement.reassign(self.runs, run.id, step.position, (step.worker,), self.places, self.now, run.round)
+    def perform(self, effect: Effect) -> None:
+        """The machine's requests are words, too."""
+        match effect:
+            case AskWorker(_, Execute() as request):
+                self.say(None, lambda: self.tasks.resume(effect, Ok() if self.receive(request) else self.refusal()))
+            case Log(_, _, Exception() as bug):
+                raise bug
+
+    def refusal(self) -> DidaError:
+        """The scheduler cannot always tell that the request was not received."""
+        return self.dice.choice([Unreachable, Unavailable])("it is gone")
 
     def tick(self) -> None:
         self.now += 0.25
@@ -159,11 +178,7 @@ class World:
         for word in late:
             self.words.remove(word)
             word[1]()
-        for run in recovery.lost_runs(self.runs, self.lost_at, self.there, self.now):
-            recovery.on_lost(self.runs, run, self.places, self.now)
-        recovery.doubtful_runs(self.runs, self.lost_at, self.now)
-        for run in self.runs.to_redispatch:
-            self.send(run)
+        self.machine.tick()
         for worker in list(self.workers.values()):
             if (
                 worker.alive
@@ -180,9 +195,8 @@ class World:
         what = self.dice.random()
         alive = [worker for worker in self.workers.values() if worker.alive]
         busy = [worker for worker in alive if worker.hand]
-        if what < 0.15 and self.places:
-            run = placement.start_run(self.runs, "i", ["A"] * self.dice.randint(1, 4), {}, self.places, self.now)
-            self.say(None, lambda: self.send(run) if run.epoch == FIRST and not run.redispatch_reason else None)
+        if what < 0.15 and self.reachable:
+            self.machine.plain.start(Run("i", ("A",) * self.dice.randint(1, 4)))
         elif what < 0.45 and self.words:
             self.words.pop(self.dice.randrange(len(self.words)))[1]()
         elif what < 0.65 and busy:
@@ -199,7 +213,7 @@ class World:
             self.tick()
 
     def join_safely(self) -> None:
-        if not self.places:
+        if not self.reachable:
             self.join(f"n{len(self.workers)}")
 
     def settle(self) -> None:
