@@ -56,8 +56,10 @@ class Admission:
         self._workers = workers
         self._max_line = max_line
         self._submit = submit
-        self._for_worker = WaitingRoom(deadlines, runs.keep, "too many runs wait for a worker")
-        self._for_reports = WaitingRoom(deadlines, MAX_QUESTIONS, "too many requests wait for the workers' reports")
+        self._for_worker = WaitingRoom[None](deadlines, runs.keep, "too many runs wait for a worker")
+        self._for_reports = WaitingRoom[None](
+            deadlines, MAX_QUESTIONS, "too many requests wait for the workers' reports"
+        )
 
     def admit(self, request: Run) -> Answer:
         """Start the run, now or as soon as possible. A request whose id is known starts nothing."""

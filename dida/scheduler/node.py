@@ -117,7 +117,7 @@ class SchedulerNode(ClientVerbs):
         self.election = self.machine.election
         deadlines = Deadlines(reactor)
         self.results = Results(deadlines, runs.shown, self._now)
-        self._watching = Watching(runs, self._now)
+        self._watching = Watching(deadlines, runs)
         self._router = Router(reactor, deadlines, self.election, self.workers, self.driver.schedulers)
         self._admission = Admission(reactor, deadlines, self.machine, self.workers, max_line, self._submit)
         self._deploying = Deploying(reactor, self.machine, self.driver, self.workers, self.storage_client)
@@ -144,7 +144,7 @@ class SchedulerNode(ClientVerbs):
         self.driver.stop()
         self.storage_client.stop()
         self.workers.stop()
-        for waiting in (self._router, self.results, self._admission):
+        for waiting in (self._router, self.results, self._watching, self._admission):
             waiting.close(Unavailable(SHUTTING_DOWN))
         return Deferred.fromCoroutine(self._keeping.stop()) if self._keeping is not None else None
 
@@ -244,8 +244,8 @@ class SchedulerNode(ClientVerbs):
             if event.deposed:
                 self.results.close(NotLeading(LEADER_CHANGED))
             self._router.on_role()
-        elif self._on_end is not None or self.results.waiting(event.run.id):
-            self.results.on_end(view := self.machine.view_of(event.run))
+        elif self._on_end is not None or event.run.id in self.results:
+            self.results.call(event.run.id, view := self.machine.view_of(event.run))
             if self._on_end is not None:
                 self._on_end(view)
 

@@ -41,7 +41,9 @@ class Router:
         self._election = election
         self._workers = workers
         self._pool = pool
-        self._waiting = WaitingRoom(deadlines, MAX_WAITING, "too many requests are waiting for a leader: try again")
+        self._waiting = WaitingRoom[None](
+            deadlines, MAX_WAITING, "too many requests are waiting for a leader: try again"
+        )
         self._synced = float("-inf")
 
     def on_role(self) -> None:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Generic, TypeVar
+
 from twisted.internet.defer import Deferred
 
 from dida.errors import DidaError, Unavailable
 from dida.protocols.deadlines import Deadline, Deadlines
 
+T = TypeVar("T")
 
-class WaitingRoom:
+
+class WaitingRoom(Generic[T]):
     """Waiting requests by the name of what they wait for. Each goes on when that is called or when its time is over."""
 
     def __init__(self, deadlines: Deadlines, limit: int, full: str) -> None:
@@ -17,41 +21,45 @@ class WaitingRoom:
         self._limit = limit
         self._full = full
         self._size = 0
-        self._waiting: dict[str, dict[Deferred[None], Deadline]] = {}
+        self._waiting: dict[str, dict[Deferred[T | None], Deadline]] = {}
 
     def __len__(self) -> int:
         return self._size
 
-    def wait(self, name: str, seconds: float) -> Deferred[None]:
-        """Return a Deferred that fires when `name` is called, at the latest after `seconds`; Unavailable if too many
+    def __contains__(self, name: str) -> bool:
+        return name in self._waiting
+
+    def wait(self, name: str, seconds: float) -> Deferred[T | None]:
+        """Fire with the value that `name` is called with, or with None after `seconds`. Raises Unavailable if too many
         wait."""
         if self._size >= self._limit:
             raise Unavailable(self._full)
         here = self._waiting.setdefault(name, {})
 
-        def given_up(waiting: Deferred[None]) -> None:
+        def given_up(waiting: Deferred[T | None]) -> None:
             self._leave(name, waiting)
 
         def too_late() -> None:
             self._leave(name, waiting)
             waiting.callback(None)
 
-        waiting: Deferred[None] = Deferred(given_up)
+        waiting: Deferred[T | None] = Deferred(given_up)
 
         here[waiting] = self._deadlines.add(seconds, too_late)
         self._size += 1
         return waiting
 
-    def call(self, name: str) -> None:
+    def call(self, name: str, value: T | None = None) -> None:
         """Let those go on that wait for `name`."""
         for waiting in list(self._waiting.get(name, ())):
             if self._leave(name, waiting):
-                waiting.callback(None)
+                waiting.callback(value)
 
-    def call_all(self) -> None:
-        """Let all go on."""
+    def call_all(self, but: str | None = None) -> None:
+        """Let all go on, except those that wait for `but`."""
         for name in list(self._waiting):
-            self.call(name)
+            if name != but:
+                self.call(name)
 
     def close(self, problem: DidaError) -> None:
         """Fail all that wait."""
@@ -60,7 +68,7 @@ class WaitingRoom:
                 if self._leave(name, waiting):
                     waiting.errback(problem)
 
-    def _leave(self, name: str, waiting: Deferred[None]) -> bool:
+    def _leave(self, name: str, waiting: Deferred[T | None]) -> bool:
         """Remove a waiting request; return False if it was not there."""
         here = self._waiting.get(name, {})
         deadline = here.pop(waiting, None)

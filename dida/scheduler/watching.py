@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from attrs import frozen
-from twisted.internet.defer import Deferred
-
 from dida.chains.run_view import brief
 from dida.chains.runs import Runs
+from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, ok
+from dida.scheduler.waiting import WaitingRoom
 from dida.wire.messages import Reply
 from dida.wire.runs import Changes
 
@@ -19,40 +16,23 @@ MAX_WATCHING = 100
 """The most clients that wait; further ones hear at once what there is."""
 
 
-@frozen(eq=False)
-class _Waiting:
-    answer: Deferred[Reply]
-    request: Changes
-    until: float
+class Watching(WaitingRoom[None]):
+    """The clients that wait for changes of a scheduler's runs, by the number of the last change that they know."""
 
-
-class Watching:
-    """The clients that wait for changes of a scheduler's runs."""
-
-    def __init__(self, runs: Runs, now: Callable[[], float]) -> None:
+    def __init__(self, deadlines: Deadlines, runs: Runs) -> None:
+        super().__init__(deadlines, MAX_WATCHING, "too many clients are watching the runs")
         self._runs = runs
-        self._now = now
-        self._waiting: list[_Waiting] = []
 
     def watch(self, request: Changes) -> Answer:
         """Reply with what has changed: at once to a client that has not asked before, else when there is something."""
-        if request.number is None or len(self._waiting) >= MAX_WATCHING:
+        if request.number is None or len(self) >= MAX_WATCHING:
             return self._changes(request)
-        waiting: _Waiting
-        answer: Deferred[Reply] = Deferred(lambda answer: self._waiting.remove(waiting))
-        waiting = _Waiting(answer, request, self._now() + request.deadline - EARLY)
-        self._waiting.append(waiting)
-        return answer
+        waiting = self.wait(str(request.number), max(request.deadline - EARLY, request.deadline / 2))
+        return waiting.addCallback(lambda _: self._changes(request))
 
     def look(self) -> None:
-        """Reply to the clients that miss something, or have waited long enough; called a few times a second."""
-        now, number = self._now(), self._runs.changed.number
-        waiting, self._waiting = self._waiting, []
-        for each in waiting:
-            if each.request.number != number or now >= each.until:
-                each.answer.callback(self._changes(each.request))
-            else:
-                self._waiting.append(each)
+        """Reply to the clients that miss something; called a few times a second."""
+        self.call_all(but=str(self._runs.changed.number))
 
     def _changes(self, request: Changes) -> Reply:
         changed, number = self._runs.changed, request.number

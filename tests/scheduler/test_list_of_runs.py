@@ -114,3 +114,13 @@ async def test_a_run_that_was_taken_over_has_a_beginning(system: System) -> None
     (listed,) = (await system.ask("runs")).object["runs"]
     assert (listed["run"], listed["application"], listed["id"]) == (run, "shop", "a")
     assert abs(listed["start"] - first.runs[run].start) < 2.0
+
+
+@pytest_twisted.ensureDeferred
+async def test_changes_waits_for_a_change_or_for_its_deadline(system: System) -> None:
+    system.start()
+    number = (await system.ask("changes")).object["number"]
+    assert (await system.ask(f'changes {number} {{"deadline": 0.6}}')).object["runs"] == []
+    watched = system.ask(f'changes {number} {{"deadline": 60}}')
+    run = (await system.ask("run 13 AddOperator")).words[0]
+    assert [each["run"] for each in (await watched).object["runs"]] == [run]
