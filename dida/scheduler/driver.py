@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from dida.addresses import Address
 from dida.chains.messages import HOP_TIMEOUT
 from dida.client.storage_client import StorageClient
-from dida.errors import DidaError, Unavailable
+from dida.errors import INTERNAL, DidaError, Unavailable
 from dida.ledger.effects import Release
 from dida.protocols.link_pool import ConnectionPool
 from dida.scheduler.journals import Journals
@@ -115,7 +115,8 @@ class Driver:
         if isinstance(result, Failure):
             if not result.check(CancelledError, DidaError):
                 _log.failure("asking the storage ended in a bug", result)
-            result = (
-                result.value if result.check(DidaError) else Unavailable(SHUTTING_DOWN if self._stopped else "a bug")
+            other = (
+                Unavailable(SHUTTING_DOWN) if self._stopped else DidaError(INTERNAL, "a bug: see the scheduler's log")
             )
+            result = result.value if result.check(DidaError) else other
         self.tasks.resume(query, result)

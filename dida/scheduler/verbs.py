@@ -110,7 +110,7 @@ class ClientVerbs(NodeCommands, ABC):
             return found(run) if run else Deferred.fromCoroutine(self._find(request.run, ends)).addCallback(found)
 
         own = self.runs.shown(request.run) if self.election.standby and not isinstance(request, Retry) else None
-        if own and (own.state != GOING_ON or self.runs[own.id].incarnation == self.runs.incarnation):
+        if own and (run := own.execution) and (run.state != GOING_ON or run.incarnation == self.runs.incarnation):
             return cast(Answer, found(own))
         return self._router.route(request, here)
 

@@ -116,6 +116,8 @@ class Term:
         while self._election.state.ledger is self.ledger:
             if self._election.state.certain:
                 shards = yield FenceRun(run.id, epoch := epochs.seal(self._runs, run), DEFAULT_DEADLINE)
+                if self._election.state.ledger is not self.ledger:
+                    return
                 if isinstance(shards, list) or shards.code == errors.SESSION_EXPIRED:
                     self._election.guarded(
                         self.children.on_fenced, run, epoch, shards if isinstance(shards, list) else None

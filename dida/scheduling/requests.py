@@ -20,6 +20,8 @@ from dida.wire.runs import Run
 
 VERDICT_TIMEOUT = 1.0
 """Seconds for which the reply to a signal waits for the flow to accept or reject it."""
+MAX_VERDICTS = 10_000
+"""The most signals that wait for that. Further ones are answered as soon as they are stored."""
 
 
 def repeatable(request: Request) -> bool:
@@ -34,6 +36,7 @@ class LedgerRequests:
         self._context = context
         self._election = election
         self._plain = plain
+        self._awaiting_verdict = 0
 
     def submit(self, request: Run) -> Work[Ok]:
         """Accept a durable run. Every later batch will depend on its timestamp, so a wrong one would stop them all."""
@@ -80,8 +83,11 @@ class LedgerRequests:
         sent, now = (yield from self.change(request)).object, self._context.now
         ends = now() + VERDICT_TIMEOUT
         while (ledger := self._election.state.ledger) and is_unread(ledger.jobs, sent["run"], sent["id"]):
-            if sent["run"] not in ledger.turns.in_flight or not (
-                yield Wait(("turn", sent["run"]), max(0.0, ends - now()))
-            ):
+            if sent["run"] not in ledger.turns.in_flight or self._awaiting_verdict >= MAX_VERDICTS:
+                break
+            self._awaiting_verdict += 1
+            answered = yield Wait(("turn", sent["run"]), max(0.0, ends - now()))
+            self._awaiting_verdict -= 1
+            if not answered:
                 break
         return Ok()

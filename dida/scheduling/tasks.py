@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Hashable
 from typing import Any, TypeVar
 
-from dida.errors import DidaError
+from dida.errors import INTERNAL, DidaError
 from dida.scheduling.effects import Effect, Log, Query, Respond, StopWaiting, Wait
 
 T = TypeVar("T")
@@ -57,7 +57,11 @@ class Tasks:
                 self._waits.setdefault(query.key, {})[query] = None
                 if query.seconds is None:
                     return
-            self.perform(query)
+            try:
+                self.perform(query)
+            except Exception as bug:  # noqa: BLE001 - the procedure and its caller must not wait for ever
+                self.perform(Log("error", "a bug", bug))
+                self.resume(query, DidaError(INTERNAL, "a bug at the scheduler; its log has the details"))
 
 
 def checked(query: Query) -> Work[Any]:
