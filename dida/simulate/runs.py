@@ -111,6 +111,8 @@ class SimulatedRuns:
         """Directed pairs of names between which nothing passes now."""
         self.told: dict[str, Told] = {}
         self._withheld: dict[str, set[tuple[str, str]]] = {}
+        self._unwanted: set[str] = set()
+        """Plain runs that a client cancels. A scheduler that forgets this may wait for one until its deadline."""
         self._cancelled: dict[str, float] = {}
         """When a client heard that a run was cancelled and fenced. A scheduler that restarts forgets that."""
         self.secured: dict[str, set[tuple[str, str]]] = {}
@@ -198,6 +200,7 @@ class SimulatedRuns:
 
         def started(reply: Ok) -> None:
             if self.rng.random() < 0.15:
+                self._unwanted.add(run)
                 self._submit(Cancel(run), delay=self.rng.expovariate(50))
 
         self._submit(request, started)
@@ -398,7 +401,7 @@ class SimulatedRuns:
         first = self.told.setdefault(run.id, Told(run.state, text, log, self.updates_of(run.id)))
         if first.state == DONE == run.state and first.output != text:
             self.wrong.append(f"{run.id} has two outputs: {first.output!r} and {text!r}")
-        if first.state == DONE and STUCK in text:
+        if first.state == DONE and STUCK in text and run.id not in self._unwanted:
             self.wrong.append(f"{run.id} was done, and another scheduler has waited for it in vain")
         if run.cancelled and not text.endswith(UNSURE):
             self._cancelled[run.id] = self.cluster.now
@@ -552,7 +555,7 @@ class SimulatedRuns:
             if told.state != DONE:
                 # an update does not outlive what its run has read before it, unless in another shard
                 discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
-                stuck = STUCK in told.output or "did not get the request" in told.output
+                stuck = (STUCK in told.output and run not in self._unwanted) or "did not get the request" in told.output
                 if stuck or discarded or ("deterministic" in told.output and CHANCE not in self.started[run]):
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue

@@ -1,5 +1,6 @@
 """What `dida down --wait` waits for."""
 
+from dida.chains import endings, placement
 from dida.cli.down import _is_busy
 from dida.testing import local_client
 
@@ -8,10 +9,10 @@ def test_a_running_run_is_seen_behind_any_number_of_newer_ones():
     with local_client() as d:
         runs = d.system.durable.runs
         runs.max_looked = 2
-        running = runs.on_run("", ["Slow"], {}, {"w1": ("h", 1)}, 0.0)
+        running = placement.start_run(runs, "", ["Slow"], {}, {"w1": ("h", 1)}, 0.0)
         for _ in range(5):
-            run = runs.on_run("", ["Fast"], {}, {"w1": ("h", 1)}, 0.0)
-            runs.on_ended(run.id, run.chain, {}, 0.0)
+            run = placement.start_run(runs, "", ["Fast"], {}, {"w1": ("h", 1)}, 0.0)
+            endings.on_ended(runs, run.id, run.chain, {}, 0.0)
         assert _is_busy(d)
-        runs.on_ended(running.id, running.chain, {}, 0.0)
+        endings.on_ended(runs, running.id, running.chain, {}, 0.0)
         assert not _is_busy(d)

@@ -9,6 +9,7 @@ import pytest_twisted
 from twisted.internet.threads import deferToThread
 
 from dida.addresses import NodeAddress, StorageAddress
+from dida.chains import placement
 from dida.services.node import Listening
 from dida.services.scheduler import Options, makeService
 from tests.support.fakes import the_reactor
@@ -60,7 +61,7 @@ def test_run_ids_differ_between_lives() -> None:
         service = makeService(parsed("--id", "sc1", "--url", f"127.0.0.1:{free_port()}"), the_reactor())
         node: Any = service.node
         node.runs.policy.on_worker("w")
-        ids.add(node.runs.on_run("13", ["A"], {}, {"w": ("localhost", 1)}, 0.0).id)
+        ids.add(placement.start_run(node.runs, "13", ["A"], {}, {"w": ("localhost", 1)}, 0.0).id)
         children: list[Any] = list(service)
         children[0]._socket.close()
     assert len(ids) == 2
