@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from dida.chains import adoption, endings
+from dida.ledger.flows import Flows
+from dida.ledger.jobs import Jobs
 from dida.ledger.leadership import Leadership
+from dida.ledger.rows import InlineCall
+from dida.ledger.turns import Turns
 from dida.scheduling import verification
 from dida.scheduling.dispatch import Dispatcher
 from dida.scheduling.durable import Term
 from dida.scheduling.plain import PlainRuns
+from dida.wire.flows import INLINE
 from dida.wire.messages import Fenced
 from tools.deliberate import Bug, around
 from tools.ledger_bugs import FAILOVERS
@@ -47,6 +54,19 @@ def _unfenced(term: Any, run: Any) -> Any:
     yield from ()
 
 
+def _always_idle(turns: Turns, job: Any) -> Any:
+    return turns._flows.sessions.get(job)
+
+
+def _own_time(record: Any, flows: Flows, job: Any, event: Any) -> None:
+    record(flows, job, replace(event, time=flows.now() + 1) if event.name == INLINE else event)
+
+
+def _inline_steps_are_lost(load: Any, jobs: Jobs) -> None:
+    jobs.table[InlineCall].clear()
+    load(jobs)
+
+
 SCHEDULER_BUGS = tuple(
     Bug(f"scheduler: {name}", patches, plan)
     for name, patches, plan in (
@@ -60,6 +80,9 @@ SCHEDULER_BUGS = tuple(
             ((Leadership, "certain", property(lambda it: bool(it.ledger))),),
             LONG,
         ),
+        ("inline commands ignore later events", ((Turns, "_idle_session", _always_idle),), FAILOVERS),
+        ("the leader dates an inline result", around(Flows, "record", _own_time), FAILOVERS),
+        ("inline steps are not inherited", around(Jobs, "_load", _inline_steps_are_lost), FAILOVERS),
         ("a cancellation is not fenced", ((PlainRuns, "settle", _announced_at_once),), PLAIN),
         ("a standby keeps its plain runs", ((PlainRuns, "hand_over", lambda *rest: None),), LONG),
     )

@@ -13,7 +13,7 @@ from dida.permissions import Permission
 from dida.wire import messages
 from dida.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.wire.durable import DURABLE
-from dida.wire.flows import Turn
+from dida.wire.flows import Turn, Turned
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.runs import (
     CallInfo,
@@ -60,9 +60,11 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """How many updates the journal must have: this is a retry of a step that failed after making them."""
     root: str = ""
     began: float = 0.0
-    """These two identify the step's span (`dida.chains.run_record.Lineage`)."""
+    """These two identify the step's span (`dida.chains.run_view.Lineage`)."""
     scheduled: float = 0.0
     """The time of the schedule that its outermost run stands for."""
+    turn: Turn | None = None
+    """Of an inline step: the turn that its worker gives to the flow once it has the result (`turn_after`)."""
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -286,6 +288,8 @@ class Ended(Request, frozen=True, kw_only=True):
     """What the last operator has printed."""
     stop: bool = False
     """True if a child has ended its parent's chain early."""
+    turned: Turned | None = None
+    """Of an inline step: the reply to the turn in its `Parent`."""
     permission: ClassVar[Permission] = Permission.NODE
 
     @property

@@ -57,7 +57,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     """End a run with an outcome that counts in `epoch`. Return None if it was superseded."""
     if isinstance(it, Ended):
         on_printed(runs, it.run, len(it.chain) - 1, it.printed)
-        runs[it.run].stopped = it.stop
+        runs[it.run].stopped, runs[it.run].turned = it.stop, it.turned
         return endings.on_ended(runs, it.run, it.chain, it.after, now, it.ago, epoch)
     on_printed(runs, it.run, it.position, it.printed, it.traceback)
     run = endings.on_failed(

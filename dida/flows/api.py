@@ -120,6 +120,8 @@ class Flow:
         if self._undo:
             undo = self._compensation(self._undo, args, kwargs)
             command = msgspec.structs.replace(command, undo=(undo.name, undo.value), undo_call=undo.call)
+        elif len(chain) == 1 and self._replay.runs_inline(chain[0]):
+            command = msgspec.structs.replace(command, inline=True)
         number, event = await self._replay.outcome(command, since)
         if event.kind == "error":
             raise self._replay.call_failed(StepFailed(name, event.name, event.value, event.id))

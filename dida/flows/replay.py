@@ -25,7 +25,7 @@ from dida.flows.no_loop import no_loop
 from dida.flows.signals import Mailbox
 from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
-from dida.functions.definition import Stop
+from dida.functions.definition import Stop, runs_inline
 from dida.functions.encoding import Codec
 from dida.functions.link import separate_decimal_context
 from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Turned, page
@@ -74,6 +74,7 @@ class Replay:
         self.closed = False
         self.targets: dict[Any, None] = {}
         """The functions that it has called: tests run these, wherever they are defined."""
+        self.runs_inline: Callable[[object], bool] = runs_inline
         self._main = main
         self._root: Task | None = None
         self._current: Task | None = None

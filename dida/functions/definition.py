@@ -54,6 +54,7 @@ class Options(TypedDict, total=False):
 
     name: str
     atomic: bool
+    inline: bool
     timeout: float
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
@@ -79,6 +80,8 @@ def operator(function: Any = None, /, **options: Any) -> Any:
 
     :param name: the operator's name; by default the function's.
     :param atomic: run the step as one transaction over ``ctx.state``. The body may run several times.
+    :param inline: when a flow calls it, run it beside that flow and keep no run for it, which is faster. Unless it is
+        ``atomic``, it has no ``ctx.state`` or ``ctx.storage``.
     :param timeout: seconds for one attempt; by default the worker's ``--operator-timeout``.
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
@@ -138,10 +141,18 @@ class Definition:
             raise TypeError(f"retry_on of {self.name} must be an exception class or a tuple of them, not {given!r}")
         if not all(isinstance(self.options.get(name, 0), int | float) for name in ("backoff", "max_backoff")):
             raise TypeError(f"backoff and max_backoff of {self.name} must be numbers of seconds")
+        if not isinstance(self.options.get("inline", False), bool):
+            raise TypeError(f"inline of {self.name} must be True or False, not {self.options['inline']!r}")
         if asked := {name: self.options.pop(name) for name in (*STANDARD, "resources") if name in self.options}:
             if not self.options.get("engine"):
                 raise TypeError(f'{self.name} asks for {min(asked)}, which needs engine="dask" or engine="ray"')
             self.options["needs"] = Needs(**asked)
+
+    @property
+    def runs_inline(self) -> bool:
+        """True if it asks to run beside the flow that calls it, and needs no other place."""
+        elsewhere = self.label or self.options.get("engine") or self.options.get("isolation") == "process"
+        return bool(self.options.get("inline")) and not elsewhere
 
     @cached_property
     def signature(self) -> Signature:
@@ -200,7 +211,7 @@ class FunctionOperator:
     link: StepLink
     retry_on: tuple[type[BaseException], ...]
     max_backoff: float
-    atomic = False
+    atomic = inline = False
 
     def configure_storage(self, storage: Any) -> None:
         self._storage = storage
@@ -230,8 +241,15 @@ class FunctionOperator:
         values = next(arguments)
         if not self.signature.has_context:
             return self.signature.call(values)
-        storage = _NoStorage() if self.atomic else self._storage
-        return self.signature.call(values, context(meta.run, meta.position, input, storage, self.link, state))
+        return self.signature.call(values, context(meta.run, meta.position, input, self._own_storage, self.link, state))
+
+    @property
+    def _own_storage(self) -> Any:
+        if self.atomic:
+            return _NoStorage("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
+        if self.inline:
+            return _NoStorage("an inline step has no storage: add atomic=True and use ctx.state, or remove inline=True")
+        return self._storage
 
     async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
         async def body(tx: AsyncTransaction) -> tuple[str, bool]:
@@ -265,7 +283,7 @@ class _AsyncOperator(FunctionOperator):
 
         if self.atomic:
             return await self._atomically(self._storage.call, call)
-        state = AsyncState(self._storage.call)
+        state = AsyncState(self._own_storage.call)
         try:
             result = await call(state)
         except Stop:
@@ -278,8 +296,11 @@ class _AsyncOperator(FunctionOperator):
 class _NoStorage(Storage):
     deadline = 0.0
 
+    def __init__(self, why: str) -> None:
+        self._why = why
+
     def call(self, request: object) -> Any:
-        raise InvalidValue("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
+        raise InvalidValue(self._why)
 
 
 def instantiate(kind: type[Any], storage: object, link: StepLink) -> Any:
@@ -324,6 +345,12 @@ def definition_of(function: object) -> Definition:
         name = getattr(function, "__name__", repr(function))
         raise UserError(f"{name} is not an operator: decorate the function with @dida.operator")
     return found
+
+
+def runs_inline(target: object) -> bool:
+    """Return True for a function that asks to run beside the flow that calls it."""
+    found = getattr(target, "__dida__", None)
+    return isinstance(found, Definition) and found.runs_inline
 
 
 def definition_in(module: object, name: str) -> Definition | None:

@@ -142,6 +142,7 @@ class Child:
     phase: Phase
     run: str | None
     flow: bool | None
+    inline: bool | None
     type: str | None
     input: str | None
     output: str | None

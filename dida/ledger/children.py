@@ -36,6 +36,7 @@ class Children:
         """Create a child. Unless it `waits`, for a worker or for the workers' reports, it must be sent now."""
         job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
         left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.environment.wall()
+        holder, turn = (ledger.table.is_held(job) and ledger.turns.following(job)) or ("", None)
         run = RunRecord(
             id=launch.child,
             input=job.input,
@@ -67,9 +68,11 @@ class Children:
                 limited=bool(ledger.jobs.backlogs[job.queue].settings.rate),
                 updates=job.updates,
                 scheduled=ledger.jobs.families.scheduled_at(job),
+                turn=turn,
             ),
         )
         self._runs.add_waiting(run)
+        workers = {holder: workers[holder]} if holder in workers else workers
         if not (launch.inherited or job.cancelling) and placement.can_begin(self._runs, run, workers):
             placement.begin_again(self._runs, run, workers, now)
         return run
@@ -141,7 +144,10 @@ class Children:
         """Record a child's success."""
         if job := self.job_of(run):
             self._ledger.depend(run.after)
-            self._ledger.jobs.on_step(job, run.steps[0], run.stopped, run.updated)
+            if self._ledger.table.is_held(job) and run.parent:
+                self._ledger.turns.on_inline_result(job, run.steps[0], run.updated, run.parent.turn, run.turned)
+            else:
+                self._ledger.jobs.on_step(job, run.steps[0], run.stopped, run.updated)
 
     def on_fenced(self, run: RunRecord, epoch: Epoch, shards: Sequence[Fenced] | None) -> None:
         """Record the end of a failed child, which is now fenced to `epoch`. No `shards`: its journal has expired."""

@@ -6,6 +6,7 @@ from dida.chains.records import Step
 from dida.chains.run_ids import computed
 from dida.chains.texts import MAX_TRACE, bounded
 from dida.functions.signature import Input
+from dida.ledger import inline
 from dida.ledger.flows import TOO_LONG
 from dida.ledger.history import digest, spellings
 from dida.ledger.jobs import NO_QUEUE, Jobs
@@ -37,8 +38,8 @@ class Commands:
     def __init__(self, jobs: Jobs, retries: Retries) -> None:
         self._jobs, self._flows, self._retries = jobs, jobs.flows, retries
 
-    def apply(self, job: Job, command: Command, worker: str) -> None:
-        """Carry out a command that is not in the history yet."""
+    def apply(self, job: Job, command: Command, worker: str, last: bool = False) -> None:
+        """Carry out a command that is not in the history yet. After the `last` one the flow waits."""
         history = self._flows.histories[job.id]
         if command.kind in ("return", "stop"):
             self._flows.suspend(job)
@@ -62,7 +63,7 @@ class Commands:
         elif self._flows.is_full(job):
             self._flows.fail(job, TOO_LONG)
         else:
-            self._issue(job, command)
+            self._issue(job, command, last)
 
     def _failure(self, job: Job, end: Command, worker: str) -> Failure:
         """Return why a flow has raised. The traceback of a failed call that is the cause goes before its own."""
@@ -77,7 +78,7 @@ class Commands:
             job.idle_retry = False
             self._jobs.table.put(job)
 
-    def _issue(self, job: Job, it: Command) -> None:
+    def _issue(self, job: Job, it: Command, last: bool) -> None:
         history = self._flows.histories[job.id]
         self._progress(job)
         number, now, options = len(history.commands), self._flows.now(), options_of(it.options or CallOptions())
@@ -95,7 +96,10 @@ class Commands:
         elif it.kind == "call":
             child = Job(run, it.value, tuple(it.name.split()), not_before=options["delay"] and now + options["delay"])
             _configure(child, job, number, it)
-            self._call(job, child)
+            if it.inline and last and inline.can_start(self._jobs, job, child) and not self._refusal(job, child):
+                inline.start(self._jobs, job, child)
+            else:
+                self._call(job, child)
         elif it.kind == "owe":
             row = PendingCompensation(run, it.name, it.value, options["queue"], options=it.options, call=it.call)
             self._jobs.compensations.register(job, run, row)

@@ -27,6 +27,8 @@ class LedgerEnvironment:
     """The most outcomes that are kept."""
     labelled_threads: Callable[[str], int] = lambda label: 0
     """The same as `room`, of the workers that have a label."""
+    inline: bool = False
+    """True once all other schedulers are known to understand inline steps."""
     splittable: bool = False
     """True if a partition could split the storage into two working halves. A standby then never takes over."""
 

@@ -156,14 +156,14 @@ class Flows:
         else:
             self.record(job, Event("timeout", self.now(), number))
 
-    def on_child_ended(self, parent: Job, child: Job) -> None:
-        """Record the result or error of a call in its parent's history."""
+    def on_child_ended(self, parent: Job, child: Job, result: Event | None = None) -> None:
+        """Record the result or error of a call in its parent's history. An inline step brings its own event."""
         history, number = self.history(parent), child.command
         if child.warnings:
             self.warn(parent, child.warnings)
         if parent.phase not in ENDED and [call.run for call in history.commands[number : number + 1]] == [child.id]:
             if child.failure is None:
-                self.record(parent, Event("result", self.now(), number, child.steps[-1].output))
+                self.record(parent, result or Event("result", self.now(), number, child.steps[-1].output))
             elif parent.phase != COMPENSATING and number in history.open:
                 default = "Cancelled" if child.phase == CANCELLED else "RunFailed"
                 name, text = child.failure.error or (default, child.failure.reason)

@@ -31,6 +31,7 @@ from dida.ledger.rows import (
     QUEUED,
     RUNNING,
     Failure,
+    InlineCall,
     Job,
     Marker,
     Queue,
@@ -82,6 +83,9 @@ class Jobs:
         self._load()
 
     def _load(self) -> None:
+        for call in list(self.table[InlineCall].values()):  # under a new leader they are ordinary children
+            self.table.remove(call)
+            self.table.put(call.job)
         jobs = sorted(self.all.values(), key=lambda job: job.number)
         self.all.clear()
         for job in jobs:
@@ -128,7 +132,7 @@ class Jobs:
         if child.undoing and (history := self.flows.histories.get(parent.id)):
             history.append(Marker("compensation", child.id, child.operator, input=digest(child.input)))
 
-    def activate(self, job: Job) -> None:
+    def activate(self, job: Job, inherited: bool = True) -> None:
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
         self.families.add(job)
         self.open += 1
@@ -136,7 +140,7 @@ class Jobs:
         backlog = self.backlogs[job.queue]
         if job.phase != QUEUED:
             backlog.hold(job)
-            self.launch(job, inherited=True)
+            self.launch(job, inherited)
         elif job.began:
             backlog.hold(job)
             backlog.release(job)
@@ -146,6 +150,14 @@ class Jobs:
             self.timers.add((job.not_before, job.id))
         else:
             backlog.offer(job)
+
+    def deactivate(self, job: Job) -> None:
+        """Stop counting a run that has ended. A `Changed` with its last phase must follow."""
+        self.open -= 1
+        self.scheduled[job.schedule] -= 1
+        self.unsaved[job] += 1
+        self.timers.discard((job.not_before, job.id))
+        self.backlogs[job.queue].remove(job)
 
     def enter(self, job: Job, phase: str) -> None:
         """Store a run's new phase, and announce it once that is committed."""
@@ -283,11 +295,7 @@ class Jobs:
             job.failure = Failure(f"cancelled, at {job.operator} at position {len(job.steps)}")
         job.ended, job.cancelling = self.environment.wall(), False
         self.labels.on_end(job)
-        self.open -= 1
-        self.scheduled[job.schedule] -= 1
-        self.unsaved[job] += 1
-        self.timers.discard((job.not_before, job.id))
-        self.backlogs[job.queue].remove(job)
+        self.deactivate(job)
         self.enter(job, phase)
         self._retain(job)
         if job.schedule:

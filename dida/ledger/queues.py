@@ -125,6 +125,10 @@ class Backlog:
             return NEVER
         return self.until_start(now)
 
+    def outranks(self, job: Job) -> bool:
+        """Return True if a run with a higher priority may be waiting for a slot."""
+        return bool(self._ready) and -self._ready[0][0] > job.priority
+
     def until_start(self, now: float) -> float:
         """Return the seconds until the rate allows another start."""
         return max(0.0, self._last_start + SPACING / self.settings.rate - now) if self.settings.rate else 0.0

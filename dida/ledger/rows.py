@@ -145,6 +145,12 @@ class Job(Row, eq=False):
         return f"{self.id}~{self.generation}.{len(self.steps)}"
 
 
+class InlineCall(Row, eq=False):
+    """The open inline step of a flow, whose id it has. It holds the `job` for as long as that has no row of its own."""
+
+    job: Job
+
+
 class PendingCompensation(Row, eq=False):
     """A compensation that is not due. Its id will be that of its run."""
 
@@ -276,6 +282,7 @@ TAGS: dict[type[Row], str] = {
     PendingCompensation: "Debt",
     Segment: "Segment",
     HeldSignal: "HeldSignal",
+    InlineCall: "InlineCall",
     Key: "Key",
     Queue: "Queue",
     Schedule: "Schedule",

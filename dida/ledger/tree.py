@@ -24,7 +24,7 @@ from dida.ledger.rows import (
     RecordedCommand,
 )
 from dida.wire.durable import Tree
-from dida.wire.flows import SHOWN, Event
+from dida.wire.flows import INLINE, SHOWN, Event
 
 MAX_NAMED = 3
 MAX_UNREAD = 10
@@ -131,7 +131,8 @@ def _shown(jobs: Jobs, it: RecordedCommand | Marker, end: _End, phase: str) -> d
         if it.kind != "compensation":
             shown |= {"kind": "call", "before_retry": True, "output": it.value[:SHOWN] + "…" * (len(it.value) > SHOWN)}
     elif it.kind == "call":
-        shown |= {"run": it.run, "input": it.value[: SHOWN + 1], "start": it.time}
+        inline = isinstance(end, Event) and end.kind == "result" and end.name == INLINE
+        shown |= {"run": "" if inline else it.run, "inline": inline, "input": it.value[: SHOWN + 1], "start": it.time}
     else:
         shown |= {"kind": "signal" if it.name else "sleep", "type": it.value, "start": it.time, "until": it.until}
     if end and phase == FAILED:

@@ -10,13 +10,15 @@ from collections.abc import Collection, Iterator
 from itertools import count
 
 from dida.chains.catalog import Places
+from dida.chains.records import Step
+from dida.ledger import inline
 from dida.ledger.commands import Commands
 from dida.ledger.effects import Changed
 from dida.ledger.flows import Session
 from dida.ledger.history import difference
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import RUNNING, Job
-from dida.wire.flows import SEMANTICS, Turn, Turned, page
+from dida.wire.flows import INLINE, SEMANTICS, Event, Turn, Turned, page, turn_after
 
 IN_FLIGHT = 200
 DEADLINE = 40.0
@@ -74,6 +76,38 @@ class Turns:
             )
             self.in_flight[job.id] = session.worker, turn
             yield session.worker, turn
+
+    def following(self, child: Job) -> tuple[str, Turn] | None:
+        """Return the worker that holds an inline step's flow, and the turn for its result; None if others are due."""
+        job = self._jobs.all[child.parent]
+        if (session := self._idle_session(job)) is None:
+            return None
+        result = Event("result", child.began, child.command, name=INLINE)
+        turn = Turn(job.id, job.operator, session.id, session.turns, (result,), code=job.code or "", deadline=DEADLINE)
+        return session.worker, turn
+
+    def _idle_session(self, job: Job) -> Session | None:
+        session = self._flows.sessions.get(job)
+        is_idle = (
+            session and session.events == len(self._flows.histories[job.id].events) and job.id not in self.in_flight
+        )
+        return session if is_idle and job not in self._flows.runnable and not self._jobs.halted else None
+
+    def on_inline_result(
+        self, child: Job, step: Step, journalled: bool, sent: Turn | None, reply: Turned | None
+    ) -> None:
+        """Record the result of an inline step. Its worker's `reply` counts only if nothing has happened meanwhile."""
+        job = self._jobs.all[child.parent]
+        session = self._idle_session(job)
+        if not (sent and reply and session and (session.id, session.turns) == (sent.session, sent.number)):
+            result = Event("result", self._flows.now(), child.command, step.output, INLINE)
+            inline.finish(self._jobs, child, step, result, journalled)
+            return
+        turn = turn_after(sent, step.output, step.start, step.ms)
+        inline.finish(self._jobs, child, step, turn.events[0], journalled)
+        self._flows.runnable.pop(job, None)
+        self.in_flight[job.id] = session.worker, turn
+        self.on_reply(turn, reply)
 
     def tick(self, there: Collection[str]) -> None:
         """Try the stalled flows again, and give up on the workers that are not `there`; call it now and then."""
@@ -134,7 +168,7 @@ class Turns:
         flows, history = self._flows, self._flows.histories[job.id]
         for command in reply.commands:
             if session.commands >= len(history.commands):
-                self._commands.apply(job, command, session.worker)
+                self._commands.apply(job, command, session.worker, command is reply.commands[-1] and not reply.more)
             elif differs := difference(history.commands[session.commands], command):
                 self._diverged(job, session, differs)
             elif command.kind == "call" and session.commands in history.open:

@@ -16,9 +16,9 @@ from dida.ledger.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged,
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import LEADER
 from dida.scheduling.context import Context
-from dida.scheduling.effects import AskLedger, Log, Wait
+from dida.scheduling.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduling.tasks import Work
-from dida.wire.messages import LedgerRead, Reply
+from dida.wire.messages import LedgerRead, Ok, Reply, Status
 
 T = TypeVar("T")
 
@@ -26,6 +26,8 @@ PROBE_TIMEOUT = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
 STORAGE_TIMEOUT = 3.0
 """Seconds after the scheduler's start for which plain runs wait for that."""
+CHECK_INTERVAL = 2.0
+"""Seconds between two questions to another scheduler about its release."""
 RESTART_DELAY = 1.0
 """Seconds before the next try after the storage has refused the ledger."""
 NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
@@ -68,6 +70,8 @@ class Election:
         """What the group that would hold the ledger has said."""
         self._majority = True
         self._others: list[NodeAddress] = []
+        self._understanding: dict[NodeAddress, tuple[bool, float]] = {}
+        """Whether each of those understands inline steps, and when it was last asked."""
         self._refusal = ""
         self._not_before = float("-inf")
 
@@ -96,7 +100,9 @@ class Election:
     def status(self) -> dict[str, Any]:
         """Return the members of `status` about the election."""
         leader = self.state.leader
-        return {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
+        return (
+            {"leading": self.state.certain, "leader": leader.url, "term": leader.term, "inline": True} if leader else {}
+        )
 
     def ledger(self) -> Ledger:
         """Return the ledger, if this scheduler is certain to lead. Raises NotLeading and BadRequest."""
@@ -160,8 +166,25 @@ class Election:
         if "ledger" in reply.object:
             self._exists = True
             self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
+            self._check_others()
         if "ledger" in reply.object or self._eager:
             self._start()
+
+    def _check_others(self) -> None:
+        """Allow inline steps only while every other scheduler could take them over."""
+        now, known = self.environment.now(), self._understanding
+        self._understanding = {each: known[each] for each in self._others if each in known}
+        self.environment.inline = all(self._understanding.get(each, (False, 0.0))[0] for each in self._others)
+        for each in self._others if self.state.ledger is not None else ():
+            understands, asked = self._understanding.get(each, (False, float("-inf")))
+            if now >= asked + CHECK_INTERVAL:
+                self._understanding[each] = understands, now
+                self._tasks.start(self._ask_other(each))
+
+    def _ask_other(self, other: NodeAddress) -> Work[None]:
+        if isinstance(reply := (yield AskScheduler(str(other.address), Status())), Ok):
+            self._understanding[other] = bool(reply.object.get("inline")), self.environment.now()
+            self._check_others()
 
     def wake(self) -> None:
         """Note that the ledger has had an input. Those that come at the same moment share a batch."""

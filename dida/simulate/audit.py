@@ -10,17 +10,20 @@ from collections import Counter
 from collections.abc import Iterator
 
 import msgspec
+from msgspec.structs import replace
 
 from dida.chains.messages import Execute
+from dida.chains.records import Step
 from dida.ledger.leadership import Leader
-from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Job, Schedule
+from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, InlineCall, Job, Schedule, Segment
 from dida.ledger.table import LEADER, Table, Writes
 from dida.replication.keys import stored_key
-from dida.simulate.flows import FLOWS, judge_flows, root_of
+from dida.simulate.flows import FLOWS, INLINE_STEPS, judge_flows, root_of
 from dida.simulate.operators import INITIAL, Done
 from dida.simulate.runs import SimulatedRuns, Told
 from dida.versions import Version
 from dida.wire.durable import ChangeQueue, ChangeSchedule
+from dida.wire.flows import INLINE, Event
 from dida.wire.messages import LedgerCommit, LedgerRead, Ok, Reply, Request
 
 FRESH = "fresh"
@@ -79,6 +82,7 @@ class Audit:
         self._records |= rows
         assert all(text for key, text in rows.items() if key.startswith("Job/")), "a run has disappeared"
         table = Table({key: text for key, text in rows.items() if text is not None})
+        self._add_inline_steps(table)
         before, self.jobs = self.jobs, self.jobs | table[Job]
         self.open = [job.id for job in self.jobs.values() if job.phase not in ENDED]
         for job in table[Job].values():
@@ -90,6 +94,16 @@ class Audit:
                 self._check_start(job, proposed, before)
         for schedule in table[Schedule].values():
             self._check_ticks(schedule)
+
+    def _add_inline_steps(self, batch: Table) -> None:
+        """Give the inline steps of a batch the rows that ordinary children would have."""
+        for segment in batch[Segment].values():
+            for event in (each for each in segment.entries if isinstance(each, Event) and each.name == INLINE):
+                place = segment.id.rpartition("/")[0], event.target
+                for job in (self.jobs[id] for id in self.open if id not in batch[Job]):
+                    if (job.parent, job.command) == place:
+                        batch[Job][job.id] = replace(job, phase=DONE, steps=(Step(job.operator, "", event.value, 0.0),))
+        batch[Job].update((call.job.id, call.job) for call in batch[InlineCall].values())
 
     def _check_steps(self, old: Job, job: Job) -> None:
         finished, retry = len(old.steps), root_of(job, self.jobs).retry_id
@@ -127,7 +141,10 @@ class Audit:
 
     def _check_start(self, job: Job, now: float, before: dict[str, Job]) -> None:
         assert job.began >= job.not_before, f"{job.id} has started before its time"
-        if job.undoing:
+        if job.undoing and job.input == "relay":
+            running = [id for id in self.open if self.jobs[id].parent == job.parent and id != job.id]
+            assert not running, f"the compensation {job.id} has started while {running} is open"
+        elif job.undoing:
             calls = [each.phase for each in self.jobs.values() if each.undo and each.input == job.input]
             assert DONE in calls, f"the compensation {job.id} has started while its call is {calls}"
         if job.queue == SLOW.name:
@@ -145,7 +162,7 @@ class Audit:
             assert all(job.ended and each.began >= job.ended for each in active), (
                 f"{job.id} exceeds the limit of its key"
             )
-        for other in others:
+        for other in () if job.parent and job.operator in INLINE_STEPS else others:  # it may keep its flow's slot
             if other.id not in before and other.start + 0.001 > job.began:
                 continue  # it arrived in the same batch, but after that start
             if other.phase == QUEUED and not (other.not_before or other.serial or root_of(other, self.jobs).retry_id):

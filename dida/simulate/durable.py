@@ -76,7 +76,7 @@ class DurableRuns(SimulatedRuns):
         if rng.random() < 0.2:  # the audit accounts for every transfer
             super()._start(number, [name for name in PROGRAMS if name != "transfer"])
         chain = tuple(rng.choices([*PROGRAMS, *["transfer"] * 3], k=rng.randint(1, 3)))
-        flow = rng.choice(["saga", *FLOWS]) if rng.random() < 0.3 else ""
+        flow = rng.choice(["saga", "relay", *FLOWS]) if rng.random() < 0.4 else ""
         request = build(
             Run,
             input="in",

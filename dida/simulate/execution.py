@@ -96,6 +96,8 @@ class Execution:
             case effects.Report():
                 runs.report(self.worker, effect, [*self.log, *self.mine])
                 self.resume()
+            case effects.TakeTurn(turn):
+                self._later(0.002, lambda: self.resume(runs.followers.take(self.worker, turn)))
             case effects.Pause(seconds):
                 self._later(seconds, self.resume)
 

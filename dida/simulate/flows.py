@@ -14,6 +14,8 @@ from dida.ledger.rows import DONE, FAILED, Job
 
 SIGNALS = "abc"
 """The values that are sent to a listener, one after the other."""
+INLINE_STEPS = ("flaky", "looks", "transfer", "two")
+"""The programs that ask to run inline. They use the storage, as atomic steps do."""
 
 
 async def _book(flow: Flow, operator: str) -> str:
@@ -49,7 +51,17 @@ async def listener(flow: Flow, heard: str) -> str:
     return heard
 
 
-FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener)}
+async def relay(flow: Flow, input: str) -> str:
+    """Call inline steps in a row, some of them racing a timer. Each call shows what the flow has seen before it."""
+    for number in range(5):
+        call = flow.call(flow.random.choice(INLINE_STEPS), f"{number} {flow.now().timestamp()}")
+        input += str(await (flow.first(flow.sleep(0.02), call) if number % 2 else call))[:4]
+        if number == 0:
+            flow.on_failure("acts", "relay")
+    return input
+
+
+FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener, relay)}
 
 
 def root_of(job: Job, jobs: Mapping[str, Job]) -> Job:

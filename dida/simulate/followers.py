@@ -11,10 +11,10 @@ from dida.chains.messages import Ended, Failed, ReportTo
 from dida.chains.worker.effects import Report
 from dida.chains.worker.state import WorkerState
 from dida.flows.sessions import Sessions
-from dida.simulate.flows import FLOWS
+from dida.simulate.flows import FLOWS, INLINE_STEPS
 from dida.simulate.operators import Done
 from dida.simulate.process import Process
-from dida.wire.flows import Turn
+from dida.wire.flows import Turn, Turned
 from dida.wire.grammar import unstructure
 from dida.wire.messages import No, Ok, Reply
 
@@ -42,15 +42,21 @@ class Followers:
 
     def turn(self, worker: Process, turn: Turn) -> Reply:
         """Answer a turn as a worker does."""
+        turned = self.take(worker, turn)
+        return No() if turned is None else Ok((), unstructure(turned))
+
+    def take(self, worker: Process, turn: Turn) -> Turned | None:
+        """Run a turn; None if the worker has not got its session."""
         sessions = self._sessions[worker.incarnation]
         replay = sessions.take(turn)
         while sessions.evicted:
             sessions.evicted.pop().close()
         if replay is None and turn.number:
-            return No()
+            return None
         replay = replay or FLOWS[turn.flow].replay(turn.run, turn.input)
+        replay.runs_inline = INLINE_STEPS.__contains__
         sessions.keep(turn, replay, turned := replay.turn(turn.events))
-        return Ok((), unstructure(turned))
+        return turned
 
     def follow(self, worker: Process, leader: ReportTo) -> Reply:
         """Answer a scheduler's introduction as a worker does."""

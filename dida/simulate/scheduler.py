@@ -91,7 +91,9 @@ class Scheduler(Process):
         context = Context(me, self.table, self, FixedStorage(), self.tasks, self.now, lambda: self.now() + skew, new_id)
         self.machine = SchedulerMachine(context, self._failover)
         self._perform(effects.Introduce(ReportTo(self.url, life=self.incarnation)))
-        self.machine.election.on_presence(Ok((), {"membership": "majority"}))
+        self.machine.election.on_presence(
+            Ok((), {"membership": "majority", **({"ledger": []} if self._failover else {})})
+        )
 
     def now(self) -> float:
         return self.world.cluster.now

@@ -8,6 +8,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import count
 from typing import Any
 
+from msgspec.structs import replace
+
 from dida.addresses import NodeAddress
 from dida.chains.catalog import Catalog, Places
 from dida.chains.messages import Defaults, Ended, Execute
@@ -32,7 +34,7 @@ from dida.scheduling.tasks import Tasks
 from dida.testing.app import app_for
 from dida.testing.chains import START, LocalRun, NotDeterministic, Operator, driven, kind_of
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
-from dida.wire.flows import Turn
+from dida.wire.flows import Turn, Turned, turn_after
 from dida.wire.grammar import unstructure
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
 from dida.wire.runs import GOING_ON
@@ -142,7 +144,7 @@ class LocalScheduler:
         return self.machine.term.ledger
 
     def _lead(self) -> None:
-        self.machine.election.on_presence(Ok())
+        self.machine.election.on_presence(Ok((), {"ledger": []}))
         self._commit()
 
     def crash(self) -> None:
@@ -195,7 +197,8 @@ class LocalScheduler:
                 self.crash()
             elif self._turns:
                 query, turn = self._turns.popleft()
-                self._tasks.resume(query, self._turn(turn))
+                turned = self._turn(turn)
+                self._tasks.resume(query, No() if turned is None else Ok((), unstructure(turned)))
             elif self._steps:
                 query, request = self._steps.popleft()
                 self._tasks.resume(query, Ok())
@@ -245,7 +248,7 @@ class LocalScheduler:
                 return Ok((), {"records": {key: [(VERSION, text)] for key, text in self.records.items()}})
         return None
 
-    def _turn(self, turn: Turn) -> Reply:
+    def _turn(self, turn: Turn) -> Turned | None:
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
@@ -257,7 +260,7 @@ class LocalScheduler:
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)
         self._close_evicted()
-        return No() if reply is None else Ok((), unstructure(reply))
+        return reply
 
     def _execute(self, run: RunRecord, request: Execute) -> None:
         """Execute a run's steps, and report as a worker does."""
@@ -287,6 +290,11 @@ class LocalScheduler:
         else:
             self.warnings += (text for step in done.chain for text in step.warnings)
             report = Ended(run=run.id, chain=done.chain, epoch=done.epoch, after=done.meta.after, stop=local.stopped)
+            if request.parent and request.parent.turn and not self.crashes(self.turns + 1):
+                step = done.assignment
+                report = replace(
+                    report, turned=self._turn(turn_after(request.parent.turn, step.output, step.start, step.ms))
+                )
         for position, text in defaults.items() - run.defaults.items():
             self._commit()
             self._start(self.machine.on_report(Defaults(run.id, text, position)))

@@ -29,6 +29,7 @@ ENTRY_BYTES = 200
 """What each event and command counts towards MAX_BYTES, besides its value."""
 SHOWN = 60
 """The characters of a call's input that a history keeps; of a longer one it also has a hash."""
+INLINE = "inline"
 TURN_SECONDS = 5.0
 """The longest that a flow's code may take for one page of events."""
 
@@ -38,7 +39,7 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
 
     - start: `id` seeds its random numbers; after a restart, `value` is its input. `form` is that of the input,
       and `semantics` the version of the rules.
-    - result: the call `target` has returned `value`.
+    - result: the call `target` has returned `value`. Its `name` is INLINE if it was an inline step.
     - error: the call `target`, run `id`, has raised the type `name` with the message `value`.
     - timeout: the time of the wait `target` is over.
     - signal: `name` was sent with `value`, under the sender's `id`.
@@ -99,6 +100,8 @@ class Command(Struct, frozen=True, omit_defaults=True):
     """The ranges of the later calls that cannot be reactions to it: the items of a `map` that had begun before."""
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
+    inline: bool = False
+    """True if a call may be an inline step (`dida.ledger.inline`). The leader decides."""
 
 
 class Turn(Request, frozen=True):
@@ -135,6 +138,12 @@ class Turned(Struct, frozen=True):
     defaults: Sequence[tuple[int, str]] = ()
     """The numbers of events, each with the defaults that were generated for it in this turn."""
     warnings: Sequence[str] = ()
+
+
+def turn_after(turn: Turn, output: str, start: float, ms: float) -> Turn:
+    """Complete the turn that follows an inline step with its result. Worker and leader arrive at the same one."""
+    (event,) = turn.events
+    return replace(turn, events=(replace(event, time=round(max(event.time, start + ms / 1000), 6), value=output),))
 
 
 def page(items: Sequence[T], first: int = 0, used: int = 0) -> Sequence[T]:

@@ -13,6 +13,7 @@ from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark
 from dida.chains.worker.budget import Budget
 from dida.records import Access
 from dida.timestamps import Timestamp
+from dida.wire.flows import Turn
 from dida.wire.messages import Epoch, Request
 
 MAX_PAUSE = 3600.0
@@ -65,6 +66,12 @@ class Report(Struct, frozen=True):
     """False: it may wait for the end of the turn."""
 
 
+class TakeTurn(Struct, frozen=True):
+    """Give a turn to a flow that this worker holds. Gives a Turned, or None if that is not possible."""
+
+    turn: Turn
+
+
 class Pause(Struct, frozen=True):
     """Wait."""
 
@@ -72,7 +79,7 @@ class Pause(Struct, frozen=True):
 
 
 T = TypeVar("T")
-Effect = Fence | Attempt | Secure | Offer | Ask | Report | Pause
+Effect = Fence | Attempt | Secure | Offer | Ask | Report | TakeTurn | Pause
 Work = Generator[Effect, Any, T]
 
 

@@ -11,6 +11,7 @@ from dida.chains.texts import MAX_REASON, bounded
 from dida.chains.worker.deltas import LONG_CHAIN
 from dida.timestamps import Timestamp
 from dida.wire import grammar
+from dida.wire.flows import Turned
 from dida.wire.messages import Request
 
 SPARE = 500
@@ -63,6 +64,10 @@ class Outcomes:
         self.check(ended, request.chain)
         return ended
 
+    def with_turn(self, ended: Ended, turned: Turned | None) -> Ended:
+        """Add a flow's next commands to a report if they fit. Otherwise the leader asks for them."""
+        return longer if self._fits(longer := replace(ended, turned=turned)) else ended
+
     def failed(
         self,
         request: Execute,
@@ -106,8 +111,8 @@ class Outcomes:
             )
         return failed
 
-    def _fits(self, failed: Failed) -> bool:
-        return len(grammar.encode(failed)) + SPARE <= self._max_line
+    def _fits(self, report: Ended | Failed) -> bool:
+        return len(grammar.encode(report)) + SPARE <= self._max_line
 
     def fitting(self, request: Execute) -> Execute:
         """Return the request, without known values if it does not fit on a line with them; raise LineTooLong if it does

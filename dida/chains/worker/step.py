@@ -25,12 +25,14 @@ from dida.chains.worker.effects import (
     StepFailed,
     StepLost,
     StepSuperseded,
+    TakeTurn,
     Work,
 )
 from dida.chains.worker.handoff import Handoff, NotHandedOn
 from dida.chains.worker.reports import LineTooLong
 from dida.chains.worker.state import WorkerState, superseded
 from dida.errors import DidaError, Unreachable
+from dida.wire.flows import turn_after
 from dida.wire.messages import Ok
 
 MAX_PASSES = 50
@@ -191,7 +193,12 @@ class StepMachine:
             if written:
                 yield Secure(done, written, min(self._budget.granted, SECURE_SECONDS))
                 done = self._now(done)
-            yield Report(self._worker.outcomes.ended(done, self._printed(), stop), done)
+            ended = self._worker.outcomes.ended(done, self._printed(), stop)
+            if done.parent and done.parent.turn and not self._budget.stopping:
+                step = done.assignment
+                turned = yield TakeTurn(turn_after(done.parent.turn, step.output, step.start, step.ms))
+                ended = self._worker.outcomes.with_turn(ended, turned)
+            yield Report(ended, done)
             return
         except DidaError as problem:
             failed = StepFailed(

@@ -50,7 +50,7 @@ export default function flowTree(root, query, signal) {
       const [below, place] = [item.level, [...numbers, item.number + 1]];
       const toggle = item.flow && button("", () => show(item.run, below ? null : {}), { className: "toggle", "aria-expanded": Boolean(below), "aria-label": `Calls of ${item.name} ${place.join(".")}` });
       const name = h("div", { className: "branch", style: `--depth: ${numbers.length}` }, toggle, h("span", { className: "quiet small" }, `${place.join(".")} `),
-        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.kind), item.before_retry && tag("before the retry"), " ", code(item.input));
+        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.kind), item.inline && tag("inline"), item.before_retry && tag("before the retry"), " ", code(item.input));
       const header = below && (below.error ? problem(below.error) : below.total > PAGE && controls(below));
       return [[name, ...cells(item, axis)], ...(header ? [h("tr", { "data-key": item.run }, h("td", { colSpan: COLUMNS.length, className: "text" }, header))] : []), ...(below ? rows(below, axis, place) : [])];
     });

@@ -25,6 +25,7 @@ from dida.chains.worker.effects import (
     Secure,
     StepFailed,
     StepLost,
+    TakeTurn,
 )
 from dida.chains.worker.state import WorkerState
 from dida.chains.worker.step import StepMachine
@@ -33,7 +34,9 @@ from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
-from dida.wire.messages import Error, Reply
+from dida.wire.flows import Turn, Turned
+from dida.wire.grammar import structure
+from dida.wire.messages import Error, Ok, Reply
 from dida.worker.runtime.execution import Operators, WrongWorker
 from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.server.collector import DebugReporter
@@ -147,6 +150,8 @@ class StepTask:
             case Ask(message, seconds):
                 scheduler = driver.state.leader.address_of(self._machine.request)
                 driver.pool.send(scheduler.host, scheduler.port, message, seconds, self.resume)
+            case TakeTurn():
+                self._drive(None, self._take_turn(effect.turn))
             case Secure():
                 self._drive(None, self._secure(effect))
             case Fence(request):
@@ -195,6 +200,13 @@ class StepTask:
         if driver.debug.on:
             driver.debug.show(request, outcome.output)
         return outcome
+
+    async def _take_turn(self, turn: Turn) -> Turned | None:
+        try:
+            reply = await self._driver.versions.answer(turn)
+            return structure(reply.object, Turned) if isinstance(reply, Ok) else None
+        except DidaError:
+            return None  # the leader's own turn will meet the same problem, and report it
 
     async def _secure(self, effect: Secure) -> None:
         seen = CausalContext(dict(effect.request.meta.after), {})  # a copy: replies name updates that are not secured

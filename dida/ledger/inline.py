@@ -1,0 +1,50 @@
+"""Inline steps: calls that run where their flow is, and that leave only their two entries in its history.
+
+While it is open, an inline step is an ordinary child whose job is stored inside one `InlineCall` row for each flow.
+Whatever changes that job gives it a row of its own: a failure, a retry, a cancellation or a new leader. From then on
+nothing about it is special, so only the undisturbed case is here.
+"""
+
+from __future__ import annotations
+
+from dida.chains.records import Step
+from dida.ledger.effects import Changed, Release
+from dida.ledger.jobs import Jobs
+from dida.ledger.rows import DEFAULT_QUEUE, DONE, QUEUED, RUNNING, InlineCall, Job
+from dida.wire.flows import Event
+
+
+def can_start(jobs: Jobs, flow: Job, child: Job) -> bool:
+    """Return True if a call is the flow's only one, and may have a slot of the default queue at once."""
+    if child.queue != DEFAULT_QUEUE or child.queue_key or child.not_before or child.undo:
+        return False
+    backlog = jobs.backlogs[DEFAULT_QUEUE]
+    queue = backlog.settings
+    if queue.paused or queue.concurrency or queue.rate or queue.per_key or jobs.halted or backlog.outranks(child):
+        return False
+    has_slot = len(backlog.running) - (flow in backlog.running) < jobs.environment.room()
+    return has_slot and jobs.environment.inline and flow.id not in jobs.families.children and not flow.cancelling
+
+
+def start(jobs: Jobs, flow: Job, child: Job) -> None:
+    """Record the intent to execute a step. It is launched once that is committed, like any other."""
+    child.parent, child.code, child.traceparent = flow.id, flow.code, flow.traceparent
+    child.number = jobs.number = jobs.number + 1
+    child.phase, child.began = RUNNING, jobs.environment.wall()
+    child.start = round(child.began, 3)
+    jobs.table.hold(child, InlineCall(flow.id, child))
+    jobs.table.effects.append(Changed(child, QUEUED))
+    jobs.activate(child, inherited=False)
+
+
+def finish(jobs: Jobs, child: Job, step: Step, result: Event, journalled: bool) -> None:
+    """Record the success of a step that has no row of its own, and forget its job."""
+    if journalled:
+        jobs.table.effects.append(Release(child.child))
+    jobs.labels.on_end(child)
+    child.steps, child.phase, child.ended = (step,), DONE, jobs.environment.wall()
+    jobs.table.remove_held(child)
+    jobs.deactivate(child)
+    jobs.families.remove(child)
+    jobs.table.effects.append(Changed(child, DONE))
+    jobs.flows.on_child_ended(jobs.all[child.parent], child, result)
