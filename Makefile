@@ -194,7 +194,7 @@ bank: $(READY)
 	@$(BIN)/python -m tools.bank crashes
 
 flows: $(READY)
-	@$(BIN)/pytest -s -m long tests/system/test_flows.py
+	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_inline.py
 
 mixed: $(READY)
 	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed

@@ -103,9 +103,9 @@ def cpu_per_job(bench: Bench, system: Chains) -> float:
     return 1000 * (_cpu(system) - before) / count
 
 
-def flow_p50(bench: Bench, system: Chains) -> float:
+def flow_p50(bench: Bench, system: Chains, name: str = "in_a_row") -> float:
     """Return the median milliseconds of a flow of three steps, one at a time."""
-    return one_by_one(system.port, _flow("in_a_row", 3), bench.scaled(60), "ok done").p50
+    return one_by_one(system.port, _flow(name, 3), bench.scaled(60), "ok done").p50
 
 
 def _cpu_per_job(system: Chains, depth: int, count: int) -> float:
@@ -147,22 +147,32 @@ def backlog(bench: Bench) -> Iterator[Row]:
 
 
 def flows(bench: Bench) -> Iterator[Row]:
-    """Flows of three empty steps in a row."""
-    line = _flow("in_a_row", 3)
+    """Flows of three steps in a row: ordinary and inline empty ones, and inline ones that each update a record."""
 
-    def rate() -> float:
-        return pipelined(system.port, repeat(f"#r {line}", bench.scaled(400)), AT_ONCE, b"#r ok done")
+    def rate(name: str) -> float:
+        return pipelined(system.port, repeat(f"#r {_flow(name, 3)}", bench.scaled(400)), AT_ONCE, b"#r ok done")
 
     with durable_system() as system, ExitStack() as stack:
         dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
-        others = [("DBOS", partial(dbos, "rate", bench.scaled(100)), at_least(4))] if dbos else []
-        yield in_turns_row(bench, "flows", f"flow of 3 steps, {AT_ONCE} at once", "/s", rate, others)
-        others = [("DBOS", partial(dbos, "p50", bench.scaled(60)), at_most(1))] if dbos else []
-        if temporal := bench.peer(stack, "Temporal", peers.workflows("temporal", bench.peers_python)):
-            others.append(("Temporal", partial(temporal, "p50", bench.scaled(10)), at_most(0.1)))
-        yield in_turns_row(
-            bench, "flows", "flow of 3 steps, one at a time, p50", "ms", partial(flow_p50, bench, system), others
-        )
+        temporal = bench.peer(stack, "Temporal", peers.workflows("temporal", bench.peers_python))
+        until("steps run inline", lambda: _runs_inline(system))
+        for what, name, theirs, least, most in (
+            ("3 steps", "in_a_row", "", 2.3 / 1.25, 2.3 * 1.25),
+            ("3 inline steps", "inline_in_a_row", "", 3, 2),
+            ("3 inline updates", "atomic_in_a_row", "updates-", 3.5, 1.3),
+        ):
+            others = [("DBOS", partial(dbos, f"{theirs}rate", bench.scaled(100)), at_least(least))] if dbos else []
+            yield in_turns_row(bench, "flows", f"flow of {what}, {AT_ONCE} at once", "/s", partial(rate, name), others)
+            others = [("DBOS", partial(dbos, f"{theirs}p50", bench.scaled(60)), at_most(most))] if dbos else []
+            if temporal and name == "in_a_row":
+                others.append(("Temporal", partial(temporal, "p50", bench.scaled(10)), at_most(0.1)))
+            p50 = partial(flow_p50, bench, system, name)
+            yield in_turns_row(bench, "flows", f"flow of {what}, one at a time, p50", "ms", p50, others)
+
+
+def _runs_inline(system: Chains) -> bool:
+    run = object_of(ask(system.port, _flow("inline_in_a_row", 1)))["run"]
+    return "inline" in object_of(ask(system.port, f"tree {run}"))["children"][0]
 
 
 def children(bench: Bench) -> Iterator[Row]:

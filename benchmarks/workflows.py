@@ -1,4 +1,4 @@
-"""Workflows of three empty steps on DBOS or Temporal, with client and worker in this process.
+"""Workflows of three steps on DBOS or Temporal, with client and worker in this process.
 
     python -m benchmarks.workflows NAME ADDRESS
 
@@ -12,9 +12,11 @@ import importlib
 import importlib.util
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
+from random import randrange
 from statistics import median
 from timeit import repeat
 from uuid import uuid4
@@ -24,17 +26,20 @@ POLL = 0.05
 """Seconds between DBOS's polls of its queue. Its default of one second would dominate a short measurement."""
 
 
-def _serve(run: Callable[[], object], **batches: Callable[[int], None]) -> None:
-    def concurrently(count: int) -> None:
+def _serve(flows: Mapping[str, Callable[[], object]], **batches: Callable[[int], None]) -> None:
+    """`flows` are by the prefix of their measurements."""
+
+    def concurrently(run: Callable[[], object], count: int) -> None:
         with ThreadPoolExecutor(AT_ONCE) as pool:
             list(pool.map(lambda _: run(), range(count)))
 
-    batches["rate"] = concurrently
-    concurrently(20)
+    for prefix, run in flows.items():
+        batches[f"{prefix}rate"] = partial(concurrently, run)
+        concurrently(run, 20)
     print("ready", flush=True)
     for what, count in map(str.split, sys.stdin):
-        if what == "p50":
-            print(1000 * median(repeat(run, number=1, repeat=int(count))), flush=True)
+        if what.endswith("p50"):
+            print(1000 * median(repeat(flows[what.removesuffix("p50")], number=1, repeat=int(count))), flush=True)
         else:
             begun = time.perf_counter()
             batches[what](int(count))
@@ -54,6 +59,17 @@ def _dbos(url: str) -> None:
         for _ in range(3):
             step("")
 
+    def count(key: int) -> None:
+        sql = "insert into counts values (:key, 1) on conflict (key) do update set n = counts.n + 1"
+        source.sql_session().execute(text(sql), {"key": key})
+
+    def create() -> None:
+        source.sql_session().execute(text("create table counts (key int primary key, n int)"))
+
+    def updates(key: int) -> None:
+        for _ in range(3):
+            update(key)
+
     def enqueue(count: int) -> None:
         for handle in [queue.enqueue(queued, "x" * 100) for _ in range(count)][-1:]:
             handle.get_result(polling_interval_sec=POLL)
@@ -62,10 +78,15 @@ def _dbos(url: str) -> None:
 
     dbos(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
     step, queued, flow = dbos.step()(empty), dbos.workflow()(job), dbos.workflow()(three)
+    source = importlib.import_module("dbos").SQLAlchemyDatasource.create(url)
+    text = importlib.import_module("sqlalchemy").text
+    update, updating = source.transaction(count), dbos.workflow()(updates)
+    set_up = source.transaction(create)
     dbos.launch()
+    set_up()
     queue = dbos.register_queue("jobs", polling_interval_sec=POLL)
     enqueue(5)
-    _serve(flow, queue=enqueue)
+    _serve({"": flow, "updates-": lambda: updating(randrange(1000))}, queue=enqueue)
 
 
 class Three:
@@ -92,7 +113,7 @@ async def _temporal(address: str) -> None:
     flow = workflow.defn(sandboxed=False)(Three)
     client, loop = await clients.Client.connect(address), asyncio.get_running_loop()
     async with worker.Worker(client, task_queue="bench", workflows=[flow], activities=[activity.defn(empty)]):
-        await asyncio.to_thread(_serve, run)
+        await asyncio.to_thread(_serve, {"": run})
 
 
 def main(name: str, address: str) -> None:

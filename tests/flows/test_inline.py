@@ -5,8 +5,11 @@ from random import Random
 import pytest
 
 import dida
+from dida.errors import Unreachable
 from dida.ledger.rows import InlineCall, Job
+from dida.scheduling.effects import AskScheduler
 from dida.testing import local_client
+from dida.wire.messages import Ok
 
 
 def operators(inline, log):
@@ -174,3 +177,18 @@ def test_it_has_no_storage_wherever_it_runs(d, step):
 def test_the_option_is_true_or_false():
     with pytest.raises(TypeError, match="inline of f must be True or False"):
         dida.operator(lambda: None, name="f", inline="no")
+
+
+@pytest.mark.parametrize(("status", "inline"), [({"inline": True}, True), ({}, False), (None, False)])
+def test_it_is_an_ordinary_child_unless_every_scheduler_could_take_it_over(calm, monkeypatch, status, inline):
+    tasks = calm.system.durable.machine.tasks
+
+    def perform(effect, others=tasks.perform):
+        if not isinstance(effect, AskScheduler):
+            return others(effect)
+        return tasks.resume(effect, Unreachable() if status is None else Ok((), status))
+
+    monkeypatch.setattr(tasks, "perform", perform)
+    calm.system.durable.machine.election.on_presence(Ok((), {"ledger": ["sc2=other:2000"]}))
+    run = calm.submit(twice, {})
+    assert (run.value(), inline_calls(run)) == (4, [inline, inline])

@@ -1,0 +1,124 @@
+"""Inline steps on real processes, while workers and leaders die. `make chaos SCENARIO=flows` runs the large size."""
+
+import random
+import re
+from itertools import groupby
+
+import pytest
+from click.testing import CliRunner
+
+from dida.cli.main import main
+from tests.support.apps import write
+from tools.harness.nodes import until
+from tools.harness.systems import DurableSystem, despite_outages
+
+pytestmark = pytest.mark.system
+TASKS = """
+import os, time
+import dida
+
+def note(file, text):
+    with open(file, "a") as log:
+        log.write(text + "\\n")
+
+@dida.operator(inline=True)
+def step(file: str, number: int) -> int:
+    note(file, str(number))
+    time.sleep(0.01)
+    return os.getpid()
+
+@dida.operator(inline=True, atomic=True)
+def count(ctx) -> None:
+    ctx.state.update("count", int, lambda n: n + 1, default=0)
+
+@dida.flow
+async def steps(flow, file: str, size: int) -> bool:
+    for number in range(size):
+        pid = await flow.call(step, file, number)
+        await flow.call(count)
+    return pid == os.getpid()
+
+@dida.operator(inline=True, timeout=120)
+def charge(ctx, file: str) -> None:
+    note(file, f"began {ctx.idempotency_key}")
+    while not os.path.exists(file + ".go"):
+        time.sleep(0.01)
+    note(file, "charged")
+
+@dida.operator
+def refund(file: str) -> None:
+    note(file, "refunded")
+
+@dida.flow
+async def pay(flow, file: str) -> None:
+    flow.on_failure(refund, file)
+    await flow.call(charge, file)
+"""
+
+
+@pytest.fixture(scope="module")
+def system(tmp_path_factory):
+    folder = write(tmp_path_factory.mktemp("inline"), {"tasks.py": TASKS})
+    with DurableSystem(folder, "s1 w1 w2 sc1 sc2", worker="--modules tasks") as made:
+        yield made
+
+
+@pytest.fixture
+def d(system):
+    def runs_inline():
+        run = client.submit("steps", str(system.folder / "probe"), 1)
+        return run.value(60) and all(each.get("inline") for each in run.children().children)
+
+    with system.connect() as client:
+        until("the leader has asked its standby", runs_inline, 60)
+        yield client
+
+
+def lines(file):
+    return file.read_text().splitlines() if file.exists() else []
+
+
+def test_a_step_runs_in_the_process_of_its_flow_and_is_shown(system, d, tmp_path):
+    run = d.submit("steps", str(tmp_path / "log"), 3)
+    assert (run.value(), d.runs(operator="step").runs) == (True, [])
+    shown = CliRunner().invoke(main, ["show", run.id, "--url", system.urls("scheduler")["sc1"]]).stdout
+    assert [len(re.findall(rf"\b{name}\(", shown)) for name in ("step", "count")] == [3, 3], shown
+
+
+def test_a_refund_waits_for_a_charge_that_an_earlier_leader_began(system, d, tmp_path):
+    run = d.submit("pay", str(file := tmp_path / "log"))
+    until("the charge has begun", lambda: lines(file))
+    d.call("steps", str(tmp_path / "other"), 2)  # it holds up no other flow
+    system.crash("leader")
+    assert despite_outages(run.cancel)
+    until("it waits for the charge", lambda: despite_outages(run.status).phase == "compensating")
+    file.with_suffix(".go").touch()
+    run.outcome()
+    assert [line.split()[0] for line in lines(file)] == ["began", "charged", "refunded"]
+
+
+def test_a_step_keeps_its_key_when_its_worker_dies(system, d, tmp_path):
+    run = d.submit("pay", str(file := tmp_path / "log"))
+    until("the charge has begun", lambda: lines(file))
+    system.crash(d.find(run.children().children[0]["run"]).status()["current"]["worker"])
+    until("it has begun again", lambda: len(lines(file)) == 2, 60)
+    file.with_suffix(".go").touch()
+    run.value()
+    assert lines(file) == [lines(file)[0]] * 2 + ["charged"]
+
+
+@pytest.mark.parametrize(
+    ("flows", "victims"),
+    [(8, "w1"), pytest.param(60, "w1 leader w2 s1 leader w1", marks=[pytest.mark.long, pytest.mark.timeout(600)])],
+)
+def test_no_recorded_step_runs_again(system, d, tmp_path, flows, victims):
+    before, size = d.state.get("count", int), 20 * len(victims.split())
+    runs = [d.submit("steps", str(tmp_path / str(number)), size) for number in range(flows)]
+    for at, victim in enumerate(victims.split()):
+        file = tmp_path / str(random.Random(at).randrange(flows))
+        until("the flows have gone on", lambda file=file, at=at: len(lines(file)) > 5 + 15 * at, 120)
+        system.crash(victim)
+    for number, run in enumerate(runs):
+        despite_outages(lambda run=run: run.value(300))
+        assert [int(line) for line, _ in groupby(lines(tmp_path / str(number)))] == list(range(size))
+    assert d.state.get("count", int) == before + flows * size
