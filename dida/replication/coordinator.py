@@ -13,6 +13,8 @@ A `commit` takes the same steps with several keys in one record. All keys then h
 them at once and starts it when it heads every queue. The queues agree on the order, so nothing deadlocks or starves.
 
 `flush` sends what one turn of the reactor has gathered for each member, so that concurrent transactions share messages.
+A commit of ledger keys alone gets no message of its own before the tick: no plain write waits for those keys, and the
+next PREPARE names it before it asks for any lock.
 The module is long because a transaction is read as one piece, from its first round to its release.
 
 Source: two-phase commit (Gray, 1978), with one coordinator per key; docs/explanation/replication.md has the reasons.
@@ -34,7 +36,7 @@ from dida.replication.batches import batches
 from dida.replication.context import ReplicaContext
 from dida.replication.executed import TOO_MANY_ANSWERS, after_of, applied, not_applied, reply_words, split
 from dida.replication.gossip import ReplicaState, write_answer
-from dida.replication.keys import client_key
+from dida.replication.keys import LEDGER, client_key
 from dida.replication.log import bytes_of
 from dida.replication.messages import Ended, Grant, Granted, Member, Prepare, Range, Record, Release, Wanted
 from dida.replication.operations import (
@@ -152,6 +154,8 @@ class Coordinator:
     _by_id: dict[str, _Transaction] = Factory(dict)
     _outcomes: deque[tuple[int, int]] = Factory(deque)
     """Own commits that some member may lack: their places in the stream, and their transactions."""
+    _urgent: int = 0
+    """The last own commit with a user's key, which stays locked at a member until it is told."""
     _told: dict[str, int] = Factory(dict)
     """Member to the last own commit that was sent to it and is not refused or lost."""
     _telling: dict[str, int] = Factory(dict)
@@ -355,9 +359,13 @@ class Coordinator:
         self.context.send(member, message)
 
     def _send_commits(self, member: Member, again: bool) -> None:
-        """Send what is committed to a member that no other message tells; one at a time, unless it is `again`."""
+        """Send what is committed to a member that no other message tells.
+
+        Between ticks only for a user's key, and one message at a time; the tick, which is `again`, sends the rest.
+        """
         peer = member.component
-        if self._has_untold(peer) and (again or not self._telling.get(peer)):
+        due = self._outcomes[-1][0] if again and self._outcomes else self._urgent
+        if self._has_untold(peer, due) and (again or not self._telling.get(peer)):
             self._send_prepare(member, ())
 
     def on_prepared(self, peer: str, message: Prepare, granted: Granted, now: float) -> None:
@@ -369,15 +377,15 @@ class Coordinator:
         self._forget_outcomes()
         for wanted, grant in zip(message.keys, granted.grants, strict=True):
             self._take_grant(peer, wanted, grant, granted.have, now)
-        if self._has_untold(peer):
+        if self._has_untold(peer, self._urgent):
             self.wants_flush = True
 
-    def _has_untold(self, peer: str) -> bool:
-        """Return True if a member lacks commits, and no message tells it."""
+    def _has_untold(self, peer: str, seq: int) -> bool:
+        """Return True if a member lacks commits up to `seq`, and no message tells it."""
         if not self._outcomes:
             return False
         told = max(self._told.get(peer, 0), self.state.table[peer].get(self.context.commits, 0))
-        return told < self._outcomes[-1][0]
+        return told < seq
 
     def _has_answered(self, peer: str, message: Prepare) -> None:
         if message.commits:
@@ -471,7 +479,9 @@ class Coordinator:
         self.state.execute(record, now)
         if self.context.others():
             self._outcomes.append((record.seq, txn.number))
-            self.wants_flush = True
+            if not all(key.startswith(LEDGER) for key in txn.keys):
+                self._urgent = record.seq
+                self.wants_flush = True
         txn.settled = True
         self._end(txn, write_answer(record), now)
 
@@ -786,6 +796,7 @@ class Coordinator:
         for part in (self._queues, self._open, self._running, self._by_id, self._blocked, self._releases):
             part.clear()
         self._outcomes.clear()
+        self._urgent = 0
         self._yielding.clear()
         self._told.clear()
         self._telling.clear()

@@ -201,8 +201,8 @@ def test_ledger_rows_skip_the_delay_keep_one_version_and_leave_nothing_behind():
     hand = Hand(gossip_delay=60)
     reply = hand.answer(2, LedgerCommit({"a": None}, {"a": "1", "b": "1"}))
     assert (reply.object["versions"], reply.object["memory"]) == ({"a": "1.1"}, True)
-    hand.answer(2, LedgerCommit({"a": V1}, {"a": "2"}))
-    assert hand.answer(3, LedgerList(prefix="a")).object["records"] == {"a": [["2.1", "2"]]}
+    after = hand.answer(2, LedgerCommit({"a": V1}, {"a": "2"})).object["after"]
+    assert hand.answer(3, LedgerList(prefix="a", after=after)).object["records"] == {"a": [["2.1", "2"]]}
     hand.answer(2, LedgerCommit(writes={"a": None, "b": None}))
     assert hand.run(1, lambda: not any(replica.state.store.bytes for replica in hand.replicas.values()))
     assert hand.answer(2, LedgerCommit({"a": None}, {"a": "3"})).object["versions"] == {"a": "4.1"}
@@ -212,8 +212,9 @@ def test_ledger_rows_skip_the_delay_keep_one_version_and_leave_nothing_behind():
 def test_the_largest_ledger_commit_fits_a_line_and_is_listed_in_pages():
     hand, names = Hand(), [f"{number:04}" for number in range(5000)]
     line = grammar.encode(LedgerCommit(dict.fromkeys(names), dict.fromkeys(names, "v" * 100)))
-    assert isinstance(hand.answer(2, grammar.decode(line, vocabulary(LedgerCommit))[1]), Ok)
-    first = hand.answer(3, LedgerList(5000)).object
+    reply = hand.answer(2, grammar.decode(line, vocabulary(LedgerCommit))[1])
+    assert isinstance(reply, Ok)
+    first = hand.answer(3, LedgerList(5000, after=reply.object["after"])).object
     assert [*first["records"], *hand.answer(3, LedgerList(5000, first["next"])).object["records"]] == names
 
 
