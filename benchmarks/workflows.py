@@ -78,7 +78,7 @@ def _dbos(url: str) -> None:
 
     dbos(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
     step, queued, flow = dbos.step()(empty), dbos.workflow()(job), dbos.workflow()(three)
-    source = importlib.import_module("dbos").SQLAlchemyDatasource.create(url)
+    source = importlib.import_module("dbos").SQLAlchemyDatasource.create(url.removesuffix("bench") + "postgres")
     text = importlib.import_module("sqlalchemy").text
     update, updating = source.transaction(count), dbos.workflow()(updates)
     set_up = source.transaction(create)
