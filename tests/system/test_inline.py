@@ -82,7 +82,7 @@ def test_a_step_runs_in_the_process_of_its_flow_and_is_shown(system, d, tmp_path
     run = d.submit("steps", str(tmp_path / "log"), 3)
     assert (run.value(), d.runs(operator="step", since=run.status()["start"]).runs) == (True, [])
     shown = CliRunner().invoke(main, ["show", run.id, "--url", system.urls("scheduler")["sc1"]]).stdout
-    assert [len(re.findall(rf"\b{name}\(", shown)) for name in ("step", "count")] == [3, 3], shown
+    assert [len(re.findall(f"─ {name}  done", shown)) for name in ("step", "count")] == [3, 3], shown
 
 
 def test_a_refund_waits_for_a_charge_that_an_earlier_leader_began(system, d, tmp_path):
