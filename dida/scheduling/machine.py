@@ -50,7 +50,7 @@ class SchedulerMachine:
         self.term: Term | None = None
         """Only while this scheduler leads."""
         self._turns = TurnSender(context, self.election)
-        self._verifier = Verifier(context, self._on_run_ended)
+        self._verifier = Verifier(context, self._on_run_ended, self.plain.drop)
         self._on_disk = on_disk
         runs.began = context.now()
 

@@ -28,9 +28,12 @@ SUPERSEDED = Ok(("superseded",))
 
 
 class Verifier:
-    """`on_ended` gets each run whose outcome is taken."""
+    """`on_ended` gets each run whose outcome is taken; `drop` forgets a plain run."""
 
-    def __init__(self, context: Context, on_ended: Callable[[RunRecord | None], None]) -> None:
+    def __init__(
+        self, context: Context, on_ended: Callable[[RunRecord | None], None], drop: Callable[[RunRecord], None]
+    ) -> None:
+        self._drop = drop
         self._context = context
         self._runs = context.runs
         self._on_ended = on_ended
@@ -48,6 +51,10 @@ class Verifier:
         self._on_ended(run := on_outcome(self._runs, report, epoch, self._context.now()))
         return Ok() if run is not None else SUPERSEDED
 
+    def _is_outlived(self, run: RunRecord, report: Ended | Failed, last: int) -> bool:
+        """Return True if another scheduler has taken the outcome of a later execution, and released the journal."""
+        return run.parent is None and report.epoch.number % epochs.SEAL < last % epochs.SEAL
+
     def _verify(self, run: RunRecord, report: Ended | Failed) -> Work[Ok]:
         while run.id in self._verifying:
             yield Wait(("verified", run.id))
@@ -62,11 +69,10 @@ class Verifier:
                 return SUPERSEDED
             if isinstance(shards, DidaError) and shards.code != errors.SESSION_EXPIRED:
                 raise shards
-            # The storage forgets a journal once a scheduler has taken an outcome, which was that of its last epoch.
-            if (
-                isinstance(shards, DidaError)
-                and report.epoch.number % epochs.SEAL < shards.object.get("last", 0) % epochs.SEAL
-            ):
+            if isinstance(shards, DidaError) and self._is_outlived(run, report, shards.object.get("last", 0)):
+                self._drop(run)
+                if not run.adopted:  # no worker has reported its true outcome, and its client must stop asking
+                    self._runs.ids.forget(run.id, journalled=True)
                 return SUPERSEDED
             good = not isinstance(shards, list) or borne_out(report.mark, shards)
             epochs.on_sealed(self._runs, run, sealed, now(), good)
