@@ -25,7 +25,7 @@ AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 class DurableRuns(SimulatedRuns):
     """In place of the plain runs of a simulation."""
 
-    _thinking_until = _stall = 0.0
+    _thinking_until = _faults_end = _stall = 0.0
 
     def _new_schedulers(self) -> Sequence[Scheduler]:
         self.audit = Audit(self)
@@ -37,6 +37,7 @@ class DurableRuns(SimulatedRuns):
         return self.plan.durable
 
     def begin(self) -> None:
+        self._faults_end = self.cluster.now + self.plan.faults
         for queue in QUEUES:
             self._submit(queue)
         self._submit(SCHEDULE, lambda reply: self._end_schedule())
@@ -118,14 +119,16 @@ class DurableRuns(SimulatedRuns):
         leaders = [each for each in self.candidates if each.machine.election.state.certain]
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.07 else list(self.workers.values()))
 
-    def on_update(self, worker: Process, run: str, asked: float) -> None:
+    def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
         """Now and then, leave a leader alone with a half-done step, which a client cancels through its successor."""
-        super().on_update(worker, run, asked)
+        super().on_update(worker, run, call, asked)
         standby, leader = self._by_role()
         job = self.audit.jobs.get(run.partition("~")[0])
-        whole = not self.cut and standby.alive and standby.machine.election.standby and leader.alive
-        if job and whole and job.operator == "two" and not (job.parent or self.calm) and self.rng.random() < 0.1:
+        is_half_done = job is not None and not job.parent and (job.operator, call) == ("two", 2)
+        is_whole = leader.alive and standby.alive and (leader.name, STORAGE) not in self.cut and not self.staged
+        if job and is_half_done and is_whole and self.cluster.now + 7.5 < self._faults_end and self.rng.random() < 0.4:
             self.cluster.say(f"{leader.name} IS CUT OFF with {worker.name}, which has {run}")
+            self.cut.clear()
             self.cut |= {(leader.name, STORAGE), (standby.name, worker.name), (worker.name, standby.name)}
             self._stall, self.staged = 6.0, True
             self._submit(Cancel(job.id), delay=LOSS)

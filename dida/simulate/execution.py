@@ -260,7 +260,7 @@ class Execution:
             self.history.updated(call, version, self.runs.shard_of(call.key), len(self.runs.clusters))
             self.versions[call.key] = version
             self._executed(call, version, None)
-            self.runs.on_update(self.worker, self.request.meta.run, self.asked)
+            self.runs.on_update(self.worker, self.request.meta.run, call.number, self.asked)
             if call.verb == "c":  # committed on all members, so the worker does not secure it
                 self.runs.secured.setdefault(self.request.meta.run, set()).add((call.key, str(version)))
             if call.entry is not None:

@@ -406,7 +406,7 @@ class SimulatedRuns:
         if run.cancelled and not text.endswith(UNSURE):
             self._cancelled[run.id] = self.cluster.now
 
-    def on_update(self, worker: Process, run: str, asked: float) -> None:
+    def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
         """Note that the storage has made an update which a run asked for at that time."""
         if asked > self._cancelled.get(run, NEVER):
             self.wrong.append(f"{run} has made an update after its cancellation was acknowledged")
