@@ -13,6 +13,9 @@ from dida.ledger.jobs import Jobs
 from dida.ledger.rows import DEFAULT_QUEUE, DONE, QUEUED, RUNNING, InlineCall, Job
 from dida.wire.flows import Event
 
+MAX_OVERTAKING = 16
+"""Only so many first commands of a flow may pass waiting runs of the same priority, or a loop would starve those."""
+
 
 def can_start(jobs: Jobs, flow: Job, child: Job) -> bool:
     """Return True if a call is the flow's only one, and may have a slot of the default queue at once."""
@@ -20,7 +23,9 @@ def can_start(jobs: Jobs, flow: Job, child: Job) -> bool:
         return False
     backlog = jobs.backlogs[DEFAULT_QUEUE]
     queue = backlog.settings
-    if queue.paused or queue.concurrency or queue.rate or queue.per_key or jobs.halted or backlog.outranks(child):
+    if queue.paused or queue.concurrency or queue.rate or queue.per_key or jobs.halted:
+        return False
+    if backlog.outranks(child, or_equals=child.command >= MAX_OVERTAKING):
         return False
     has_slot = len(backlog.running) - (flow in backlog.running) < jobs.environment.room()
     return has_slot and jobs.environment.inline and flow.id not in jobs.families.children and not flow.cancelling

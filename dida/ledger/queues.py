@@ -125,9 +125,9 @@ class Backlog:
             return NEVER
         return self.until_start(now)
 
-    def outranks(self, job: Job) -> bool:
-        """Return True if a run with a higher priority may be waiting for a slot."""
-        return bool(self._ready) and -self._ready[0][0] > job.priority
+    def outranks(self, job: Job, or_equals: bool) -> bool:
+        """Return True if a run with a higher priority, or with the same one, may be waiting for a slot."""
+        return bool(self._ready) and -self._ready[0][0] + or_equals > job.priority
 
     def until_start(self, now: float) -> float:
         """Return the seconds until the rate allows another start."""

@@ -192,3 +192,33 @@ def test_it_is_an_ordinary_child_unless_every_scheduler_could_take_it_over(calm,
     calm.system.durable.machine.election.on_presence(Ok((), {"ledger": ["sc2=other:2000"]}))
     run = calm.submit(twice, {})
     assert (run.value(), inline_calls(run)) == (4, [inline, inline])
+
+
+def test_flows_that_poll_inline_do_not_starve_the_run_they_wait_for(calm):
+    done = []
+
+    @dida.operator(inline=True)
+    def is_done() -> bool:
+        return bool(done)
+
+    @dida.operator
+    def work() -> None:
+        done.append(True)
+
+    @dida.flow
+    async def poll(flow) -> bool:
+        for _ in range(100):
+            if await flow.call(is_done):
+                return True
+        return False
+
+    @dida.flow
+    async def later(flow) -> None:
+        await flow.call(work)
+
+    @dida.flow
+    async def both(flow) -> list:
+        return await flow.gather(flow.call(poll), flow.call(later))
+
+    calm.system.durable.ledger.environment.room = lambda: 1
+    assert calm.call(both) == [True, None]
