@@ -194,8 +194,10 @@ class StepMachine:
                 yield Secure(done, written, min(self._budget.granted, SECURE_SECONDS))
                 done = self._now(done)
             ended = self._worker.outcomes.ended(done, self._printed(), stop)
-            if done.parent and done.parent.turn and not self._budget.stopping:
+            # The report waits for the turn, so that is taken here only if the clock of the deadline can be stopped.
+            if done.parent and done.parent.turn and self._budget.flexible and not self._budget.stopping:
                 step = done.assignment
+                self._budget.set_exempt(True, self._worker.now())
                 turned = yield TakeTurn(turn_after(done.parent.turn, step.output, step.start, step.ms))
                 ended = self._worker.outcomes.with_turn(ended, turned)
             yield Report(ended, done)
