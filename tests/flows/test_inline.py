@@ -6,6 +6,7 @@ import pytest
 
 import dida
 from dida.errors import Unreachable
+from dida.functions.warnings import DidaWarning
 from dida.ledger.rows import InlineCall, Job
 from dida.scheduling.effects import AskScheduler
 from dida.testing import local_client
@@ -222,3 +223,17 @@ def test_flows_that_poll_inline_do_not_starve_the_run_they_wait_for(calm):
 
     calm.system.durable.ledger.environment.room = lambda: 1
     assert calm.call(both) == [True, None]
+
+
+def test_its_warnings_are_kept_with_its_flow(calm):
+    @dida.operator(inline=True)
+    def untyped():
+        return {"data": b"bytes"}
+
+    @dida.flow
+    async def calls(flow) -> None:
+        await flow.call(untyped)
+
+    with pytest.warns(DidaWarning, match="untyped: .*bytes"):
+        run = calm.submit(calls)
+    assert [each.partition(":")[0] for each in run.status().get("warnings", ())] == ["untyped"]
