@@ -65,6 +65,8 @@ class Flows:
         self.sessions: dict[Job, Session] = {}
         self.refusals: dict[Job, str] = {}
         """Why a worker has refused the last turn of a flow."""
+        self.interrupted: set[Job] = set()
+        """Flows that got an event during an inline step. Their workers no longer run ahead, which costs a replay."""
 
     def history(self, job: Job) -> History:
         """Return a run's history, which is created if there is none."""
@@ -141,6 +143,7 @@ class Flows:
         for timer in (*self._timers_of(job), (0.0, job.id, _OVERFLOW)):
             self._jobs.timers.discard(timer)
         self.refusals.pop(job, None)
+        self.interrupted.discard(job)
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
 

@@ -80,7 +80,7 @@ class Turns:
     def following(self, child: Job) -> tuple[str, Turn] | None:
         """Return the worker that holds an inline step's flow, and the turn for its result; None if others are due."""
         job = self._jobs.all[child.parent]
-        if (session := self._idle_session(job)) is None:
+        if job in self._flows.interrupted or (session := self._idle_session(job)) is None:
             return None
         result = Event("result", child.began, child.command, name=INLINE)
         turn = Turn(job.id, job.operator, session.id, session.turns, (result,), code=job.code or "", deadline=DEADLINE)
@@ -100,6 +100,8 @@ class Turns:
         job = self._jobs.all[child.parent]
         session = self._idle_session(job)
         if not (sent and reply and session and (session.id, session.turns) == (sent.session, sent.number)):
+            if sent:
+                self._flows.interrupted.add(job)
             result = Event("result", self._flows.now(), child.command, step.output, INLINE)
             inline.finish(self._jobs, child, step, result, journalled)
             return

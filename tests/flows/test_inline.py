@@ -237,3 +237,20 @@ def test_its_warnings_are_kept_with_its_flow(calm):
     with pytest.warns(DidaWarning, match="untyped: .*bytes"):
         run = calm.submit(calls)
     assert [each.partition(":")[0] for each in run.status().get("warnings", ())] == ["untyped"]
+
+
+def test_signals_during_steps_cost_one_replay_in_all(calm):
+    starts = []
+
+    @dida.operator(inline=True)
+    def nudge(run: str) -> None:
+        calm.find(run).signal("nudge", 1)
+
+    @dida.flow
+    async def nudged(flow) -> None:
+        starts.append(flow.id)
+        for _ in range(5):
+            await flow.call(nudge, flow.id)
+
+    calm.call(nudged)
+    assert len(starts) == 2
