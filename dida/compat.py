@@ -97,6 +97,7 @@ MOVED = {
     "services.processes": "pcs.processes services.logs TakenUp=AdoptedProcess",
     "services.terminal": "puppetmaster.tty",
     "sessions": "client.sessions UpdateIds=RequestIds Seen=CausalContext",
+    "simulate.leader": "simulate.scheduler",
     "steps": "chains.steps",
     "store": "replication.store",
     "story": "console.run_report",

@@ -163,7 +163,7 @@ class Conversation:
         self.seen = CausalContext()
         self.nodes = Nodes(tuple(map(entry_address, urls or ())))
         if urls is not None and not self.nodes.urls:
-            raise UserError("missing URL: give any node's address, such as localhost:2000")
+            raise UserError("missing URL: give any node's address, such as localhost:2000, or run dida up or dida join")
         self._ids = RequestIds(session)
         self._numbers = count(1)
         self._now = now
