@@ -149,11 +149,13 @@ def test_the_page_asks_for_a_token_once_and_an_admin_ends_a_node(system: System)
         page.keyboard.press("Enter")
         page.get_by_text("No record begins with that.").wait_for()
         page.goto("/nodes")
+        before = system.nodes()["w2"]["pid"]
         page.get_by_role("button", name="Look at w2").click()
         page.get_by_role("button", name="Crash").click()
         page.get_by_role("button", name="Crash: sure?").click()
         page.get_by_text("Crash: done").wait_for()
-        page.get_by_role("row", name="w2 worker").get_by_text("signal SIGKILL").wait_for()
+        until("it was restarted", lambda: system.nodes().get("w2", {}).get("pid") not in (None, before), 30)
+        page.get_by_role("row", name="w2 worker").get_by_text("ready").wait_for()
 
 
 def test_the_token_of_an_admin_is_passed_on_and_kept_nowhere(system: System) -> None:
