@@ -13,7 +13,7 @@ from dida.permissions import Permission
 from dida.wire import messages
 from dida.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.wire.durable import DURABLE
-from dida.wire.flows import Turn, Turned
+from dida.wire.flows import Turn
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.runs import (
     CallInfo,
@@ -288,8 +288,8 @@ class Ended(Request, frozen=True, kw_only=True):
     """What the last operator has printed."""
     stop: bool = False
     """True if a child has ended its parent's chain early."""
-    turned: Turned | None = None
-    """Of an inline step: the reply to the turn in its `Parent`."""
+    turned: dict[str, Any] | None = None
+    """Of an inline step: the reply to the turn in its `Parent`, unchecked so that it cannot spoil the outcome."""
     permission: ClassVar[Permission] = Permission.NODE
 
     @property

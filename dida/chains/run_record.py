@@ -11,7 +11,6 @@ from dida.chains.messages import Completed, Execute, Parent
 from dida.chains.records import Assignment, KnownValue, Step, steps
 from dida.timestamps import Timestamp
 from dida.versions import Version
-from dida.wire.flows import Turned
 from dida.wire.messages import FIRST, Epoch
 from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 
@@ -139,7 +138,7 @@ class RunRecord:
     """The type's name and the message of the exception that failed it."""
     untouched: bool = False
     """True if its failed step is known to have changed no record."""
-    turned: Turned | None = None
+    turned: dict[str, Any] | None = None
     """The next commands of its flow, if it is an inline step whose worker has sent them."""
     cancelled: bool = False
     unresumable: bool = False

@@ -15,9 +15,12 @@ from dida.chains.messages import Parent
 from dida.chains.records import Assignment, Step
 from dida.chains.run_record import FOREVER, RunRecord
 from dida.chains.runs import Runs
+from dida.errors import DidaError
 from dida.ledger.effects import Launch
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import RUNNING, Failure, Job
+from dida.wire.flows import Turned
+from dida.wire.grammar import structure
 from dida.wire.messages import FIRST, Epoch, Fenced
 
 UNKNOWN_CALL = 3.0
@@ -145,7 +148,7 @@ class Children:
         if job := self.job_of(run):
             self._ledger.depend(run.after)
             if self._ledger.table.is_held(job) and run.parent:
-                self._ledger.turns.on_inline_result(job, run.steps[0], run.updated, run.parent.turn, run.turned)
+                self._ledger.turns.on_inline_result(job, run.steps[0], run.updated, run.parent.turn, _turned(run))
             else:
                 self._ledger.jobs.on_step(job, run.steps[0], run.stopped, run.updated)
 
@@ -170,3 +173,11 @@ class Children:
             reason = run.reason + (FRESH_HINT if job.updates and run.unresumable else "")
             failure = Failure(reason, at.worker, run.printed.get(0, ""), run.traceback, run.error, run.failed_attempt)
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))
+
+
+def _turned(run: RunRecord) -> Turned | None:
+    """Return the commands that came with an inline step's result. If they are invalid, the next turn will say so."""
+    try:
+        return None if run.turned is None else structure(run.turned, Turned)
+    except DidaError:
+        return None

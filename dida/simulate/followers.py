@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from dida.chains.messages import Ended, Failed, ReportTo
 from dida.chains.worker.effects import Report
@@ -14,7 +14,7 @@ from dida.flows.sessions import Sessions
 from dida.simulate.flows import FLOWS, INLINE_STEPS
 from dida.simulate.operators import Done
 from dida.simulate.process import Process
-from dida.wire.flows import Turn, Turned
+from dida.wire.flows import Turn
 from dida.wire.grammar import unstructure
 from dida.wire.messages import No, Ok, Reply
 
@@ -43,9 +43,9 @@ class Followers:
     def turn(self, worker: Process, turn: Turn) -> Reply:
         """Answer a turn as a worker does."""
         turned = self.take(worker, turn)
-        return No() if turned is None else Ok((), unstructure(turned))
+        return No() if turned is None else Ok((), turned)
 
-    def take(self, worker: Process, turn: Turn) -> Turned | None:
+    def take(self, worker: Process, turn: Turn) -> dict[str, Any] | None:
         """Run a turn; None if the worker has not got its session."""
         sessions = self._sessions[worker.incarnation]
         replay = sessions.take(turn)
@@ -56,7 +56,8 @@ class Followers:
         replay = replay or FLOWS[turn.flow].replay(turn.run, turn.input)
         replay.runs_inline = INLINE_STEPS.__contains__
         sessions.keep(turn, replay, turned := replay.turn(turn.events))
-        return turned
+        members: dict[str, Any] = unstructure(turned)
+        return members
 
     def follow(self, worker: Process, leader: ReportTo) -> Reply:
         """Answer a scheduler's introduction as a worker does."""

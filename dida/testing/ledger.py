@@ -34,7 +34,7 @@ from dida.scheduling.tasks import Tasks
 from dida.testing.app import app_for
 from dida.testing.chains import START, LocalRun, NotDeterministic, Operator, driven, kind_of
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
-from dida.wire.flows import Turn, Turned, turn_after
+from dida.wire.flows import Turn, turn_after
 from dida.wire.grammar import unstructure
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
 from dida.wire.runs import GOING_ON
@@ -198,7 +198,7 @@ class LocalScheduler:
             elif self._turns:
                 query, turn = self._turns.popleft()
                 turned = self._turn(turn)
-                self._tasks.resume(query, No() if turned is None else Ok((), unstructure(turned)))
+                self._tasks.resume(query, No() if turned is None else Ok((), turned))
             elif self._steps:
                 query, request = self._steps.popleft()
                 self._tasks.resume(query, Ok())
@@ -248,7 +248,7 @@ class LocalScheduler:
                 return Ok((), {"records": {key: [(VERSION, text)] for key, text in self.records.items()}})
         return None
 
-    def _turn(self, turn: Turn) -> Turned | None:
+    def _turn(self, turn: Turn) -> dict[str, Any] | None:
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
@@ -260,7 +260,7 @@ class LocalScheduler:
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)
         self._close_evicted()
-        return reply
+        return None if reply is None else unstructure(reply)
 
     def _execute(self, run: RunRecord, request: Execute) -> None:
         """Execute a run's steps, and report as a worker does."""

@@ -67,7 +67,7 @@ class Report(Struct, frozen=True):
 
 
 class TakeTurn(Struct, frozen=True):
-    """Give a turn to a flow that this worker holds. Gives a Turned, or None if that is not possible."""
+    """Give a turn to a flow that this worker holds. Gives its reply's members, or None if that is not possible."""
 
     turn: Turn
 

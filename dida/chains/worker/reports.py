@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec.structs import replace
 
 from dida.chains.journal import mark_before
@@ -11,7 +13,6 @@ from dida.chains.texts import MAX_REASON, bounded
 from dida.chains.worker.deltas import LONG_CHAIN
 from dida.timestamps import Timestamp
 from dida.wire import grammar
-from dida.wire.flows import Turned
 from dida.wire.messages import Request
 
 SPARE = 500
@@ -64,7 +65,7 @@ class Outcomes:
         self.check(ended, request.chain)
         return ended
 
-    def with_turn(self, ended: Ended, turned: Turned | None) -> Ended:
+    def with_turn(self, ended: Ended, turned: dict[str, Any] | None) -> Ended:
         """Add a flow's next commands to a report if they fit. Otherwise the leader asks for them."""
         return longer if self._fits(longer := replace(ended, turned=turned)) else ended
 

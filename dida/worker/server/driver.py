@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any
 
@@ -34,8 +34,7 @@ from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
-from dida.wire.flows import Turn, Turned
-from dida.wire.grammar import structure
+from dida.wire.flows import Turn
 from dida.wire.messages import Error, Ok, Reply
 from dida.worker.runtime.execution import Operators, WrongWorker
 from dida.worker.runtime.in_process import CodeLacking
@@ -201,10 +200,10 @@ class StepTask:
             driver.debug.show(request, outcome.output)
         return outcome
 
-    async def _take_turn(self, turn: Turn) -> Turned | None:
+    async def _take_turn(self, turn: Turn) -> Mapping[str, Any] | None:
         try:
             reply = await self._driver.versions.answer(turn)
-            return structure(reply.object, Turned) if isinstance(reply, Ok) else None
+            return reply.object if isinstance(reply, Ok) else None
         except DidaError:
             return None  # the leader's own turn will meet the same problem, and report it
 
