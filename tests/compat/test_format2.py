@@ -26,6 +26,8 @@ def system(request, tmp_path_factory):
     code = folder / "operators/app.py"
     code.write_text(code.read_text().replace("(path: str)", "(path: str, size: int = 64)"))
     with DurableSystem(folder, "s1 w1 sc1") as made:
+        # Until it takes over, it forwards requests to the stored leader's port, which another test may be using.
+        until("the scheduler leads", lambda: made.nodes["sc1"].status().get("leading"), 60)
         yield made
 
 
