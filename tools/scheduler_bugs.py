@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from attrs import evolve
 from msgspec.structs import replace
 
 from dida.chains import adoption, endings
+from dida.chains.worker.write_buffer import WriteBuffer
+from dida.ledger import leadership
+from dida.ledger.atomic import Proposal, Proposals
 from dida.ledger.flows import Flows
 from dida.ledger.jobs import Jobs
 from dida.ledger.leadership import Leadership
@@ -67,6 +71,28 @@ def _inline_steps_are_lost(load: Any, jobs: Jobs) -> None:
     load(jobs)
 
 
+def _unchecked(request: Any, *arguments: Any) -> Any:
+    return replace(request(*arguments), user_checks={})
+
+
+def _taken_as_committed(settle: Any, proposals: Proposals, taken: Any, committed: Any) -> Any:
+    return settle(proposals, taken, taken)
+
+
+def _without_history(request: Any, row: Any, version: Any, writes: Any, steps: Any) -> Any:
+    return request(row, version, writes, [evolve(each, rows={}) for each in steps])
+
+
+def _blind_to_events(holds: Any, proposals: Proposals, it: Any) -> bool:
+    return it.job in proposals._flows.sessions
+
+
+def _forgets_writes(add: Any, buffer: WriteBuffer, checks: Any, writes: Any) -> None:
+    buffer.writes = {} if writes else buffer.writes
+    add(buffer, checks, writes)
+
+
+ATOMIC = FAILOVERS | {"tellers": "1"}
 SCHEDULER_BUGS = tuple(
     Bug(f"scheduler: {name}", patches, plan)
     for name, patches, plan in (
@@ -83,6 +109,12 @@ SCHEDULER_BUGS = tuple(
         ("inline commands ignore later events", ((Turns, "_idle_session", _always_idle),), FAILOVERS),
         ("the leader dates an inline result", around(Flows, "record", _own_time), FAILOVERS),
         ("inline steps are not inherited", around(Jobs, "_load", _inline_steps_are_lost), FAILOVERS),
+        ("atomic steps are not checked", around(leadership, "_request", _unchecked), ATOMIC),
+        ("atomic steps commit without their history", around(leadership, "_request", _without_history), ATOMIC),
+        ("refused atomic steps count", around(Proposals, "settle", _taken_as_committed), ATOMIC),
+        ("flows on one key share a batch", ((Proposal, "conflicts", lambda *rest: False),), ATOMIC),
+        ("atomic steps ignore later events", around(Proposals, "_holds", _blind_to_events), ATOMIC),
+        ("an atomic step hides its predecessor", around(WriteBuffer, "add", _forgets_writes), ATOMIC),
         ("a cancellation is not fenced", ((PlainRuns, "settle", _announced_at_once),), PLAIN),
         ("a standby keeps its plain runs", ((PlainRuns, "hand_over", lambda *rest: None),), LONG),
     )

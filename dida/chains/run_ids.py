@@ -109,3 +109,8 @@ class RunIds:
 
 def _short_names(run: RunRecord) -> tuple[str, str]:
     return run.id.partition("-")[0], short_id(run.id)
+
+
+def call_id(flow: str, generation: int, command: int) -> str:
+    """Return the id of the run that a flow's command starts."""
+    return computed(f"{flow} {generation} {command}", "", (), "")

@@ -121,7 +121,8 @@ class Flow:
             undo = self._compensation(self._undo, args, kwargs)
             command = msgspec.structs.replace(command, undo=(undo.name, undo.value), undo_call=undo.call)
         elif len(chain) == 1 and self._replay.runs_inline(chain[0]):
-            command = msgspec.structs.replace(command, inline=True)
+            atomic = self._options is None and self._replay.is_idle and self._replay.is_atomic(chain[0])
+            command = msgspec.structs.replace(command, inline=True, atomic=atomic)
         number, event = await self._replay.outcome(command, since)
         if event.kind == "error":
             raise self._replay.call_failed(StepFailed(name, event.name, event.value, event.id))

@@ -25,7 +25,7 @@ from dida.flows.no_loop import no_loop
 from dida.flows.signals import Mailbox
 from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
-from dida.functions.definition import Stop, runs_inline
+from dida.functions.definition import Stop, is_atomic, runs_inline
 from dida.functions.encoding import Codec
 from dida.functions.link import separate_decimal_context
 from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Turned, page
@@ -75,6 +75,7 @@ class Replay:
         self.targets: dict[Any, None] = {}
         """The functions that it has called: tests run these, wherever they are defined."""
         self.runs_inline: Callable[[object], bool] = runs_inline
+        self.is_atomic: Callable[[object], bool] = is_atomic
         self._main = main
         self._root: Task | None = None
         self._current: Task | None = None
@@ -102,6 +103,11 @@ class Replay:
     def random(self) -> Random:
         """The flow's generator."""
         return Random(self.seed)
+
+    @property
+    def is_idle(self) -> bool:
+        """True while the flow waits for no call, timer or signal."""
+        return not self._open
 
     def turn(self, events: Iterable[Event]) -> Turned:
         """Deliver events, and return a page of the commands that have not been returned yet."""

@@ -353,6 +353,12 @@ def runs_inline(target: object) -> bool:
     return isinstance(found, Definition) and found.runs_inline
 
 
+def is_atomic(target: object) -> bool:
+    """Return True for a function whose step is one transaction."""
+    found = getattr(target, "__dida__", None)
+    return isinstance(found, Definition) and bool(found.options.get("atomic"))
+
+
 def definition_in(module: object, name: str) -> Definition | None:
     """Return the module's decorated function with that operator name, if it has one."""
     members = dict(vars(module))

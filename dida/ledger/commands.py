@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dida.chains.records import Step
-from dida.chains.run_ids import computed
+from dida.chains.run_ids import call_id
 from dida.chains.texts import MAX_TRACE, bounded
 from dida.functions.signature import Input
 from dida.ledger import inline
@@ -86,7 +86,7 @@ class Commands:
         known = spellings(it) if history.spare and it.kind == "call" else ()
         spare = next((marker for each in known for marker in history.spare.get((it.name, each), ())), None)
         value = spare.input if spare else value
-        run = computed(f"{job.id} {job.generation} {number}", "", (), "") if it.kind in ("call", "owe") else ""
+        run = call_id(job.id, job.generation, number) if it.kind in ("call", "owe") else ""
         until = 0.0 if it.seconds is None else now + it.seconds
         history.append(RecordedCommand(it.kind, now, it.name, value, spare.id if spare else run, it.target, until))
         if spare and spare.kind == "failure":

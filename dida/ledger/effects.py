@@ -29,6 +29,8 @@ class LedgerEnvironment:
     """The same as `room`, of the workers that have a label."""
     inline: bool = False
     """True once all other schedulers are known to understand inline steps."""
+    shared_commits: bool = False
+    """True while all storage nodes accept users' keys in a ledger commit."""
     splittable: bool = False
     """True if a partition could split the storage into two working halves. A standby then never takes over."""
 
@@ -72,4 +74,10 @@ class Changed(Struct, frozen=True):
     phase: str
 
 
-LedgerEffect = Launch | Interrupt | Release | Acknowledge | Deployed | Changed
+class CommittedStep(Struct, frozen=True):
+    """An atomic inline step has been committed with its flow's history. The job stands for it, and is not stored."""
+
+    job: Job
+
+
+LedgerEffect = Launch | Interrupt | Release | Acknowledge | Deployed | Changed | CommittedStep

@@ -78,11 +78,13 @@ class History:
         "_table",
         "bytes",
         "commands",
+        "dropped_at",
         "events",
         "inbox",
         "names",
         "open",
         "overdue",
+        "proposed",
         "seen",
         "signals",
         "spare",
@@ -93,8 +95,11 @@ class History:
         self._table = table
         self._run = run
         self.inbox = Inbox(table, run)
+        self._load()
+
+    def _load(self) -> None:
         self._clear()
-        while segment := table[Segment].get(f"{run}/{len(self._segments)}"):
+        while segment := self._table[Segment].get(f"{self._run}/{len(self._segments)}"):
             self._segments.append(segment)
             self.seen = segment.seen
             for entry in segment.entries:
@@ -120,6 +125,10 @@ class History:
         self.spare: dict[tuple[str, str], list[Marker]] = {}
         """The calls that a retry has rewound. If the flow repeats one, it gets its result, or that run is retried."""
         self.bytes = 0
+        self.proposed: int | None = None
+        """The first command that may still be withdrawn (`dida.ledger.atomic`)."""
+        self.dropped_at = -1
+        """The command whose step was last dropped after it had run ahead."""
 
     def __iter__(self) -> Iterator[Entry]:
         return (entry for segment in self._segments for entry in segment.entries)
@@ -128,6 +137,24 @@ class History:
         """Record an entry."""
         self._last().entries.append(entry)
         self._note(entry)
+
+    def propose(self, entries: list[Entry]) -> Segment:
+        """Record entries in a segment of their own. Call it right after a flush, and flush again."""
+        self.proposed = len(self.commands)
+        for entry in entries:
+            self.append(entry)
+        return self._segments[-1]
+
+    def confirm(self) -> None:
+        """Note that the proposed entries are committed."""
+        self.proposed = None
+
+    def withdraw(self, segment: Segment) -> None:
+        """Remove the proposed entries. Their segment stays, because later ones may follow it."""
+        segment.entries, overdue = [], self.overdue
+        self._table.put(segment)
+        self._load()
+        self.overdue = overdue
 
     def mark_seen(self, events: int) -> None:
         """Record that the flow has reacted to so many events."""

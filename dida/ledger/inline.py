@@ -21,14 +21,22 @@ def can_start(jobs: Jobs, flow: Job, child: Job) -> bool:
     """Return True if a call is the flow's only one, and may have a slot of the default queue at once."""
     if child.queue != DEFAULT_QUEUE or child.queue_key or child.not_before or child.undo:
         return False
+    return flow.id not in jobs.families.children and has_slot(jobs, flow, child, child.command)
+
+
+def is_free(jobs: Jobs, flow: Job) -> bool:
+    """Return True unless the default queue, the storage or a cancellation keeps a flow from any inline step."""
+    queue = jobs.backlogs[DEFAULT_QUEUE].settings
+    is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key
+    return jobs.environment.inline and not (is_limited or jobs.halted or flow.cancelling)
+
+
+def has_slot(jobs: Jobs, flow: Job, priority_of: Job, command: int) -> bool:
+    """Return True if the flow's call with that number may have a slot of the default queue at once."""
     backlog = jobs.backlogs[DEFAULT_QUEUE]
-    queue = backlog.settings
-    if queue.paused or queue.concurrency or queue.rate or queue.per_key or jobs.halted:
+    if not is_free(jobs, flow) or backlog.outranks(priority_of, or_equals=command >= MAX_OVERTAKING):
         return False
-    if backlog.outranks(child, or_equals=child.command >= MAX_OVERTAKING):
-        return False
-    has_slot = len(backlog.running) - (flow in backlog.running) < jobs.environment.room()
-    return has_slot and jobs.environment.inline and flow.id not in jobs.families.children and not flow.cancelling
+    return len(backlog.running) - (flow in backlog.running) < jobs.environment.room()
 
 
 def start(jobs: Jobs, flow: Job, child: Job) -> None:

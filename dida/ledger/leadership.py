@@ -4,13 +4,17 @@ Every commit replaces the leader row by version, which is both fence and heartbe
 scheduler leads. Clocks decide when a standby tries, never who is right. Commits carry no ids: a repeated one is
 refused, and the leader row then shows whose commit got through.
 
+A batch may also have atomic inline steps, with their checks and writes of users' keys. If it is refused because of
+those keys, it is sent again without the steps that use them. Each attempt writes a different leader row, because a late
+copy of a refused attempt may still be committed.
+
 A batch that is too large for one line is still atomic. It is first stored whole in staging records; the leader row that
 names them is its commit point, and whoever leads then applies it piece by piece.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -19,6 +23,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.errors import DidaError
+from dida.ledger.atomic import Proposal, Proposals
 from dida.ledger.effects import Changed, LedgerEffect, LedgerEnvironment
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import LEADER, STAGED, Table, Writes, parts
@@ -40,6 +45,8 @@ MAX_BYTES, MAX_KEYS = 450_000, 4000
 ROWS_PER_SECOND = 10_000
 """How fast even a slow leader indexes its rows."""
 MAX_URLS = 20
+MAX_ATTEMPTS = 3
+"""For one batch. The last attempt has no atomic steps, so users' keys cannot hold up the heartbeat."""
 TRANSIENT = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
 
 
@@ -179,7 +186,10 @@ class Leadership:
                     began = self._allow_for_stall(ledger, began, LINGER)
                     ledger.tick()
                 writes, effects = ledger.table.flush()
-                yield from self._write(writes)
+                if ledger.turns.proposals.open:
+                    effects += yield from self._write_with_steps(writes, ledger.turns.proposals)
+                else:
+                    yield from self._write(writes)
                 self._allow_for_stall(ledger, began, SLOW_COMMIT)
                 for effect in effects:
                     if isinstance(effect, Changed):
@@ -207,20 +217,33 @@ class Leadership:
         yield from self._commit({}, staged=len(staging))
         yield from self._apply(batch, list(staging))
 
+    def _write_with_steps(self, batch: Writes, proposals: Proposals) -> Work[list[LedgerEffect]]:
+        """Commit a batch with the atomic steps that fit, and return their effects. A staged batch has room for none."""
+        taken = proposals.take(MAX_BYTES - len(msgspec.json.encode(batch)), MAX_KEYS - len(batch))
+        if not taken:
+            yield from self._write(batch)
+            return []
+        return proposals.settle(taken, (yield from self._commit(batch, taken)))
+
     def _apply(self, batch: Writes, staging: list[str]) -> Work[None]:
         for piece in _pieces(batch):
             yield from self._commit(piece)
         for piece in _pieces(dict.fromkeys(staging)):
             yield from self._commit(piece, staged=0)
 
-    def _commit(self, writes: Writes, **changes: Any) -> Work[None]:
+    def _commit(self, writes: Writes, steps: Sequence[Proposal] = (), **changes: Any) -> Work[Sequence[Proposal]]:
+        """Commit the writes, and return the steps that were committed with them."""
         assert self.leader is not None
-        row, sent = (
-            replace(self.leader, beat=self.leader.beat + 1, after=dict(self._after), **changes),
-            self._environment.now(),
-        )
-        writes = {LEADER: msgspec.json.encode(row).decode(), **writes}
-        reply = yield from self._ask(LedgerCommit({LEADER: self._version}, writes, after=row.after))
+        attempts: list[tuple[Leader, Sequence[Proposal]]] = []
+        sent = self._environment.now()
+        while True:
+            row = replace(self.leader, beat=self.leader.beat + 1 + len(attempts), after=dict(self._after), **changes)
+            attempts.append((row, steps))
+            reply = yield from self._ask(_request(row, self._version, writes, steps))
+            stale = reply.object.get("stale", {}).keys()
+            if isinstance(reply, Ok) or all(each.keys.isdisjoint(stale) for each in steps):
+                break
+            steps = [each for each in steps if each.keys.isdisjoint(stale) and len(attempts) < MAX_ATTEMPTS - 1]
         if isinstance(reply, Ok):
             self._version = Version.parse(str(reply.object["versions"][LEADER]))
             self._storage = reply.object
@@ -228,9 +251,11 @@ class Leadership:
                 self.ledger.storage = reply.object
         else:
             found, self._version = yield from self._read()
-            if found != row:
+            if (own := next((each for each in attempts if each[0] == found), None)) is None:
                 raise _Deposed
+            row, steps = own
         self.leader, self._confirmed = row, sent
+        return steps
 
     def _read(self) -> Work[tuple[Leader | None, Version | None]]:
         try:
@@ -254,6 +279,17 @@ class Leadership:
                 self.problem = ""
                 merge_into(self._after, reply.object.get("after", {}))
                 return reply
+
+
+def _request(row: Leader, version: Version | None, writes: Writes, steps: Sequence[Proposal]) -> LedgerCommit:
+    writes = {LEADER: msgspec.json.encode(row).decode(), **writes}
+    user_checks: dict[str, Version | None] = {}
+    user_writes: Writes = {}
+    for each in steps:
+        writes |= each.rows
+        user_checks |= each.steps.checks
+        user_writes |= each.steps.writes
+    return LedgerCommit({LEADER: version}, writes, user_checks, user_writes, after=row.after)
 
 
 def _pieces(writes: Writes) -> Iterator[Writes]:

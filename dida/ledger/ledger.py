@@ -85,7 +85,7 @@ class Ledger:
         self.jobs = Jobs(table, environment)
         self.retries = Retries(self.jobs)
         self.commands = Commands(self.jobs, self.retries)
-        self.turns = Turns(self.jobs, self.commands, term)
+        self.turns = Turns(self.jobs, self.commands, term, after, self.depend)
         self._signals = count()
         self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)

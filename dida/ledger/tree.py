@@ -107,7 +107,7 @@ def _items(jobs: Jobs, job: Job, history: History) -> Iterator[_Item]:
     ends: dict[int, _End] = {each.target: each for each in history.commands if each.kind == "drop"}
     ends.update((event.target, event) for event in history.events)
     ends.update((each.target, each) for each in history.commands if each.kind == "take" and not each.value)
-    for number, it in enumerate(history.commands):
+    for number, it in enumerate(history.commands[: history.proposed]):
         if it.kind in ("call", "wait"):
             end, child = ends.get(number), jobs.all.get(it.run)
             if end is None:

@@ -6,18 +6,20 @@ the history already must match it; only later ones are carried out.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import count
 
 from dida.chains.catalog import Places
 from dida.chains.records import Step
 from dida.ledger import inline
+from dida.ledger.atomic import Proposals
 from dida.ledger.commands import Commands
 from dida.ledger.effects import Changed
 from dida.ledger.flows import Session
 from dida.ledger.history import difference
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import RUNNING, Job
+from dida.timestamps import Timestamp
 from dida.wire.flows import INLINE, SEMANTICS, Event, Turn, Turned, page, turn_after
 
 IN_FLIGHT = 200
@@ -31,7 +33,10 @@ RESUME = "fix the code and run dida retry, or start the flow over with dida retr
 class Turns:
     """The turns of one term."""
 
-    def __init__(self, jobs: Jobs, commands: Commands, term: int) -> None:
+    def __init__(
+        self, jobs: Jobs, commands: Commands, term: int, after: Timestamp, depend: Callable[[Timestamp], None]
+    ) -> None:
+        self.proposals = Proposals(jobs, after, depend, self._on_turned)
         self.in_flight: dict[str, tuple[str, Turn]] = {}
         """By run: the worker and the request."""
         self.stalled: dict[Job, None] = {}
@@ -46,7 +51,7 @@ class Turns:
         jobs, flows = self._jobs, self._flows
         while workers and flows.runnable and not jobs.halted and len(self.in_flight) < IN_FLIGHT:
             job, _ = flows.runnable.popitem(last=False)
-            if job.id in self.in_flight:
+            if job.id in self.in_flight or job in self.proposals.open:
                 continue
             session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.environment.catalog
             if session is None or session.worker not in workers:
@@ -62,6 +67,7 @@ class Turns:
             input, code = "" if session.turns else flows.input_of(job).text, job.code or ""
             events = tuple(page(history.events, session.events, 4 * len(input)))
             file = job.call.files.get(job.operator, "") if job.call and not session.turns else ""
+            is_last = session.events + len(events) == len(history.events) and job.id not in jobs.families.children
             turn = Turn(
                 job.id,
                 job.operator,
@@ -72,6 +78,7 @@ class Turns:
                 code,
                 file,
                 jobs.families.scheduled_at(job),
+                self.proposals.permit(job, session) if is_last else None,
                 deadline=DEADLINE,
             )
             self.in_flight[job.id] = session.worker, turn
@@ -83,7 +90,17 @@ class Turns:
         if job in self._flows.interrupted or (session := self._idle_session(job)) is None:
             return None
         result = Event("result", child.began, child.command, name=INLINE)
-        turn = Turn(job.id, job.operator, session.id, session.turns, (result,), code=job.code or "", deadline=DEADLINE)
+        turn = Turn(
+            job.id,
+            job.operator,
+            session.id,
+            session.turns,
+            (result,),
+            code=job.code or "",
+            scheduled=self._jobs.families.scheduled_at(job),
+            ahead=self.proposals.permit(job, session),
+            deadline=DEADLINE,
+        )
         return session.worker, turn
 
     def _idle_session(self, job: Job) -> Session | None:
@@ -153,12 +170,20 @@ class Turns:
         flows.refusals.pop(job, None)
         if reply is None:
             del flows.sessions[job]
-        elif reply.problem and flows.histories[job.id].commands:
+            flows.review(job)
+            return
+        session.turns, session.events = session.turns + 1, session.events + len(turn.events)
+        self._on_turned(job, session, reply)
+        if reply.atomic and flows.sessions.get(job) is session:
+            self.proposals.add(job, session, reply.atomic)
+
+    def _on_turned(self, job: Job, session: Session, reply: Turned) -> None:
+        flows = self._flows
+        if reply.problem and flows.histories[job.id].commands:
             flows.park(job, f"{reply.problem}: {RESUME}")
         elif reply.problem or reply.fatal:
             flows.fail(job, reply.problem or reply.fatal)
         else:
-            session.turns, session.events = session.turns + 1, session.events + len(turn.events)
             for number, defaults in reply.defaults:
                 flows.histories[job.id].keep_defaults(number, defaults)
             flows.warn(job, reply.warnings)

@@ -53,7 +53,7 @@ from dida.replication.participant import MAX_QUEUE, Locks
 from dida.replication.room import update_refusal, with_capacity
 from dida.replication.store import Store
 from dida.replication.streams import incarnation_of
-from dida.replication.transactions import rows_of, stale_keys, validate
+from dida.replication.transactions import in_the_way, rows_of, stale_keys, validate
 from dida.timestamps import Timestamp, covers, merge_into, merged
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch, Error, No, Ok, Reply
@@ -190,6 +190,9 @@ class Coordinator:
             return
         keys = op.transaction.keys if op.transaction is not None else (op.key,)
         ahead = [len(self._queues[key]) for key in keys if key in self._queues]
+        if ahead and op.transaction and (locked := [key for key in op.transaction.user_keys if key in self._queues]):
+            self.context.answer(waiting.token, in_the_way(locked))
+            return
         if ahead and max(ahead) >= MAX_QUEUE:
             text = f"{MAX_QUEUE} operations are already queued for this key: try again later"
             self.context.answer(waiting.token, refused(waiting, text))

@@ -243,7 +243,9 @@ class ReplicaState:
             if self.away:
                 self._note_change(row.key)
         self.unsettled[(record.stream, record.seq)] = entries
-        if not record.key.startswith(LEDGER):
+        if record.key.startswith(LEDGER):
+            stored = [row for row in stored if not row.key.startswith(LEDGER)]
+        if stored or not record.key.startswith(LEDGER):
             self.recent.note(record, stored, self.value_ts)
 
     def _apply(self, record: Record, now: float) -> None:

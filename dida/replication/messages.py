@@ -39,6 +39,11 @@ class Transaction(Struct, frozen=True, array_like=True, gc=False):
     def ledger(self) -> bool:
         return self.first_key.startswith(LEDGER)
 
+    @property
+    def user_keys(self) -> list[str]:
+        """The users' keys in a commit of the ledger."""
+        return [key for key in self.keys if not key.startswith(LEDGER)] if self.ledger else []
+
 
 class Row(Struct, frozen=True, array_like=True, gc=False):
     """One key of a multi-key record."""

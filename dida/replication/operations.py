@@ -179,6 +179,9 @@ def _commit(request: Commit) -> ReplicaRequest:
         raise BadRequest(f"too many keys: a commit can check and write at most {request.max_keys}, not {count}")
     checks = {stored_key(key, ledger): version for key, version in request.checks.items()}
     writes = {stored_key(key, ledger): value for key, value in request.writes.items()}
+    if isinstance(request, LedgerCommit) and count:
+        checks |= {stored_key(key): version for key, version in request.user_checks.items()}
+        writes |= {stored_key(key): value for key, value in request.user_writes.items()}
     if not count:  # it still needs a queue and a lock, which no other update shares
         checks[(LEDGER if ledger else "") + LOCK_ONLY + (request.id or "")] = None
     transaction = Transaction(checks, writes)

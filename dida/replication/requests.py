@@ -43,6 +43,7 @@ from dida.replication.participant import Locks
 from dida.replication.room import refusal, with_capacity
 from dida.replication.store import Entry, shown
 from dida.replication.streams import commit_stream, incarnation_of, is_commit, replica_of
+from dida.replication.transactions import in_the_way
 from dida.timestamps import Timestamp, covers, lacking, merged
 from dida.versions import Version
 from dida.wire.messages import Concern, Error, Home, Journal, ListRecords, Ok, Reply, Versions
@@ -166,11 +167,13 @@ class Requests:
         else:
             self.attempt(waiting, now)
 
-    def _across_shards(self, transaction: Transaction) -> Error | None:
+    def _across_shards(self, transaction: Transaction) -> Reply | None:
         """Return the error of a commit whose keys are in several groups, naming one key of each."""
         examples = {self._shard_of(key): client_key(key) for key in reversed(transaction.keys)}
         if len(examples) == 1:
             return None
+        if transaction.ledger:
+            return in_the_way(key for key in transaction.user_keys if self._shard_of(key))
         where = ", ".join(f"{key[:100]!r} is in group {shard + 1}" for shard, key in sorted(examples.items()))
         return Error(errors.BAD_REQUEST, (f"all keys of a commit must be in one group: {where}",))
 

@@ -5,9 +5,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
-from dida.replication.keys import client_key
+from dida.replication.keys import LEDGER, client_key
 from dida.replication.messages import Record, Row, Transaction
 from dida.replication.store import Store
 from dida.timestamps import Timestamp
@@ -32,6 +32,11 @@ def validate(transaction: Transaction, store: Store, after: Timestamp) -> Ok | N
     return No((), {"stale": stale, "after": after}) if stale else Ok((), {"versions": {}, "after": after})
 
 
+def in_the_way(keys: Iterable[str]) -> No:
+    """Return the refusal of a ledger commit that has these users' keys, and must not wait or fail because of them."""
+    return No((), {"stale": dict.fromkeys(map(client_key, keys))})
+
+
 def rows_of(
     transaction: Transaction,
     store: Store,
@@ -45,7 +50,7 @@ def rows_of(
         base, value = bases.get(key), writes.get(key)
         changes = value is not None or (key in writes and store.current(key) is not None)
         number = next_number(key, base) if changes else 0
-        reported = key in writes and (not ledger or key in checks)
+        reported = key in writes and (not ledger or (key in checks and key.startswith(LEDGER)))
         rows.append(Row(key, number, value, (base.number, base.replica) if base else None, reported))
     return tuple(rows)
 

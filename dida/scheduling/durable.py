@@ -8,7 +8,7 @@ from dida.chains.messages import CancelStep, ReportTo
 from dida.chains.run_record import RunRecord
 from dida.errors import DidaError
 from dida.ledger.children import Children
-from dida.ledger.effects import Acknowledge, Changed, Deployed, Interrupt, Launch, LedgerEffect, Release
+from dida.ledger.effects import Acknowledge, Changed, CommittedStep, Deployed, Interrupt, Launch, LedgerEffect, Release
 from dida.ledger.leadership import POLL, Leader
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import DONE, ENDED, FAILED, QUEUED
@@ -69,6 +69,12 @@ class Term:
                 workers = self._context.workers.reachable if self._election.state.certain else {}
                 if not (run := self.children.launch(effect, workers)).waits:
                     self._dispatcher.send(run)
+            case CommittedStep(job):
+                self._runs.started += 1
+                self._context.activity.on_step(
+                    job.operator, job.code or "", job.steps[0].ms, False, self._context.now()
+                )
+                self._on_changed(Changed(job, DONE))
             case Acknowledge():
                 self._context.tasks.notify(effect)
             case Deployed(version, time):

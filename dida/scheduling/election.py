@@ -72,6 +72,7 @@ class Election:
         self._others: list[NodeAddress] = []
         self._understanding: dict[NodeAddress, tuple[bool, float]] = {}
         """Whether each of those understands inline steps, and when it was last asked."""
+        self._sharing: set[int] = set()
         self._refusal = ""
         self._not_before = float("-inf")
 
@@ -163,12 +164,19 @@ class Election:
                 self._exists = bool(self._exists)
             hosts = {member.address.host for member in self._context.storage.living}
             self.environment.splittable = not self._majority and (self.environment.splittable or len(hosts) > 1)
+            self._check_storage(reply.object.get("shares_commits"))
         if "ledger" in reply.object:
             self._exists = True
             self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
             self._check_others()
         if "ledger" in reply.object or self._eager:
             self._start()
+
+    def _check_storage(self, replica: int | None) -> None:
+        """Allow users' keys in a batch once every storage node has said that it takes them. An older one says None."""
+        self._sharing = set() if replica is None else self._sharing | {replica}
+        living = {member.replica for member in self._context.storage.living}
+        self.environment.shared_commits = bool(self._sharing) and living <= self._sharing
 
     def _check_others(self) -> None:
         """Allow inline steps only while every other scheduler could take them over."""

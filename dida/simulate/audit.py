@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import chain
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from dida.ledger.leadership import Leader
 from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, InlineCall, Job, Schedule, Segment
 from dida.ledger.table import LEADER, Table, Writes
 from dida.replication.keys import stored_key
+from dida.simulate.atomic import AtomicSteps
 from dida.simulate.flows import FLOWS, INLINE_STEPS, judge_flows, root_of
 from dida.simulate.operators import INITIAL, Done
 from dida.simulate.runs import SimulatedRuns, Told
@@ -41,6 +43,7 @@ class Audit:
 
     def __init__(self, world: SimulatedRuns) -> None:
         self.world = world
+        self.atomic = AtomicSteps(world, world.bank)
         self.jobs: dict[str, Job] = {}
         self.open: list[str] = []
         self.leader = Leader("", "", 0, ())
@@ -50,19 +53,23 @@ class Audit:
         self.failed: dict[str, int] = {}
         """The children whose failure is recorded, with the number of updates that they had made."""
         self._records: Writes = {}
-        self._proposed: dict[str | None, tuple[Writes, float]] = {}
+        self._proposed: dict[str | None, tuple[LedgerCommit, float] | None] = {}
+        self._batches: dict[tuple[int, Version | None], float] = {}
+        """When the first attempt at each batch was sent."""
         self._last_slow_start = float("-inf")
         self._first_tick = 0.0
 
     def on_request(self, request: Request) -> None:
         if isinstance(request, LedgerCommit):
-            self._proposed.setdefault(request.writes[LEADER], (request.writes, self.world.cluster.now))
+            leader = msgspec.json.decode(request.writes[LEADER] or "", type=Leader)
+            began = self._batches.setdefault((leader.term, request.checks[LEADER]), self.world.cluster.now)
+            self._proposed.setdefault(request.writes[LEADER], (request, began))
 
     def on_reply(self, request: Request, reply: Reply) -> None:
         if isinstance(reply, Ok) and isinstance(request, LedgerCommit | LedgerRead):
             row = request.writes[LEADER] if isinstance(request, LedgerCommit) else reply.words[0]
-            if row and row in self._proposed and (batch := self._proposed[row])[0]:
-                self._proposed[row] = {}, 0.0  # its leader may not know, and propose it again
+            if row and (batch := self._proposed.get(row)):
+                self._proposed[row] = None  # its leader may not know, and propose it again
                 self._on_commit(msgspec.json.decode(row, type=Leader), *batch)
 
     def on_acknowledged(self, run: str) -> None:
@@ -71,11 +78,11 @@ class Audit:
     def on_dispatch(self, request: Execute) -> None:
         assert request.meta.run in self.world.started, f"{request.meta.run} is dispatched without a committed intent"
 
-    def _on_commit(self, leader: Leader, writes: Writes, proposed: float) -> None:
+    def _on_commit(self, leader: Leader, request: LedgerCommit, proposed: float) -> None:
         assert leader.term >= self.leader.term, f"{leader.url} has committed after it was deposed"
         self.failovers += self.leader.url not in ("", leader.url)
         self.leader = leader
-        rows = {key: text for key, text in writes.items() if key != LEADER}
+        rows = {key: text for key, text in request.writes.items() if key != LEADER}
         if not rows:
             return
         self.world.cluster.say(f"{leader.url} COMMITS {rows}")
@@ -83,6 +90,7 @@ class Audit:
         assert all(text for key, text in rows.items() if key.startswith("Job/")), "a run has disappeared"
         table = Table({key: text for key, text in rows.items() if text is not None})
         self._add_inline_steps(table)
+        self.atomic.on_commit(request, table[Segment], proposed)
         before, self.jobs = self.jobs, self.jobs | table[Job]
         self.open = [job.id for job in self.jobs.values() if job.phase not in ENDED]
         for job in table[Job].values():
@@ -184,7 +192,8 @@ class Audit:
             entry = store.current(stored_key(key, ledger=True))
             if (entry and entry.value) != text:
                 wrong.append(f"the row {key} is not stored as it was committed")
-        return wrong if self.open else [*wrong, *self._counters(), *self._writes(), *judge_flows(self.jobs)]
+        at_rest = self._counters(), self._writes(), judge_flows(self.jobs), self.atomic.judge(self.jobs, self.failed)
+        return wrong if self.open else [*wrong, *chain(*at_rest)]
 
     def _writes(self) -> Iterator[str]:
         """In the ledger's group, the writes of a finished step are never lost, and the later steps see them."""

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from dida.chains.messages import Execute
 from dida.chains.run_record import RunRecord
 from dida.simulate.audit import FRESH, QUEUES, SCHEDULE, Audit
 from dida.simulate.flows import FLOWS, SIGNALS
 from dida.simulate.node import Node
-from dida.simulate.operators import PROGRAMS, Done
+from dida.simulate.operators import INITIAL, PROGRAMS, TILLS, Done
 from dida.simulate.process import Process
 from dida.simulate.runs import LOSS, SimulatedRuns
 from dida.simulate.scheduler import STORAGE, Scheduler
 from dida.wire.durable import ChangeSchedule, Retry, Signal
+from dida.wire.flows import Turn
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.runs import Cancel, Run
 from dida.wire.settings import build
@@ -25,6 +27,7 @@ AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 class DurableRuns(SimulatedRuns):
     """In place of the plain runs of a simulation."""
 
+    initial = INITIAL | dict.fromkeys(TILLS, "0")
     _thinking_until = _faults_end = _stall = 0.0
 
     def _new_schedulers(self) -> Sequence[Scheduler]:
@@ -91,6 +94,8 @@ class DurableRuns(SimulatedRuns):
             run_deadline=None if flow == "listener" else rng.choice((None, None, None, 0.5, 5.0)),
         )
         self._submit(request, self._acknowledged)
+        for rival in range(rng.choice((0, 0, 0, 0, 1, 2))):
+            self._submit(Run("in", ("cashier",), id=f"c{number}.{rival}", durable=True), self._acknowledged)
 
     def _acknowledged(self, reply: Ok) -> None:
         run, rng = reply.words[0], self.rng
@@ -165,6 +170,9 @@ class DurableRuns(SimulatedRuns):
         self.cluster.at(seconds + self.rng.uniform(0.5, 3), self._depose)
 
     # --- workers --------------------------------------------------------------------------------
+
+    def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
+        self.audit.atomic.answer(worker, turn, then)
 
     def receive(self, worker: Process, request: Execute) -> Reply:
         self.cluster.say(f"{worker.name} gets {request.meta.run} in epoch {request.epoch}")

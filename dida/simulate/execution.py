@@ -19,7 +19,7 @@ from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, St
 from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
-from dida.simulate.operators import CHANCE, PROGRAMS, RETRIES, Done, Raised
+from dida.simulate.operators import ATOMIC, CHANCE, PROGRAMS, RETRIES, Done, Raised
 from dida.simulate.process import Process
 from dida.simulate.runs import SimulatedRuns
 from dida.timestamps import merged
@@ -97,7 +97,7 @@ class Execution:
                 runs.report(self.worker, effect, [*self.log, *self.mine])
                 self.resume()
             case effects.TakeTurn(turn):
-                self._later(0.002, lambda: self.resume(runs.followers.take(self.worker, turn)))
+                self._later(0.002, lambda: runs.answer_turn(self.worker, turn, self.resume))
             case effects.Pause(seconds):
                 self._later(seconds, self.resume)
 
@@ -141,7 +141,7 @@ class Execution:
         self.request, self.history, self.versions = request, history, request.meta.versions
         self.until = max([self.until, *(done.number for done in self.mine if done.verb != "r" and done.value is None)])
         self.mine = []
-        self.generator = PROGRAMS[request.assignment.operator](request.meta.run, request.previous_output)
+        self.generator = (PROGRAMS | ATOMIC)[request.assignment.operator](request.meta.run, request.previous_output)
         self._send(None)
 
     def _send(self, result: Any) -> None:

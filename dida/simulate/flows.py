@@ -14,7 +14,7 @@ from dida.ledger.rows import DONE, FAILED, Job
 
 SIGNALS = "abc"
 """The values that are sent to a listener, one after the other."""
-INLINE_STEPS = ("flaky", "looks", "transfer", "two")
+INLINE_STEPS = ("flaky", "looks", "transfer", "two", "deposit", "move")
 """The programs that ask to run inline. They use the storage, as atomic steps do."""
 
 
@@ -54,14 +54,23 @@ async def listener(flow: Flow, heard: str) -> str:
 async def relay(flow: Flow, input: str) -> str:
     """Call inline steps in a row, some of them racing a timer. Each call shows what the flow has seen before it."""
     for number in range(5):
-        call = flow.call(flow.random.choice(INLINE_STEPS), f"{number} {flow.now().timestamp()}")
+        call = flow.call(flow.random.choice(INLINE_STEPS[:4]), f"{number} {flow.now().timestamp()}")
         input += str(await (flow.first(flow.sleep(0.02), call) if number % 2 else call))[:4]
         if number == 0:
             flow.on_failure("acts", "relay")
     return input
 
 
-FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener, relay)}
+async def cashier(flow: Flow, input: str) -> str:
+    """Call atomic steps in a row, which run ahead, and now and then something that must wait for their commit."""
+    for number in range(12):
+        if number % 4 == 3:
+            await (flow.call("looks") if flow.random.random() < 0.5 else flow.sleep(0.05))
+        input = await flow.call(flow.random.choice(("deposit", "move")), f"{input} {flow.now().timestamp()}")
+    return input
+
+
+FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener, relay, cashier)}
 
 
 def root_of(job: Job, jobs: Mapping[str, Job]) -> Job:

@@ -12,11 +12,11 @@ from dida.chains.worker.effects import Report
 from dida.chains.worker.state import WorkerState
 from dida.flows.sessions import Sessions
 from dida.simulate.flows import FLOWS, INLINE_STEPS
-from dida.simulate.operators import Done
+from dida.simulate.operators import ATOMIC, Done
 from dida.simulate.process import Process
 from dida.wire.flows import Turn
 from dida.wire.grammar import unstructure
-from dida.wire.messages import No, Ok, Reply
+from dida.wire.messages import Ok, Reply
 
 
 class Workers(Protocol):
@@ -40,11 +40,6 @@ class Followers:
         if isinstance(report.message, Ended | Failed):
             self._outcomes[worker.incarnation][report.message.run] = report, log
 
-    def turn(self, worker: Process, turn: Turn) -> Reply:
-        """Answer a turn as a worker does."""
-        turned = self.take(worker, turn)
-        return No() if turned is None else Ok((), turned)
-
     def take(self, worker: Process, turn: Turn) -> dict[str, Any] | None:
         """Run a turn; None if the worker has not got its session."""
         sessions = self._sessions[worker.incarnation]
@@ -54,7 +49,7 @@ class Followers:
         if replay is None and turn.number:
             return None
         replay = replay or FLOWS[turn.flow].replay(turn.run, turn.input)
-        replay.runs_inline = INLINE_STEPS.__contains__
+        replay.runs_inline, replay.is_atomic = INLINE_STEPS.__contains__, ATOMIC.__contains__
         sessions.keep(turn, replay, turned := replay.turn(turn.events))
         members: dict[str, Any] = unstructure(turned)
         return members

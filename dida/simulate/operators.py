@@ -147,6 +147,24 @@ def chance(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
     return str(n)
 
 
+def deposit(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
+    """Add one to a till, atomically."""
+    key = TILLS[crc(run) % len(TILLS)]
+    while True:
+        n = yield "r", key
+        if (yield "c", key, n, str(int(n) + 1)) is True:
+            return str(n)
+
+
+def move(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
+    """See `dida.simulate.atomic`."""
+    yield from ()
+    return "declined"
+
+
+ATOMIC: dict[str, Program] = {"deposit": deposit, "move": move}
+"""Only flows call these."""
+TILLS = ("till-0", "till-1")
 PROGRAMS: dict[str, Program] = {
     each.__name__: each
     for each in (stock, branch, two, transfer, own, refused, tail, looks, acts, create, flaky, chance)

@@ -222,7 +222,7 @@ class Plan:
             replicas=3,
             clients=1,
             keys=1,
-            tellers=0,
+            tellers=int(self.tellers > 3),
             stray=self.stray / 5,
             session_ttl=3600.0,
             **means,

@@ -33,6 +33,7 @@ from dida.errors import DidaError, Unreachable
 from dida.replication.store import Store
 from dida.scheduling.machine import Answer
 from dida.scheduling.plain import UNSURE
+from dida.simulate.bank import Bank
 from dida.simulate.followers import Followers
 from dida.simulate.network import Cluster
 from dida.simulate.node import Node
@@ -41,6 +42,7 @@ from dida.simulate.plan import NEVER, Plan
 from dida.simulate.process import Later, Process
 from dida.simulate.scheduler import Scheduler
 from dida.wire import grammar
+from dida.wire.flows import Turn
 from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
 from dida.wire.runs import DONE, Cancel, Run
 
@@ -83,6 +85,8 @@ def _reply(answer: Callable[[], Reply | Later]) -> Reply | Later:
 class SimulatedRuns:
     """The scheduler, the workers and the runs of one simulation."""
 
+    initial = INITIAL
+
     def __init__(
         self,
         clusters: Sequence[Cluster],
@@ -90,9 +94,11 @@ class SimulatedRuns:
         rng: Random,
         wrong: list[str],
         execute: Callable[[SimulatedRuns, Process, Execute], None],
+        bank: Bank,
     ) -> None:
         """`execute` starts a step on a worker."""
         self._execute = execute
+        self.bank = bank
         self.clusters = clusters
         self.cluster = clusters[0]
         """Whose clock this is."""
@@ -138,7 +144,7 @@ class SimulatedRuns:
         def written(reply: Reply) -> None:
             self._unwritten -= 1
 
-        initial = INITIAL if self._count else {}
+        initial = self.initial if self._count else {}
         self._unwritten = len(initial)
         for key, value in initial.items():
             shard = self.shard_of(key)
@@ -477,6 +483,10 @@ class SimulatedRuns:
         elif todo is not None:
             self.report(worker, todo)
         return reply
+
+    def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
+        """Run a flow's turn as a worker does, and pass on the members of its reply."""
+        then(self.followers.take(worker, turn))
 
     # --- the storage ----------------------------------------------------------------------------
 

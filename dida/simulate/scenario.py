@@ -63,7 +63,12 @@ class Simulation:
         self.faults = [Faults(self.cluster, self.plan, Random(f"{seed} faults"))]
         self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
         self.runs = (DurableRuns if self.plan.durable and self.plan.allows_runs else SimulatedRuns)(
-            self.clusters, self.plan, Random(f"{seed} runs"), self.wrong, lambda *step: Execution(*step).resume()
+            self.clusters,
+            self.plan,
+            Random(f"{seed} runs"),
+            self.wrong,
+            lambda *step: Execution(*step).resume(),
+            self.bank,
         )
         for cluster in self.clusters:
             cluster.disks = self.plan.disks

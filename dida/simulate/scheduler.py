@@ -24,11 +24,11 @@ from dida.scheduling.tasks import Tasks
 from dida.simulate.flows import FLOWS
 from dida.simulate.followers import Followers, Workers
 from dida.simulate.network import Cluster
-from dida.simulate.operators import PROGRAMS, Done
+from dida.simulate.operators import ATOMIC, PROGRAMS, Done
 from dida.simulate.process import Later, Process
 from dida.wire import grammar
 from dida.wire.flows import Turn
-from dida.wire.messages import Error, Fence, Ok, Reply, Request
+from dida.wire.messages import Error, Fence, No, Ok, Reply, Request
 from dida.wire.runs import DONE
 
 RUN_DEADLINE = 60.0
@@ -61,6 +61,7 @@ class World(Workers, Protocol):
     ) -> None: ...
     def fence(self, request: Fence, then: Callable[..., None], ask: Callable[..., None]) -> None: ...
     def receive(self, worker: Process, request: Execute) -> Reply: ...
+    def answer_turn(self, worker: Process, turn: Turn, then: Callable[..., None]) -> None: ...
     def take(self, run: RunRecord, log: list[Done]) -> None: ...
     def forget(self, run: str) -> None: ...
     def on_ledger(self, request: Request, reply: Reply | None) -> None: ...
@@ -84,7 +85,7 @@ class Scheduler(Process):
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
-            self.table.catalog.on_list(id, [*PROGRAMS, *FLOWS], flows=FLOWS)
+            self.table.catalog.on_list(id, [*PROGRAMS, *ATOMIC, *FLOWS], flows=FLOWS)
             self.table.catalog.threads[id] = THREADS
         self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()
         me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"
@@ -92,7 +93,7 @@ class Scheduler(Process):
         self.machine = SchedulerMachine(context, self._failover)
         self._perform(effects.Introduce(ReportTo(self.url, life=self.incarnation)))
         self.machine.election.on_presence(
-            Ok((), {"membership": "majority", **({"ledger": []} if self._failover else {})})
+            Ok((), {"membership": "majority", "shares_commits": 1, **({"ledger": []} if self._failover else {})})
         )
 
     def now(self) -> float:
@@ -144,9 +145,10 @@ class Scheduler(Process):
                 arrive = partial(self.world.followers.follow, worker, self._report)
                 self.world.ask(self, worker, arrive, partial(answered, worker.incarnation))
 
-    def _deliver(self, worker: Process, request: Request) -> Reply:
+    def _deliver(self, worker: Process, request: Request) -> Reply | Later:
         if isinstance(request, Turn):
-            return self.world.followers.turn(worker, request)
+            answer = partial(self.world.answer_turn, worker, request)
+            return lambda then: answer(lambda members: then(No() if members is None else Ok((), members)))
         if isinstance(request, Execute):
             return self.world.receive(worker, request)
         if isinstance(request, CancelStep) and not request.gently:  # a running operator goes on, as a thread does

@@ -355,7 +355,8 @@ class StorageNode(NodeCommands):
         ledger = {"ledger": list(map(str, self._schedulers.living(now)))} if replica.state.store.ledger_rows else {}
         if replica.context.view is None:
             return Ok((), ledger)
-        return Ok((), {"membership": "majority" if replica.config.majority else "available", **ledger})
+        membership = "majority" if replica.config.majority else "available"
+        return Ok((), {"membership": membership, "shares_commits": replica.context.me.replica, **ledger})
 
     def cmd_system(self, request: System) -> LineAnswer:
         return whole(self.replica.directory.pool(), self._schedulers.living(self._reactor.seconds()))

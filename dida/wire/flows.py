@@ -10,7 +10,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dida.permissions import Permission
-from dida.wire.messages import Counter, Name, Request
+from dida.versions import Version
+from dida.wire.messages import Counter, Name, Request, Timestamp
 from dida.wire.options import ClientId, Option, SingleRunOptions, add_fields
 from dida.wire.runs import CallInfo
 
@@ -102,6 +103,19 @@ class Command(Struct, frozen=True, omit_defaults=True):
     undo_call: CallInfo | None = None
     inline: bool = False
     """True if a call may be an inline step (`dida.ledger.inline`). The leader decides."""
+    atomic: bool = False
+    """True if it is atomic too, has no options, and is all that the flow waits for. Such a call may run ahead."""
+
+
+class RunAhead(Struct, frozen=True, array_like=True, gc=False):
+    """Lets a worker run atomic inline steps within a turn (`dida.chains.worker.run_ahead`)."""
+
+    generation: int
+    commands: int
+    """The number of the turn's first command. These two determine the ids of the steps."""
+    after: Timestamp
+    traceparent: str
+    root: str
 
 
 class Turn(Request, frozen=True):
@@ -123,9 +137,30 @@ class Turn(Request, frozen=True):
     file: ClientId = ""
     """The end of the path of the file in which its caller has found the flow."""
     scheduled: float = 0.0
+    ahead: RunAhead | None = None
 
 
-class Turned(Struct, frozen=True):
+class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
+    """A call that has run ahead."""
+
+    call: Command
+    result: Event
+    ms: float
+    warnings: tuple[str, ...]
+
+
+class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive calls that have run ahead, and the transaction over users' records that they make together."""
+
+    steps: list[AtomicStep]
+    checks: dict[str, Version | None]
+    writes: dict[str, str | None]
+    after: Timestamp
+    then: Turned
+    """The flow's answer to the last result."""
+
+
+class Turned(Struct, frozen=True, omit_defaults=True):
     """The reply to a turn."""
 
     commands: Sequence[Command] = ()
@@ -138,6 +173,8 @@ class Turned(Struct, frozen=True):
     defaults: Sequence[tuple[int, str]] = ()
     """The numbers of events, each with the defaults that were generated for it in this turn."""
     warnings: Sequence[str] = ()
+    atomic: AtomicSteps | None = None
+    """What follows the commands, if the turn had `ahead`."""
 
 
 def turn_after(turn: Turn, output: str, start: float, ms: float) -> Turn:

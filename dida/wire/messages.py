@@ -435,10 +435,13 @@ class ListRecords(Dependent, frozen=True):
 
 class LedgerCommit(Commit, frozen=True):
     usage: ClassVar[str] = "ledger-commit"
-    about: ClassVar[str] = "from a scheduler: commit, in the ledger's namespace"
+    about: ClassVar[str] = "from a scheduler: commit, in the ledger's namespace; {user_checks, user_writes}"
     permission: ClassVar[Permission] = Permission.NODE
     only_from: ClassVar[str] = "scheduler"
     max_keys: ClassVar[int] = 5000
+    user_checks: dict[str, Version | None] = {}
+    user_writes: dict[str, str | None] = {}
+    """These two have users' keys. If one is locked or in another group, the reply is `no` and names it as stale."""
 
 
 class LedgerRead(Read, frozen=True):

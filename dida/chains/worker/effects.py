@@ -11,6 +11,7 @@ from dida.chains.journal import History
 from dida.chains.messages import Execute
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark
 from dida.chains.worker.budget import Budget
+from dida.chains.worker.write_buffer import WriteBuffer
 from dida.records import Access
 from dida.timestamps import Timestamp
 from dida.wire.flows import Turn
@@ -32,6 +33,14 @@ class Attempt(Struct, frozen=True):
     request: Execute
     history: History
     budget: Budget
+
+
+class Speculate(Struct, frozen=True):
+    """Call an atomic operator once, with its commit going into `buffer`. Like `Attempt`; raises StepTooSlow too."""
+
+    request: Execute
+    buffer: WriteBuffer
+    seconds: float
 
 
 class Secure(Struct, frozen=True):
@@ -79,7 +88,7 @@ class Pause(Struct, frozen=True):
 
 
 T = TypeVar("T")
-Effect = Fence | Attempt | Secure | Offer | Ask | Report | TakeTurn | Pause
+Effect = Fence | Attempt | Speculate | Secure | Offer | Ask | Report | TakeTurn | Pause
 Work = Generator[Effect, Any, T]
 
 
@@ -135,6 +144,10 @@ class NotDeterministic(StepFailed):
 
 class RunnerLost(StepFailed):
     """The process that ran the step has ended or hangs. Another step in it may be to blame."""
+
+
+class StepTooSlow(Exception):
+    """A step that runs ahead has not ended in time. It goes on, but its outcome is ignored."""
 
 
 class StepSuperseded(Exception):

@@ -30,7 +30,7 @@ class Outcomes:
     """The outcomes of one worker's steps. No line is longer than `max_line` bytes."""
 
     def __init__(self, max_line: int = grammar.MAX_LINE) -> None:
-        self._max_line = max_line
+        self.max_line = max_line
 
     def completed(self, following: Execute, printed: str, choose: bool) -> Completed:
         """Return the report that a step was executed; `following` is the request of the next one.
@@ -113,7 +113,7 @@ class Outcomes:
         return failed
 
     def _fits(self, report: Ended | Failed) -> bool:
-        return len(grammar.encode(report)) + SPARE <= self._max_line
+        return len(grammar.encode(report)) + SPARE <= self.max_line
 
     def fitting(self, request: Execute) -> Execute:
         """Return the request, without known values if it does not fit on a line with them; raise LineTooLong if it does
@@ -122,7 +122,7 @@ class Outcomes:
             added = request.chain[request.next - 1 : request.next] if request.chain_bytes else request.chain
             size = request.chain_bytes + sum(len(grammar.encode_object(step)) + 1 for step in added)
             request = replace(request, chain_bytes=size)
-            if 2 * size + _most_carried(request) < self._max_line:  # the meta record repeats the steps' keys
+            if 2 * size + _most_carried(request) < self.max_line:  # the meta record repeats the steps' keys
                 return request
         try:
             self.check(request, request.chain)
@@ -134,16 +134,16 @@ class Outcomes:
     def check(self, request: Request, chain: tuple[Assignment, ...]) -> None:
         """Raise LineTooLong if `request`, which carries `chain`, does not fit on a line."""
         more = _most_carried(request) if isinstance(request, Execute) else 0
-        if _most_bytes(chain) + more < self._max_line:
+        if _most_bytes(chain) + more < self.max_line:
             return
         size = len(grammar.encode(request)) + SPARE
-        if size > self._max_line:
-            too_long = f"{size} bytes, over the line length limit ({self._max_line})"
+        if size > self.max_line:
+            too_long = f"{size} bytes, over the line length limit ({self.max_line})"
             raise LineTooLong(f"{too_long}: return less, or raise --max-line")
 
     def _fitting(self, printed: str, chain: tuple[Assignment, ...], more: int = 0) -> str:
         """Return the printed text if the line that carries the chain, and `more` bytes, has room for it."""
-        return printed if not printed or _most_bytes(chain) + more + 6 * len(printed) < self._max_line else NO_ROOM
+        return printed if not printed or _most_bytes(chain) + more + 6 * len(printed) < self.max_line else NO_ROOM
 
 
 def _most_carried(request: Execute) -> int:

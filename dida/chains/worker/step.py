@@ -32,6 +32,7 @@ from dida.chains.worker.handoff import Handoff, NotHandedOn
 from dida.chains.worker.reports import LineTooLong
 from dida.chains.worker.state import WorkerState, superseded
 from dida.errors import DidaError, Unreachable
+from dida.timestamps import merged
 from dida.wire.flows import turn_after
 from dida.wire.messages import Ok
 
@@ -198,7 +199,10 @@ class StepMachine:
             if done.parent and done.parent.turn and self._budget.flexible and not self._budget.stopping:
                 step = done.assignment
                 self._budget.set_exempt(True, self._worker.now())
-                turned = yield TakeTurn(turn_after(done.parent.turn, step.output, step.start, step.ms))
+                turn = turn_after(done.parent.turn, step.output, step.start, step.ms)
+                if turn.ahead:  # the next steps read what this one has written
+                    turn = replace(turn, ahead=replace(turn.ahead, after=merged(turn.ahead.after, done.meta.after)))
+                turned = yield TakeTurn(turn)
                 ended = self._worker.outcomes.with_turn(ended, turned)
             yield Report(ended, done)
             return

@@ -23,6 +23,7 @@ from dida.chains.records import Mark
 from dida.chains.texts import Raised
 from dida.chains.worker.budget import Budget, link_of
 from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
+from dida.chains.worker.write_buffer import WriteBuffer
 from dida.client.blocking import BlockingStorage
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.client.storage_client import StorageClient
@@ -35,6 +36,7 @@ from dida.wire import grammar
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.code.source import CodeSource
 from dida.worker.runtime.attempt import StepAttempt
+from dida.worker.runtime.buffered_storage import BufferedStorage
 from dida.worker.runtime.engine_bundles import EngineBundle
 from dida.worker.runtime.environments import INSTALL_TIMEOUT
 from dida.worker.runtime.forks import Forks
@@ -170,10 +172,11 @@ class Operators:
         history: History,
         printed: Printed,
         runners: Runners | None = None,
+        buffer: WriteBuffer | None = None,
     ) -> Outcome:
         """Execute the request's next operator, within its run's budget. Without `runners` it is in the own folder.
 
-        Raises StepFailed, StepLost and StepSuperseded.
+        With a `buffer` its commit goes there. Raises StepFailed, StepLost and StepSuperseded.
         """
         name = request.assignment.operator
         file = request.call.files.get(name, "") if request.call else ""
@@ -197,9 +200,11 @@ class Operators:
             await self.announce(request, limit)
         deadline = min(storage_client.deadline, limit)
         keep = partial(self.keep_defaults, request, budget)
-        storage = RunStorage(
+        storage = (RunStorage if buffer is None else BufferedStorage)(
             storage_client, request.meta, deadline, history, None, request.known, self.known_values, keep
         )
+        if buffer is not None and isinstance(storage, BufferedStorage):
+            storage.buffer = buffer
         link = budget.link = link_of(request)
         if self._tracer_provider is not None:
             request = _in_own_span(request, self._tracer_provider)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -34,13 +34,13 @@ from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
-from dida.wire.flows import Turn
-from dida.wire.messages import Error, Ok, Reply
+from dida.wire.messages import Error, Reply
 from dida.worker.runtime.execution import Operators, WrongWorker
 from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.turns import TurnDriver
 from dida.worker.server.versions import Versions
 
 _log = Logger()
@@ -54,6 +54,7 @@ class StepDriver:
     state: WorkerState
     operators: Operators
     versions: Versions
+    turns: TurnDriver
     storage: StorageClient
     pool: ConnectionPool
     reports: ReportQueue
@@ -150,7 +151,7 @@ class StepTask:
                 scheduler = driver.state.leader.address_of(self._machine.request)
                 driver.pool.send(scheduler.host, scheduler.port, message, seconds, self.resume)
             case TakeTurn():
-                self._drive(None, self._take_turn(effect.turn))
+                self._drive(None, driver.turns.take(effect.turn))
             case Secure():
                 self._drive(None, self._secure(effect))
             case Fence(request):
@@ -199,13 +200,6 @@ class StepTask:
         if driver.debug.on:
             driver.debug.show(request, outcome.output)
         return outcome
-
-    async def _take_turn(self, turn: Turn) -> Mapping[str, Any] | None:
-        try:
-            reply = await self._driver.versions.answer(turn)
-            return reply.object if isinstance(reply, Ok) else None
-        except DidaError:
-            return None  # the leader's own turn will meet the same problem, and report it
 
     async def _secure(self, effect: Secure) -> None:
         seen = CausalContext(dict(effect.request.meta.after), {})  # a copy: replies name updates that are not secured

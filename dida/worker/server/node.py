@@ -51,6 +51,7 @@ from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.turns import TurnDriver
 from dida.worker.server.versions import Versions
 
 MAX_STEPS = 10_000
@@ -129,11 +130,13 @@ class WorkerNode(NodeCommands):
         operators.announce = self._held.announce
         operators.keep_defaults = self._held.keep_defaults
         self.debug_reporter = DebugReporter(me.id, self._pool, debug)
+        self._turns = TurnDriver(reactor, self.state, operators, self.versions, self.storage_client)
         self._driver = StepDriver(
             reactor,
             self.state,
             operators,
             self.versions,
+            self._turns,
             self.storage_client,
             self._pool,
             self.reports,
@@ -175,6 +178,7 @@ class WorkerNode(NodeCommands):
         self.departure.stop()
         self.reports.stop()
         self._driver.cancel()
+        self._turns.stop()
         self._held.stop()
         self.versions.stop()
         self.storage_client.stop()
@@ -255,7 +259,7 @@ class WorkerNode(NodeCommands):
         return Ok()
 
     def cmd_turn(self, request: Turn) -> Answer:
-        return Deferred.fromCoroutine(self.versions.answer(request))
+        return Deferred.fromCoroutine(self._turns.answer(request))
 
     def cmd_report(self, request: ReportTo) -> Answer:
         try:

@@ -1,0 +1,38 @@
+"""The storage of a step that runs ahead of its flow's history (`dida.chains.worker.run_ahead`)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred, fail, succeed
+
+from dida.chains.worker.write_buffer import UNCOMMITTED, WriteBuffer
+from dida.errors import NO_SUCH_RECORD, DidaError, Unavailable
+from dida.functions.defaults import KeepDefaults
+from dida.records import Committed, Record
+from dida.wire.messages import Commit, Read, Request
+from dida.worker.runtime.run_storage import RunStorage
+
+
+class BufferedStorage(RunStorage):
+    """Reads see the `buffer`, and a commit goes into it. No update reaches a storage node."""
+
+    buffer: WriteBuffer
+
+    def call(self, request: Request) -> Deferred[Any]:
+        if type(request) is KeepDefaults:
+            return self._answer(succeed(request.text))
+        if isinstance(request, Commit) and not any(map(self._shard, (*request.checks, *request.writes))):
+            self.buffer.add(request.checks, request.writes)
+            return self._answer(succeed(Committed()))
+        if type(request) is not Read:
+            self.buffer.usable = False
+            return self._refused(Unavailable("this step has to run on its own"))
+        if type(request.key) is not str or request.key not in self.buffer.writes:
+            return super().call(request)
+        if (value := self.buffer.writes[request.key]) is None:
+            return self._answer(fail(DidaError(NO_SUCH_RECORD, request.key)))
+        return self._answer(succeed(Record(request.key, value, UNCOMMITTED)))
+
+    def _answer(self, result: Deferred[Any]) -> Deferred[Any]:
+        return self._in_order(result, lambda result: None) if self._slots or self.after_effects else result
