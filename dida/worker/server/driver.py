@@ -40,7 +40,7 @@ from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
-from dida.worker.server.turns import TurnDriver
+from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
 
 _log = Logger()

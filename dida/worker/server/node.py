@@ -51,7 +51,7 @@ from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
-from dida.worker.server.turns import TurnDriver
+from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
 
 MAX_STEPS = 10_000
