@@ -21,14 +21,17 @@ from dida.scheduler.waiting import WaitingRoom
 from dida.scheduler.workers import Workers
 from dida.scheduling.election import Election, NotLeading
 from dida.scheduling.requests import repeatable
-from dida.wire.messages import Error, Reply, Request, System
-from dida.wire.runs import Result, Run
+from dida.wire.deployments import Install
+from dida.wire.messages import Error, Reply, Request, Status, System
+from dida.wire.runs import Cancel, Result, Run
 
 MAX_WAITING = 10_000
 """The most requests that wait for a leader."""
 AGAIN = 0.25
 LEAST_PATIENCE = 0.5
 SYNC_EVERY = 1.0
+SHARED_VERBS = (Cancel, Install)
+"""Requests whose verbs mean something else to a worker or a storage node, which would not refuse them as unknown."""
 
 
 class Router:
@@ -86,6 +89,8 @@ class Router:
 
     async def _forward(self, request: Request, leader: str) -> Reply:
         to = Address.parse(leader)
+        if isinstance(request, SHARED_VERBS):
+            await self._expect_scheduler(to)
         try:
             reply = await self._pool.ask(to.host, to.port, request, request.deadline + LEAST_PATIENCE)
         except (Unavailable, errors.TimedOut) as problem:
@@ -94,9 +99,18 @@ class Router:
             if isinstance(problem, Unreachable) or (repeatable(request) and not first_try):
                 raise NotLeading(f"{text}: try again") from None
             raise UnknownOutcome(f"{text}: repeat the request with an id") from None
+        if isinstance(reply, Error) and reply.code == errors.UNKNOWN_VERB:
+            await self._expect_scheduler(to)  # an older leader's refusal goes to the client
         if isinstance(reply, Error) and reply.code == errors.FORBIDDEN:  # a node cannot act for an admin
             reply = Error(errors.NOT_HERE, (f"this scheduler is a standby: ask the leader, {leader}",))
         return replace(reply, object={**reply.object, "leader": leader})
+
+    async def _expect_scheduler(self, at: Address) -> None:
+        """Raise NotLeading unless a scheduler answers. Another kind of node may have taken a dead leader's port."""
+        with suppress(Unavailable, errors.TimedOut):
+            if (await self._pool.ask(at.host, at.port, Status(), HOP_TIMEOUT)).object.get("role") == "scheduler":
+                return
+        raise NotLeading(f"no scheduler answers at the leader's address, {at}: try again")
 
     def tick(self, now: float) -> None:
         """As a standby, learn the leader's workers."""
