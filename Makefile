@@ -98,11 +98,11 @@ chaos:
 	$(say) "cluster" "kill the machines of a cluster under load, with certificates of a minute (needs root; 15 minutes)"
 	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
 	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
-	$(say) "failover" "5,000 durable runs, queue limits and a schedule while schedulers and all nodes fail"
-	$(say) "bank" "transfer among 10 accounts while the coordinator, workers and all nodes are killed"
+	$(say) "failover" "5,000 durable runs, queue limits, a schedule and inline steps while schedulers and all nodes fail"
+	$(say) "bank" "transfer among 10 accounts, also from inline steps, while nodes of each kind are killed"
 	$(say) "flows" "run 500 checkouts while nodes are killed, and 1,000 parent flows on two threads"
 	$(say) "mixed" "mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)"
-	$(say) "upgrade" "upgrade the previous release node by node under load (needs the git history)"
+	$(say) "upgrade" "upgrade earlier releases node by node under load (needs the git history)"
 	$(say) "disks" "restart from disk, and run with corrupt, slow, full or missing disks"
 	$(say) "blackouts" "kill five storage nodes at once under load; BLACKOUTS=20"
 	$(say) "stops" "stop three storage nodes and restart them in every order (6 minutes)"
@@ -192,6 +192,7 @@ failover: $(READY)
 
 bank: $(READY)
 	@$(BIN)/python -m tools.bank crashes
+	@$(BIN)/python -m tools.payments crashes
 
 flows: $(READY)
 	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_inline.py
@@ -201,6 +202,7 @@ mixed: $(READY)
 
 upgrade: $(READY)
 	@$(BIN)/python -m tools.bank upgrade
+	@$(BIN)/python -m tools.payments upgrade
 
 rolling: $(READY)
 	@$(BIN)/python -m tools.rolling --nodes 5 --workers 3 --turns 10

@@ -77,7 +77,9 @@ class System:
 
 
 @contextmanager
-def load(system: System, works: Sequence[Work], tolerated: Sequence[str] = ()) -> Iterator[Callable[[str], None]]:
+def load(
+    connect: Callable[[], dida.Client], works: Sequence[Work], tolerated: Sequence[str] = ()
+) -> Iterator[Callable[[str], None]]:
     """Run a client for each work, checking its counter. Yield a function that waits until all have made progress."""
     over = Event()
     counts = [0] * len(works)
@@ -85,7 +87,7 @@ def load(system: System, works: Sequence[Work], tolerated: Sequence[str] = ()) -
 
     def client(number: int) -> None:
         uncertain = 0
-        with system.connect() as d:
+        with connect() as d:
             d.state.set(f"count/{number}", 0)
             while not over.wait(0.005):
                 try:
@@ -148,7 +150,9 @@ def crashes(system: System) -> None:
     system.start(*system.ports)
     with system.connect() as d:
         d.storage.commit({}, dict.fromkeys(ACCOUNTS, "100"))
-    with load(system, [audit_and_transfer, in_a_step] * 10, (TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME)) as progress:
+    with load(
+        system.connect, [audit_and_transfer, in_a_step] * 10, (TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME)
+    ) as progress:
         for victim in ("coordinator", "coordinator", *WORKERS):
             id = victim if victim in WORKERS else system.nodes["s1"].ask("home account/0").split()[2]
             system.nodes[id].kill()
@@ -176,14 +180,20 @@ def _chain(d: dida.Client, counter: str) -> int:
     return count + 1
 
 
+def check_out(release: str, folder: Path) -> Path:
+    """Return the source tree of a release, taken from the git history and placed in `folder`."""
+    tree = folder / "release"
+    subprocess.run(["git", "clone", "-q", "--no-checkout", ROOT, tree], check=True)
+    subprocess.run(["git", "-C", tree, "checkout", "-q", release], check=True)
+    return tree
+
+
 def upgrade(system: System) -> None:
     """No operation fails or is lost in any mix of versions, and `commit` works once the last storage node is new."""
-    old = system.folder / "release"
-    subprocess.run(["git", "clone", "-q", "--no-checkout", ROOT, old], check=True)
-    subprocess.run(["git", "-C", old, "checkout", "-q", RELEASE], check=True)
+    old = check_out(RELEASE, system.folder)
     (system.folder / "operators" / "counting.py").write_text(OPERATORS)
     system.start(*system.ports, code=old)
-    with load(system, [_swap, _write, _chain, _chain]) as progress, system.connect() as d:
+    with load(system.connect, [_swap, _write, _chain, _chain]) as progress, system.connect() as d:
         backup = [sys.executable, "-m", "dida.cli.main", "backup", "s1", "backup"]
         subprocess.run(backup, cwd=system.folder, env=environment({"PYTHONPATH": str(old)}), check=True)
         for id in ("w1", "s1", "sc1", "s2", "w2", "s3"):

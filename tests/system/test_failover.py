@@ -1,4 +1,4 @@
-"""Durable runs, queue limits and schedules across scheduler failures, as a mock API sees them.
+"""Durable runs, queue limits, schedules and inline steps across scheduler failures, as a mock API sees them.
 
 `make failover` runs this at full size; DURABLE_RUNS sets the number of runs.
 """
@@ -16,6 +16,7 @@ import pytest
 
 import dida
 from dida.wire.runs import ListRuns
+from tools import payments
 from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import NodeProcess, free_port, until
 
@@ -66,6 +67,7 @@ class System:
         self.folder, self.nodes = folder, {}
         (folder / "operators").mkdir()
         (folder / "operators/mine.py").write_text(OPERATORS)
+        (folder / "operators/payments.py").write_text(payments.OPERATORS)
         self.ports = {id: free_port() for id in ("sc1", "sc2", "w1", "w2", "w3")}
         self.storage = StorageCluster(folder, 3, "--membership", "majority", disks=True)
         self.api = Api()
@@ -94,6 +96,19 @@ class System:
         self.nodes[old := self.leader()].pause()
         self.leader(but=old)
         self.nodes[old].resume()
+
+    def kill_workers(self):
+        for id in ("w1", "w2"):
+            self.nodes[id].kill()
+        self.start("w1", "w2")
+
+    def kill_storage_node_and_leader(self):
+        old = self.leader()
+        self.storage.nodes[1].kill()
+        self.nodes[old].kill()
+        self.leader(but=old)
+        self.storage.start(1)
+        self.start(old)
 
     def kill_everything(self):
         for node in self.nodes.values():
@@ -145,6 +160,18 @@ def test_every_acknowledged_run_ends_and_no_finished_step_repeats(system):
         assert start < finished.get(number, float("inf"))
         reached[number] = step
     assert finished and reached == dict.fromkeys(range(RUNS), STEPS - 1)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_inline_transfers_apply_once_and_no_recorded_call_repeats(system):
+    urls = [f"127.0.0.1:{system.ports[id]}" for id in ("sc1", "sc2")]
+    faults = "kill_leader kill_workers pause_leader kill_storage_node_and_leader kill_everything"
+    with payments.paying(lambda: dida.connect(*urls)) as (progress, runs_inline):
+        for fault in faults.split() * max(1, RUNS // 2500):
+            until("steps run inline", runs_inline)
+            getattr(system, fault)()
+            progress(fault)
 
 
 def most_at_once(spans):

@@ -24,7 +24,7 @@ class DurableSystem:
         self.folder = folder
         self.ports = {id: free_port() for id in ids.split()}
         self.nodes: dict[str, NodeProcess] = {}
-        self._more = more
+        self.more = more
         self._options = options
 
     def urls(self, role: str) -> dict[str, str]:
@@ -42,21 +42,22 @@ class DurableSystem:
                 "scheduler": ["--failover", "--data", id, *members],
             }[role] + ["--id", id, "--url", self.urls(role)[id], *self._options.get(role, "").split()]
             self.nodes[id] = NodeProcess(
-                f"dida-{role}", *words, folder=self.folder, port=self.ports[id], more=self._more
+                f"dida-{role}", *words, folder=self.folder, port=self.ports[id], more=self.more
             )
         for id in ids:
             self.nodes[id].wait_ready(60)
 
     def crash(self, victim: str) -> str:
         """Kill a node, and start it again; the `leader` only after its standby has taken over. Return its id."""
-        id = until("a scheduler leads", self._leader, 60) if victim == "leader" else victim
+        id = until("a scheduler leads", self.leader, 60) if victim == "leader" else victim
         self.nodes[id].kill()
         if victim == "leader":
-            until("the standby leads", lambda: self._leader(but=id), 60)
+            until("the standby leads", lambda: self.leader(but=id), 60)
         self.start(id)
         return id
 
-    def _leader(self, but: str = "") -> str:
+    def leader(self, but: str = "") -> str:
+        """Return the id of the scheduler that leads, or an empty string."""
         return next((id for id in self.urls("scheduler") if id != but and self.nodes[id].status().get("leading")), "")
 
     def connect(self) -> dida.Client:
