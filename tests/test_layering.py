@@ -30,6 +30,7 @@ TIME_OF_DAY = {
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.worker.server.driver",
+    "dida.worker.server.turn_driver",
 }
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins
 without some of its members: it must be higher than any before, of which nobody else may know."""

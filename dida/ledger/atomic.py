@@ -7,6 +7,7 @@ takes emptying that segment. The flow is then replayed, and its call runs like a
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 
 import msgspec
@@ -26,7 +27,9 @@ from dida.versions import Version
 from dida.wire.flows import AtomicSteps, RunAhead, Turned
 
 BACKOFF = 1.0
-"""Seconds after a conflict for which no run of that flow runs ahead, because its keys may be contended."""
+"""Seconds for which no run of a flow runs ahead once its keys are contended."""
+CONFLICT_COST, MAX_DEBT = 3, 30
+"""A conflict wastes as much as so many commits save. Keys count as contended when the waste is that far ahead."""
 ROW_BYTES = 300
 """What a step may add to a batch besides its texts."""
 
@@ -67,6 +70,7 @@ class Proposals:
         self._after, self._depend, self._resume = after, depend, resume
         self._contended: dict[str, float] = {}
         """By the name of a flow, when its runs may run ahead again."""
+        self._waste: Counter[str] = Counter()
 
     def permit(self, job: Job, session: Session) -> RunAhead | None:
         """Return what a worker needs to run ahead in the flow's next turn; None if it must not."""
@@ -135,6 +139,8 @@ class Proposals:
                 continue
             del self.open[job]
             history.confirm()
+            if job.operator in self._waste:
+                self._waste -= Counter([job.operator])
             effects += (CommittedStep(child) for child in self._children(it))
             count = len(it.steps.steps)
             session.turns, session.events = session.turns + count, session.events + count
@@ -159,7 +165,9 @@ class Proposals:
     def _drop(self, it: Proposal, conflict: bool) -> None:
         job, flows, now = it.job, self._flows, self._jobs.environment.now()
         del self.open[job]
-        if conflict:
+        self._waste[job.operator] += CONFLICT_COST * conflict
+        if self._waste[job.operator] > MAX_DEBT:
+            self._waste[job.operator] = MAX_DEBT - CONFLICT_COST
             self._contended = {name: until for name, until in self._contended.items() if until > now}
             self._contended[job.operator] = now + BACKOFF
         if flows.sessions.get(job) is it.session:

@@ -163,8 +163,12 @@ class Teller:
             with suppress(_Abandoned):
                 yield from self.rng.choices(jobs, (6, 2, 3, 1, 5, 1, 1, 1))[0]()
 
+    def in_ledger(self) -> bool:
+        """Choose a namespace. The ledger's is not for tellers if a scheduler uses it."""
+        return self.rng.random() < 0.3 and not self.bank.plan.durable
+
     def transfer(self) -> Script[None]:
-        bank, ledger = self.bank, self.rng.random() < 0.3
+        bank, ledger = self.bank, self.in_ledger()
         pair = self.rng.sample(bank.accounts, 2)
         checks, amounts = yield from self.read([*pair, self.rng.choice(bank.rates)], ledger)
         target, source = sorted(pair, key=amounts.__getitem__)
@@ -177,7 +181,7 @@ class Teller:
             yield from self.commit(dict.fromkeys(bank.accounts), dict.fromkeys(bank.accounts[:3], TOTAL // 3), ledger)
 
     def audit(self) -> Script[None]:
-        ledger = self.rng.random() < 0.3
+        ledger = self.in_ledger()
         checks, amounts = yield from self.read([*self.bank.accounts, self.rng.choice(self.bank.rates)], ledger)
         total = sum(amounts[key] for key in self.bank.accounts)
         if (yield from self.commit(checks, {}, ledger)) and not self.bank.plan.forks:
