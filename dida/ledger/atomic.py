@@ -75,11 +75,11 @@ class Proposals:
     def permit(self, job: Job, session: Session) -> RunAhead | None:
         """Return what a worker needs to run ahead in the flow's next turn; None if it must not."""
         jobs, history = self._jobs, self._flows.histories[job.id]
-        if not jobs.environment.shared_commits or jobs.crowded or job.fresh or history.spare:
+        if not jobs.environment.shared_commits or jobs.crowded or job.fresh or job.idle_retry or history.spare:
             return None
         if len(history.commands) <= history.dropped_at or not inline.has_slot(jobs, job, job, len(history.commands)):
             return None
-        if self._contended and jobs.environment.now() < self._contended.get(job.operator, 0.0):
+        if job in self._flows.interrupted or jobs.environment.now() < self._contended.get(job.operator, 0.0):
             return None
         return RunAhead(job.generation, session.commands, dict(self._after), job.traceparent, jobs.families.root(job))
 

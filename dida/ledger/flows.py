@@ -66,7 +66,7 @@ class Flows:
         self.refusals: dict[Job, str] = {}
         """Why a worker has refused the last turn of a flow."""
         self.interrupted: set[Job] = set()
-        """Flows that got an event during an inline step. Their workers no longer run ahead, which costs a replay."""
+        """Flows that got an event or lost a turn during an inline step. Their workers no longer run ahead."""
 
     def history(self, job: Job) -> History:
         """Return a run's history, which is created if there is none."""

@@ -239,7 +239,13 @@ class Leadership:
         while True:
             row = replace(self.leader, beat=self.leader.beat + 1 + len(attempts), after=dict(self._after), **changes)
             attempts.append((row, steps))
-            reply = yield from self._ask(_request(row, self._version, writes, steps))
+            try:
+                reply = yield from self._ask(_request(row, self._version, writes, steps))
+            except DidaError as problem:
+                if not steps or problem.code == errors.LOST_UPDATE:
+                    raise
+                steps = ()  # they may be too long for the storage's lines, or it may be an older release
+                continue
             stale = reply.object.get("stale", {}).keys()
             if isinstance(reply, Ok) or all(each.keys.isdisjoint(stale) for each in steps):
                 break
@@ -284,7 +290,7 @@ class Leadership:
 def _request(row: Leader, version: Version | None, writes: Writes, steps: Sequence[Proposal]) -> LedgerCommit:
     writes = {LEADER: msgspec.json.encode(row).decode(), **writes}
     user_checks: dict[str, Version | None] = {}
-    user_writes: Writes = {}
+    user_writes: dict[str, list[str | None]] = {}
     for each in steps:
         writes |= each.rows
         user_checks |= each.steps.checks

@@ -153,6 +153,8 @@ class Turns:
         """Note that a turn was refused, for the reason `why`, or got no reply. `died`: the connection broke."""
         if found := self._answered(turn):
             worker = self._flows.sessions.pop(job := found[0]).worker
+            if turn.ahead:  # one of its steps may have killed the worker
+                self._flows.interrupted.add(job)
             self._flows.refusals[job] = why and f"on {worker} {why}"
             self.stalled[job] = None
             if died:

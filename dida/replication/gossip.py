@@ -179,7 +179,7 @@ class ReplicaState:
         prepared = self.prepared.pop(first_key, None)
         if prepared is not None:
             for row in prepared.record.rows:
-                del self._prepared_rows[row.key]
+                self._prepared_rows.pop(row.key, None)
         return prepared is not None
 
     def prepare(self, prepared: Prepared) -> int:

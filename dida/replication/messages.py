@@ -21,11 +21,13 @@ Found = tuple[str, int, int]
 """The name of a prepared record: home, transaction, round."""
 
 
-class Transaction(Struct, frozen=True, array_like=True, gc=False):
+class Transaction(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """The checks and writes of a `commit` request, by stored key. It has at least one key."""
 
     checks: dict[str, Version | None]
     writes: dict[str, str | None]
+    earlier: dict[str, list[str | None]] = {}
+    """Values that a key has on its way to the one in `writes`. Each becomes a version."""
 
     @property
     def keys(self) -> tuple[str, ...]:
@@ -46,7 +48,7 @@ class Transaction(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Row(Struct, frozen=True, array_like=True, gc=False):
-    """One key of a multi-key record."""
+    """One key of a multi-key record. A key that gets several versions has a row for each, oldest first."""
 
     key: str
     number: Counter
@@ -82,7 +84,7 @@ class Record(Struct, frozen=True, array_like=True, gc=False):
     @property
     def keys(self) -> Sequence[str]:
         """The keys that it writes or checks."""
-        return [row.key for row in self.rows] if self.rows else (self.key,)
+        return list({row.key: None for row in self.rows}) if self.rows else (self.key,)
 
     @property
     def writes(self) -> Sequence[Row | Record]:

@@ -179,12 +179,14 @@ def _commit(request: Commit) -> ReplicaRequest:
         raise BadRequest(f"too many keys: a commit can check and write at most {request.max_keys}, not {count}")
     checks = {stored_key(key, ledger): version for key, version in request.checks.items()}
     writes = {stored_key(key, ledger): value for key, value in request.writes.items()}
+    earlier = {}
     if isinstance(request, LedgerCommit) and count:
         checks |= {stored_key(key): version for key, version in request.user_checks.items()}
-        writes |= {stored_key(key): value for key, value in request.user_writes.items()}
+        writes |= {stored_key(key): values[-1] for key, values in request.user_writes.items()}
+        earlier = {stored_key(key): values[:-1] for key, values in request.user_writes.items() if len(values) > 1}
     if not count:  # it still needs a queue and a lock, which no other update shares
         checks[(LEDGER if ledger else "") + LOCK_ONLY + (request.id or "")] = None
-    transaction = Transaction(checks, writes)
+    transaction = Transaction(checks, writes, earlier)
     if not writes and request.journal is None:  # like a read, it is safe to repeat and needs no id
         return ReplicaRequest(verb="commit", key=transaction.first_key, after=request.after, transaction=transaction)
     return _update(request, "commit", None, transaction=transaction)

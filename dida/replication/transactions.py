@@ -44,14 +44,20 @@ def rows_of(
     next_number: Callable[[str, Version | None], int],
 ) -> tuple[Row, ...]:
     """Return a row for each key; `bases` has the newest version of those that have one, tombstones included."""
-    rows = []
+    rows: list[Row] = []
     checks, writes, ledger = transaction.checks, transaction.writes, transaction.ledger
     for key in transaction.keys:
-        base, value = bases.get(key), writes.get(key)
-        changes = value is not None or (key in writes and store.current(key) is not None)
-        number = next_number(key, base) if changes else 0
+        base, count = bases.get(key), len(rows)
+        older = (base.number, base.replica) if base else None
         reported = key in writes and (not ledger or (key in checks and key.startswith(LEDGER)))
-        rows.append(Row(key, number, value, (base.number, base.replica) if base else None, reported))
+        for value in (*transaction.earlier.get(key, ()), writes[key]) if key in writes else ():
+            if len(rows) > count:
+                if value is not None or rows[-1].value is not None:
+                    rows.append(Row(key, rows[-1].number + 1, value, older, reported))
+            elif value is not None or store.current(key) is not None:
+                rows.append(Row(key, next_number(key, base), value, older, reported))
+        if len(rows) == count:
+            rows.append(Row(key, 0, None, older, reported))
     return tuple(rows)
 
 

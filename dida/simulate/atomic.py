@@ -81,7 +81,7 @@ class AtomicSteps:
         buffer, meta = effect.buffer, effect.request.meta
         try:
             while (call := body.send(result))[0] != "r" or call[1] in buffer.writes:
-                result = buffer.writes[call[1]] if call[0] == "r" else True
+                result = buffer.writes[call[1]][-1] if call[0] == "r" else True
                 buffer.add({}, {} if call[0] == "r" else {call[1]: call[-1]})
         except StopIteration as end:
             then(Outcome(end.value, (), NO_MARK))
@@ -115,7 +115,7 @@ class AtomicSteps:
             for key in request.user_writes.keys() & accounts
             for node in cluster.nodes.values()
             for entry in (node.replica.state.store.versions(key) if node.replica else ())
-            if entry.value == request.user_writes[key]
+            if entry.value == request.user_writes[key][-1]
         }
         if reads or writes:
             self._bank.history.append(Observation(f"the batch of {proposed}", proposed, cluster.now, reads, writes))

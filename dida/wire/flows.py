@@ -154,7 +154,8 @@ class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
 
     steps: list[AtomicStep]
     checks: dict[str, Version | None]
-    writes: dict[str, str | None]
+    writes: dict[str, list[str | None]]
+    """The successive values of each key."""
     after: Timestamp
     then: Turned
     """The flow's answer to the last result."""

@@ -440,8 +440,8 @@ class LedgerCommit(Commit, frozen=True):
     only_from: ClassVar[str] = "scheduler"
     max_keys: ClassVar[int] = 5000
     user_checks: dict[str, Version | None] = {}
-    user_writes: dict[str, str | None] = {}
-    """These two have users' keys. If one is locked or in another group, the reply is `no` and names it as stale."""
+    user_writes: dict[str, Annotated[list[str | None], Meta(min_length=1)]] = {}
+    """Each key's successive values. If a user's key is locked or in another group, the reply is `no` and names it."""
 
 
 class LedgerRead(Read, frozen=True):

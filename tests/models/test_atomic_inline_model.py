@@ -1,6 +1,6 @@
 """An exhaustive model of atomic inline steps, whose writes share a commit with their flow's history.
 
-This is a design that the product does not implement. It shows that a commit that is all or nothing is enough: the
+It shows that a commit that is all or nothing is enough: the
 leader answers a refusal by sending the batch again without the stale steps, which become ordinary children.
 
 One flow updates x and then y, a second flow updates x, and the first batch also has a row that belongs to neither. A

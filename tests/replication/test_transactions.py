@@ -241,3 +241,27 @@ def test_a_stream_of_commits_does_not_starve_a_plain_write(number):
     hand.ask(number, Write("b", "plain"))
     hand.pass_on()
     assert hand.stored(3, "b") == ["4", "3", "plain", "2", "1"]
+
+
+def shared(checks=None, **writes):
+    return LedgerCommit({"leader": None}, {"leader": "me"}, checks or {}, writes)
+
+
+def test_a_ledger_commit_gives_users_keys_a_version_for_each_value():
+    hand = opened()
+    seen = hand.answer(2, WatchKey("*", deadline=0)).object["after"]
+    reply = hand.answer(3, shared({"a": V1}, a=["2", "3"], c=[None, "1", None, None], leader=["mine"]))
+    assert reply.object["versions"] == {"leader": "1.1"}
+    assert hand.run(1, hand.quiet)
+    for number in hand.replicas:
+        assert [hand.stored(number, key) for key in ("a", "c", "leader")] == [["3", "2", "1"], ["", "1"], ["mine"]]
+    changes = hand.answer(2, WatchKey("*", after=seen)).object["changes"]
+    assert [(key, value) for key, _, value in changes] == [
+        *(("a", "2"), ("a", "3"), ("c", "1"), ("c", None), ("leader", "mine"))
+    ]
+
+
+def test_a_stale_users_key_refuses_a_whole_ledger_commit():
+    hand = opened()
+    assert hand.answer(3, shared({"a": V2, "b": V1}, b=["2"])).object["stale"] == {"a": "1.1"}
+    assert hand.answer(3, LedgerRead("leader")).code == "no-such-record"

@@ -9,12 +9,13 @@ from click.testing import CliRunner
 
 from dida.cli.main import main
 from tests.support.apps import write
+from tools.harness.netcat import ask, object_of
 from tools.harness.nodes import until
 from tools.harness.systems import DurableSystem, despite_outages
 
 pytestmark = pytest.mark.system
 TASKS = """
-import os, time
+import enum, os, time
 import dida
 
 def note(file, text):
@@ -37,6 +38,31 @@ async def steps(flow, file: str, size: int) -> bool:
         pid = await flow.call(step, file, number)
         await flow.call(count)
     return pid == os.getpid()
+
+class Keys(enum.StrEnum):
+    TOTAL = "total"
+
+@dida.operator(inline=True, atomic=True)
+def add(ctx, key: str, how: str = "") -> tuple[int, str]:
+    total = ctx.state.update(Keys.TOTAL if key == "total" else key, int, lambda n: n + 1, default=0)
+    if how == "fail":
+        raise ValueError(total)
+    time.sleep(0.6 * (how == "slow"))
+    return total, ctx.run
+
+@dida.operator(inline=True, atomic=True)
+async def clear(ctx, key: str) -> bool:
+    return await ctx.state.delete(key)
+
+@dida.flow
+async def adds(flow, key: str, hows: list[str]) -> list[int]:
+    seen = []
+    for how in hows:
+        try:
+            seen.append(int(await flow.call(clear, key)) if how == "clear" else (await flow.call(add, key, how))[0])
+        except dida.StepFailed as failure:
+            seen.append(-int(failure.message))
+    return seen
 
 @dida.operator(inline=True, timeout=120)
 def charge(ctx, file: str) -> None:
@@ -83,6 +109,30 @@ def test_a_step_runs_in_the_process_of_its_flow_and_is_shown(system, d, tmp_path
     assert (run.value(), d.runs(operator="step", since=run.status()["start"]).runs) == (True, [])
     shown = CliRunner().invoke(main, ["show", run.id, "--url", system.urls("scheduler")["sc1"]]).stdout
     assert [len(re.findall(f"─ {name}  done", shown)) for name in ("step", "count")] == [3, 3], shown
+
+
+def test_consecutive_atomic_steps_share_a_commit_and_keep_their_versions(system, d):
+    def commits():
+        port = int(system.urls("storage")["s1"].rpartition(":")[2])
+        return sum(count for stream, count in object_of(ask(port, "read total"))["after"].items() if "!" in stream)
+
+    assert d.call("adds", "total", [""] * 3) == [1, 2, 3]
+    assert [value for _, value in d.storage.versions("total")] == ["3", "2", "1"]
+    until("steps run ahead", lambda: -commits() + (d.call("adds", "total", [""] * 12) and commits()) < 8)
+
+
+@pytest.mark.parametrize(
+    ("hows", "seen"),
+    [(["", "fail", ""], [1, -2, 2]), (["", "slow", ""], [1, 2, 3]), (["", "clear", "clear", ""], [1, 1, 0, 1])],
+)
+def test_an_atomic_step_counts_once_however_it_runs(d, hows, seen):
+    assert d.call("adds", key := "-".join(hows), hows) == seen
+    assert d.state.get(key, int) == seen[-1]
+
+
+def test_flows_that_contend_for_a_key_lose_no_update(d):
+    runs = [d.submit("adds", "hot", [""] * 4) for _ in range(30)]
+    assert sorted(total for run in runs for total in run.value(60)) == list(range(1, 121))
 
 
 def test_a_refund_waits_for_a_charge_that_an_earlier_leader_began(system, d, tmp_path):

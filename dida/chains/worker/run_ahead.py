@@ -29,7 +29,7 @@ MAX_SECONDS = 0.25
 MAX_BYTES = 100_000
 """Of the reply to such a turn."""
 SLOW_FOR = 30.0
-"""Seconds for which an operator does not run ahead after it has taken too long."""
+"""Seconds for which an operator does not run ahead after it was too slow or too large for that."""
 MAX_SLOW = 1000
 
 
@@ -40,21 +40,23 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned, wall: Callable[[],
     meta = Meta("", "", after=dict(turn.ahead.after), traceparent=turn.ahead.traceparent)
     known: tuple[KnownValue, ...] = ()
     steps: list[AtomicStep] = []
-    buffer, reply = WriteBuffer(), first
+    buffer, reply = WriteBuffer(bytes=sum(len(each.value) for each in first.commands[:-1])), first
     while len(steps) < MAX_STEPS and (call := _atomic_call(reply, alone=bool(steps))) and (now := worker.now()) < ends:
-        if now < worker.slow.get(call.name, now):
+        if now < worker.slow.get(call.name, now) or buffer.bytes + len(call.value) > MAX_BYTES // 4:
             break
         run, start, trial = call_id(turn.run, turn.ahead.generation, number + len(steps)), wall(), buffer.copy()
         request = _request(worker, turn, call, replace(meta.copy(), run=f"{run}~0.0"), run, start, known)
         try:
             outcome: Outcome = yield Speculate(request, trial, ends - now)
         except StepTooSlow:
-            if not steps:  # a later one had only the rest of the time
-                worker.slow = dict(list(worker.slow.items())[-MAX_SLOW:]) | {call.name: worker.now() + SLOW_FOR}
+            if ends - now > MAX_SECONDS / 2:
+                _set_aside(worker, call.name)
             break
         except (StepFailed, StepLost):
             break
-        if outcome.stop or not trial.usable or trial.bytes + len(outcome.output) > MAX_BYTES // 4:
+        if outcome.stop or not trial.usable or trial.bytes + len(outcome.output) > MAX_BYTES // 2:
+            if not steps:
+                _set_aside(worker, call.name)
             break
         seconds = worker.now() - now
         worker.counts["executed"] += 1
@@ -73,6 +75,10 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned, wall: Callable[[],
     atomic = AtomicSteps(steps, buffer.checks, buffer.writes, meta.after, reply)
     whole = replace(first, commands=first.commands[:-1], more=True, atomic=atomic)
     return whole if _fits(whole, min(MAX_BYTES, worker.outcomes.max_line // 2)) else first
+
+
+def _set_aside(worker: WorkerState, operator: str) -> None:
+    worker.slow = dict(list(worker.slow.items())[-MAX_SLOW:]) | {operator: worker.now() + SLOW_FOR}
 
 
 def _atomic_call(reply: Turned, alone: bool) -> Command | None:

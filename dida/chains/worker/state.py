@@ -45,7 +45,7 @@ class WorkerState:
     counts: dict[str, int] = Factory(lambda: dict.fromkeys(COUNTS, 0))
     durations: dict[tuple[str, str], Durations] = Factory(dict)
     slow: dict[str, float] = Factory(dict)
-    """The operators that were too slow to run ahead, each with the time at which it may try again."""
+    """The operators that were too slow or too large to run ahead, each with the time at which it may try again."""
 
     def on_execute(self, request: Execute, refusal: str = "") -> tuple[Ok, Execute | Report | None]:
         """Return the reply to a request, and the step to run or the report to make, if any. Raises DidaError.

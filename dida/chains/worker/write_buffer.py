@@ -18,7 +18,8 @@ class WriteBuffer:
     """Once it is not `usable`, the step that made it so must run on its own."""
 
     checks: dict[str, Version | None] = Factory(dict)
-    writes: dict[str, str | None] = Factory(dict)
+    writes: dict[str, list[str | None]] = Factory(dict)
+    """The values that the steps have given to each key, in order."""
     bytes: int = 0
     usable: bool = True
 
@@ -31,6 +32,6 @@ class WriteBuffer:
         for key, version in checks.items():
             if key not in self.writes and self.checks.setdefault(key, version) != version:
                 self.usable = False
-        self.writes.update(writes)
+        self.writes |= {key: [*self.writes.get(key, ()), value] for key, value in writes.items()}
         self.bytes += sum(map(len, checks)) + sum(len(key) + len(value or "") for key, value in writes.items())
         self.usable &= len(self.checks.keys() | self.writes.keys()) <= Commit.max_keys

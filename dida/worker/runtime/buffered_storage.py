@@ -7,6 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, succeed
 
 from dida.chains.worker.write_buffer import UNCOMMITTED, WriteBuffer
+from dida.client.verbs import arguments_of
 from dida.errors import NO_SUCH_RECORD, DidaError, Unavailable
 from dida.functions.defaults import KeepDefaults
 from dida.records import Committed, Record
@@ -20,19 +21,23 @@ class BufferedStorage(RunStorage):
     buffer: WriteBuffer
 
     def call(self, request: Request) -> Deferred[Any]:
+        try:
+            words = arguments_of(request, self._storage_client.max_line)
+        except DidaError as problem:
+            return self._refused(problem)
         if type(request) is KeepDefaults:
             return self._answer(succeed(request.text))
-        if isinstance(request, Commit) and not any(map(self._shard, (*request.checks, *request.writes))):
-            self.buffer.add(request.checks, request.writes)
+        if isinstance(request, Commit) and not any(map(self._shard, (*words[0], *words[1]))):
+            self.buffer.add(*words[:2])
             return self._answer(succeed(Committed()))
         if type(request) is not Read:
             self.buffer.usable = False
             return self._refused(Unavailable("this step has to run on its own"))
-        if type(request.key) is not str or request.key not in self.buffer.writes:
+        if (key := words[0]) not in self.buffer.writes:
             return super().call(request)
-        if (value := self.buffer.writes[request.key]) is None:
-            return self._answer(fail(DidaError(NO_SUCH_RECORD, request.key)))
-        return self._answer(succeed(Record(request.key, value, UNCOMMITTED)))
+        if (value := self.buffer.writes[key][-1]) is None:
+            return self._answer(fail(DidaError(NO_SUCH_RECORD, key)))
+        return self._answer(succeed(Record(key, value, UNCOMMITTED)))
 
     def _answer(self, result: Deferred[Any]) -> Deferred[Any]:
         return self._in_order(result, lambda result: None) if self._slots or self.after_effects else result

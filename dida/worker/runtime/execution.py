@@ -188,6 +188,8 @@ class Operators:
             kind, policy = known.kind, known.policy
             if request.apart and not policy.asynchronous and policy.isolation != "process":
                 policy = evolve(policy, isolation="process", pass_env=("*",))  # it had every variable in the worker
+        if buffer is not None and not policy.may_run_ahead:
+            raise StepFailed("is no longer an atomic inline step")
         label = policy.label or (runners.manifest.labels.get(name, "") if runners and runners.manifest else "")
         if label and label not in self.labels:
             raise WrongWorker(f"the label {label}: start a worker with --label {label}")

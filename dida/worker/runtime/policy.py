@@ -50,6 +50,8 @@ class ExecutionPolicy:
     """Its module within an operators folder, if a runner has found it there."""
     label: str = ""
     """The label that its worker must have."""
+    may_run_ahead: bool = False
+    """True for an atomic inline step."""
 
     @property
     def declared(self) -> bool:
@@ -107,6 +109,7 @@ def policy_of(kind: type[Any], timeout: float, module: tuple[str, ...] = ()) -> 
         is_final(kind, TimeoutError()),
         module,
         kind.definition.label if issubclass(kind, FunctionOperator) else "",
+        issubclass(kind, FunctionOperator) and kind.atomic and kind.definition.runs_inline,
     )
 
 
