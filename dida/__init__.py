@@ -38,10 +38,21 @@ _PUBLIC = {
         "functions.context": "Context AsyncContext",
         "functions.state": "State AsyncState",
         "functions.needs": "Needs",
+        "functions.live": "Wait",
     },
-    "flows": {"flows.definition": "flow", "flows.api": "Flow", "flows.errors": "StepFailed Cancelled"},
+    "flows": {
+        "flows.definition": "flow",
+        "flows.api": "Flow",
+        "flows.outputs": "Request",
+        "flows.errors": "StepFailed Cancelled",
+    },
     "clients": {"client.sync": "connect Client Run", "": "aio"},
-    "results": {"client.outcomes": "Outcome", "records": "Record Committed Page Change", "versions": "Version"},
+    "results": {
+        "client.outcomes": "Outcome",
+        "client.live": "StreamItem",
+        "records": "Record Committed Page Change",
+        "versions": "Version",
+    },
     "operators": {"functions.storage": "Storage AsyncStorage", "chains.records": "StepMeta"},
     "errors": {
         "errors": "Error DidaError NonRetryable InvalidValue",
@@ -61,6 +72,7 @@ if TYPE_CHECKING:
     from dida import aio as aio
     from dida import errors as errors
     from dida.chains.records import StepMeta as StepMeta
+    from dida.client.live import StreamItem as StreamItem
     from dida.client.outcomes import Outcome as Outcome
     from dida.client.outcomes import RunFailed as RunFailed
     from dida.client.sync import Client as Client
@@ -74,10 +86,12 @@ if TYPE_CHECKING:
     from dida.flows.definition import flow as flow
     from dida.flows.errors import Cancelled as Cancelled
     from dida.flows.errors import StepFailed as StepFailed
+    from dida.flows.outputs import Request as Request
     from dida.functions.context import AsyncContext as AsyncContext
     from dida.functions.context import Context as Context
     from dida.functions.definition import Stop as Stop
     from dida.functions.definition import operator as operator
+    from dida.functions.live import Wait as Wait
     from dida.functions.middleware import middleware as middleware
     from dida.functions.needs import Needs as Needs
     from dida.functions.resources import resource as resource

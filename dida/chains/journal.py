@@ -41,6 +41,7 @@ from dida.timestamps import merged
 from dida.versions import Version
 from dida.wire.messages import Commit, Epoch, Fenced, Journal, JournalVerb, KnownUpdate
 
+ONCE_HINT = "; in a durable run, ctx.once records a result that differs between attempts"
 MAX_CALLS = 1_000_000
 """The most storage calls of one step of a run."""
 LONG = 4096
@@ -252,7 +253,7 @@ class History:
             raise self._differs(f"call {self._made} was {_shown(was, key)}, now it has another value")
 
     def _differs(self, what: str) -> DidaError:
-        return DidaError(NOT_DETERMINISTIC, f"executed again, is not deterministic: {what}")
+        return DidaError(NOT_DETERMINISTIC, f"executed again, is not deterministic: {what}{ONCE_HINT}")
 
     def next_number(self) -> int:
         """Return a number for the id of an update that was never used before."""

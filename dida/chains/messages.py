@@ -10,10 +10,12 @@ from msgspec.structs import replace
 from dida import errors
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
 from dida.permissions import Permission
+from dida.versions import Version
 from dida.wire import messages
 from dida.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
+from dida.wire.live import LIVE, Emit, Once
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.runs import (
     CallInfo,
@@ -65,6 +67,8 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The time of the schedule that its outermost run stands for."""
     turn: Turn | None = None
     """Of an inline step: the turn that its worker gives to the flow once it has the result (`turn_after`)."""
+    live: bool = False
+    """True if its leader knows `emit`, `once` and steps that wait."""
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -330,6 +334,8 @@ class Failed(Request, frozen=True, kw_only=True):
     """True if the step cannot go on from its journal: only a fresh retry can help."""
     settled: bool = False
     """True if all storage calls of the step were answered, so that `mark` counts all its updates."""
+    awaited: dict[str, Version | None] = {}
+    """The versions that an atomic step had read when it raised `Wait`. It has then not failed."""
     permission: ClassVar[Permission] = Permission.NODE
 
 
@@ -414,6 +420,7 @@ SCHEDULER = (
     Stats,
     Cancel,
     *DURABLE,
+    *LIVE,
     *DEPLOYMENT,
     ListWorkers,
     AddWorker,
@@ -429,6 +436,8 @@ SCHEDULER = (
     Holding,
     Permit,
     Defaults,
+    Emit,
+    Once,
     Adopt,
     Several,
 )

@@ -57,7 +57,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     """End a run with an outcome that counts in `epoch`. Return None if it was superseded."""
     if isinstance(it, Ended):
         on_printed(runs, it.run, len(it.chain) - 1, it.printed)
-        runs[it.run].stopped, runs[it.run].turned = it.stop, it.turned
+        runs[it.run].stopped, runs[it.run].turned, runs[it.run].ended_in = it.stop, it.turned, it.epoch
         return endings.on_ended(runs, it.run, it.chain, it.after, now, it.ago, epoch)
     on_printed(runs, it.run, it.position, it.printed, it.traceback)
     run = endings.on_failed(
@@ -65,7 +65,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     )
     if run is not None:
         before = it.chain[-1].mark.updates if it.chain else 0
-        run.failed_attempt, run.unresumable = it.attempt, it.unresumable
+        run.failed_attempt, run.unresumable, run.awaited = it.attempt, it.unresumable, it.awaited
         run.error, run.untouched = it.error, epoch == FIRST and it.settled and it.mark.updates == before
     return run
 

@@ -140,6 +140,10 @@ class RunRecord:
     """True if its failed step is known to have changed no record."""
     turned: dict[str, Any] | None = None
     """The next commands of its flow, if it is an inline step whose worker has sent them."""
+    ended_in: Epoch = FIRST
+    """The execution that has reported its success. Verifying that raises `epoch`."""
+    awaited: dict[str, Version | None] = field(factory=dict)
+    """What its atomic step had read, if that has raised `Wait`."""
     cancelled: bool = False
     unresumable: bool = False
     """True if its step has failed because it cannot go on from its journal."""

@@ -49,6 +49,7 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     reason: str = ""
     """Why it is parked or compensating."""
     warnings: tuple[str, ...] = ()
+    unique: str = ""
 
 
 class RunFailure(NamedTuple):

@@ -14,6 +14,7 @@ from dida.client import calls
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.driver import Awaited
+from dida.client.live import StreamItem, StreamReader
 from dida.client.outcomes import Outcome, Started
 from dida.client.streams import DEFAULT_CONCURRENCY, Map, Watch, map_concurrency
 from dida.errors import DidaError
@@ -21,6 +22,7 @@ from dida.functions.state import AsyncState
 from dida.functions.storage import AsyncListableStorage
 from dida.records import Change
 from dida.wire.messages import Request
+from dida.wire.settings import Duration
 
 if TYPE_CHECKING:
     from dida.flows.api import Flow
@@ -77,6 +79,18 @@ class Run(BaseRun[R], Awaited):
         """
         retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return retried
+
+    async def stream(
+        self, after: int = 0, type: Any = Any, *, timeout: Duration | None = None
+    ) -> AsyncIterator[StreamItem[Any]]:
+        """Iterate over the items that the run's steps and flows emit, from the offset `after` on, until the run ends.
+
+        Values are decoded as `type`. Raises `TimedOut` if no item comes for `timeout` (None: no limit).
+        """
+        reader = StreamReader(self._talk, self.id, after, type, timeout)
+        while not reader.ended:
+            for item in reader.items(await self._drive(reader.poll())):
+                yield item
 
 
 class Client(BaseClient, Awaited):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, Unpack
 
+from dida.client import live
 from dida.client.conversation import LOOK, Call, Conversation
 from dida.client.deployments import CodeDeployment
 from dida.client.driver import driven
@@ -13,14 +14,14 @@ from dida.client.filters import RunFilters, filtered
 from dida.client.health import Health
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
-from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, WorkerInfo
+from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, UpgradeInfo, WorkerInfo
 from dida.errors import UserError
 from dida.functions.encoding import codec, encode
 from dida.wire.durable import Retry, Retryable, Signal, Tree
 from dida.wire.messages import Ok, Request
 from dida.wire.options import RunOptions, documented, to_members
 from dida.wire.runs import ListRuns
-from dida.wire.settings import build
+from dida.wire.settings import Duration, build
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -146,6 +147,24 @@ class BaseRun(Generic[R]):
         return signal(self._talk, self.id, name, value, key)
 
     @driven
+    def ask(
+        self, name: str, value: Any = None, type: Any = Any, *, key: str | None = None, timeout: Duration | None = 60.0
+    ) -> Call[Any]:
+        """Send a request to a flow, and return its reply as `type`. Repeating the idempotency `key` returns that again.
+
+        Raises `BadRequest` if the flow rejects the value or ends without replying, and `TimedOut` after `timeout`.
+        """
+        return live.ask(self._talk, self.id, name, value, type, key, timeout)
+
+    @driven
+    def published(self, name: str | None = None, type: Any = Any, default: Any = None) -> Call[Any]:
+        """Return the latest value that the flow has published under a name, as `type`, or else `default`.
+
+        Without a name, return a dictionary of all values.
+        """
+        return live.published(self._talk, self.id, name, type, default)
+
+    @driven
     def children(self, start: int = 0, limit: int = 100, phase: Phase | None = None) -> Call[ChildPage]:
         """Return a page of a flow's calls, waits and compensations."""
         return children(self._talk, self.id, start, limit, phase)
@@ -179,6 +198,13 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         - `start`: the `next` of the previous page.
         """
         return self._talk.runs(filtered(self._talk, request, filters))
+
+    @driven
+    def upgrade(self, run: str | None = None, *, all: bool = False, dry_run: bool = False) -> Call[list[UpgradeInfo]]:
+        """Replay a flow and its child flows, or `all`, on the current code, and move those that do not diverge."""
+        if (run is None) != all:
+            raise TypeError("upgrade takes either a run's id or all=True")
+        return live.upgrade(self._talk, run, dry_run)
 
     @driven
     def status(self) -> Call[list[NodeInfo]]:

@@ -103,6 +103,8 @@ LOOK = 30.0
 """The longest wait for the end of a run in one request, in seconds."""
 STANDBY_LOOK = 3.0
 """The same where there may be a standby, so that a silent leader is noticed soon."""
+ANSWERED = frozenset({"delivered", "hopeless"})
+"""Members of a `timed-out` that is the leader's answer, and not the lack of one. Only a test's system says the last."""
 MAX_WARNINGS = 1000
 """The most warnings that a client remembers having logged."""
 _SENT = {option.member for option in sent(RunOptions).values()}
@@ -181,6 +183,14 @@ class Conversation:
         other.seen = CausalContext(after)
         other._shared = True
         return other
+
+    def now(self) -> float:
+        """Return the seconds on the client's clock."""
+        return self._now()
+
+    def new_id(self) -> str:
+        """Return an id for a request that no other one has."""
+        return f"{self._ids.session}:{next(self._numbers)}"
 
     def _backoff(self, ends: float) -> Iterator[Pause]:
         """Yield growing pauses, none of which lasts past `ends`."""
@@ -338,7 +348,7 @@ class Conversation:
         if callable(operators):
             raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
         text = input if isinstance(input, str) else encode(input, "the input")
-        id = key if key is not None else f"{self._ids.session}:{next(self._numbers)}"
+        id = key if key is not None else self.new_id()
         texts = plain(text, *self.names(operators := list(operators)))
         return Run(
             texts[0],
@@ -544,7 +554,7 @@ class Conversation:
         A `slow` request keeps its whole deadline, even where a standby could take over sooner.
         """
         if getattr(request, "id", None) == "":
-            request = replace(request, id=f"{self._ids.session}:{next(self._numbers)}")
+            request = replace(request, id=self.new_id())
         if len(self.nodes.schedulers) > 1 and not slow:
             request = replace(request, deadline=min(request.deadline, STANDBY_LOOK))
         ends = self._now() + self.deadline
@@ -553,7 +563,12 @@ class Conversation:
             try:
                 return (yield from self._ask_scheduler(request, ends))
             except DidaError as problem:
-                if not (may_have_begun(problem) or problem.code == errors.UNAVAILABLE) or self._now() >= ends:
+                is_answer = problem.code == errors.TIMED_OUT and not ANSWERED.isdisjoint(problem.object)
+                if (
+                    not (may_have_begun(problem) or problem.code == errors.UNAVAILABLE)
+                    or is_answer
+                    or self._now() >= ends
+                ):
                     if id := getattr(request, "id", None):
                         problem.object = {**problem.object, "id": id}
                     raise

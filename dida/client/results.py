@@ -175,3 +175,14 @@ class DeploymentInfo(_Members):
     files: int
     bytes: int
     warning: str | None
+
+
+class UpgradeInfo(_Members):
+    """What an upgrade has done with one flow, or would do. It also has `from`; a version of None is no deployment."""
+
+    run: str
+    flow: str
+    upgraded: bool
+    to: str | None
+    reason: str | None
+    """Why it stays on its code."""

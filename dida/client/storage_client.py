@@ -35,6 +35,7 @@ from dida.client.operations import (
     SecureOperation,
     Swap,
     Try,
+    WatchOperation,
     joined,
     operation_of,
 )
@@ -47,12 +48,13 @@ from dida.interfaces import IStorage
 from dida.protocols.clock import steady
 from dida.protocols.links import LinkListener, ReconnectingClient
 from dida.protocols.shortage import Lacking, lack_of_descriptors
-from dida.records import Page, Record
+from dida.records import Committed, Page, Record
 from dida.timestamps import Timestamp, merged
 from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
+    Commit,
     Concern,
     Epoch,
     Error,
@@ -68,6 +70,7 @@ from dida.wire.messages import (
     Request,
     View,
     Watch,
+    WatchKey,
     Write,
 )
 
@@ -146,6 +149,21 @@ class StorageClient(AsyncListableStorage):
         for each in self.replicas.apart():
             seen = CausalContext(after)
             await self._carry_out(ListOperation(each, seen, self._ends(seconds), ListRecords(1, after=seen.after)))
+
+    async def changed_keys(
+        self, group: int, prefix: str, after: Timestamp | None, seconds: float
+    ) -> tuple[set[str], Timestamp, bool]:
+        """Wait for changes in one group. Return their keys, the next `after`, and whether some may be missing."""
+        watch = WatchKey(f"{prefix}*", after=after)
+        operation = WatchOperation(self.replicas.apart()[group], CausalContext(), self._ends(seconds), watch)
+        changes, following, gap = await self._carry_out(operation)
+        return {change.key for change in changes}, following, gap
+
+    async def latest_version(self, key: str) -> Version | None:
+        """Return the newest version of a record that any node has; None if it is absent."""
+        commit = Commit({key: None})
+        found: Committed = await self.call_as(CausalContext(), commit, self.deadline)
+        return found.stale.get(key)
 
     def drop_lost(self, seconds: float) -> Deferred[None]:
         """Drop from `after` what each group reports as lost, so that no operation fails of it any more.

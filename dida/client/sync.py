@@ -25,6 +25,7 @@ from dida.addresses import Address
 from dida.client import calls, driver
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
+from dida.client.live import StreamItem, StreamReader
 from dida.client.locate import locate
 from dida.client.membership import renewing
 from dida.client.outcomes import Outcome, Started
@@ -37,6 +38,7 @@ from dida.protocols.clock import monotonic, sleep
 from dida.records import Change
 from dida.security.client import Access
 from dida.wire.messages import DEFAULT_DEADLINE, Reply, Request
+from dida.wire.settings import Duration
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -106,6 +108,15 @@ class Run(BaseRun[R], driver.Blocking):
         """
         self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return self
+
+    def stream(self, after: int = 0, type: Any = Any, *, timeout: Duration | None = None) -> Iterator[StreamItem[Any]]:
+        """Iterate over the items that the run's steps and flows emit, from the offset `after` on, until the run ends.
+
+        Values are decoded as `type`. Raises `TimedOut` if no item comes for `timeout` (None: no limit).
+        """
+        reader = StreamReader(self._talk, self.id, after, type, timeout)
+        while not reader.ended:
+            yield from reader.items(self._drive(reader.poll()))
 
 
 class Client(BaseClient, driver.Blocking):

@@ -7,6 +7,7 @@ from typing import Any
 
 from dida.errors import BadRequest
 from dida.functions.defaults import KeepDefaults
+from dida.functions.live import AwaitChange, EmitItem, RecordOnce
 from dida.functions.transactions import Backoff, StepCommit
 from dida.records import Committed, Record
 from dida.versions import Version
@@ -25,6 +26,9 @@ VERBS: dict[type[Request], tuple[str, Any]] = {
     StepCommit: ("step_commit", Committed),
     Backoff: ("backoff", float | None),
     KeepDefaults: ("keep_defaults", str),
+    EmitItem: ("emit", None),
+    RecordOnce: ("once", str | None),
+    AwaitChange: ("await_change", None),
 }
 """Each request's method name and result type."""
 CALLS = {name: kind for kind, (name, _) in VERBS.items()}
@@ -60,6 +64,12 @@ def arguments_of(
         return (request.seconds,)
     if type(request) is KeepDefaults:
         return texts(request.text, max_line=max_line)
+    if type(request) is EmitItem:
+        return request.value, request.once
+    if type(request) is RecordOnce:
+        return request.name, request.value
+    if type(request) is AwaitChange:
+        return ({str.__str__(key): version for key, version in request.versions.items()},)
     raise BadRequest(f"this storage does not support {type(request).__name__} requests")
 
 

@@ -17,12 +17,14 @@ import msgspec
 from dida.chains.records import MAX_OUTPUT
 from dida.errors import BadRequest, InvalidValue
 from dida.flows.errors import Restart, StepFailed, is_foreign
+from dida.flows.outputs import Request
 from dida.flows.replay import MAX_OPEN, Replay
 from dida.flows.tasks import Task
 from dida.functions.annotations import type_name
 from dida.functions.context import EPOCH
 from dida.functions.definition import Definition, call_info, encode_call, name_of
 from dida.functions.encoding import codec, encode
+from dida.functions.live import check_name, to_json_text
 from dida.functions.signature import Input
 from dida.records import MAX_OPERATORS, is_class_name
 from dida.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
@@ -199,11 +201,40 @@ class Flow:
 
         :raises TimeoutError: if none arrives within ``timeout``.
         """
+        return (await self._signal(name, type, timeout))[0]
+
+    @overload
+    async def request(self, name: str, type: type[T], timeout: Duration | None = None) -> Request[T]: ...
+    @overload
+    async def request(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Request[Any]: ...
+    @_awaited
+    async def request(self, name: str, type: Any = Any, timeout: Duration | None = None) -> Request[Any]:
+        """Return the next request of that name, which `Run.ask` has sent. It is a signal that expects a reply.
+
+        :raises TimeoutError: if none arrives within ``timeout``.
+        """
+        return Request(*await self._signal(name, type, timeout), self._replay.outputs)
+
+    async def _signal(self, name: str, type: Any, timeout: Duration | None) -> tuple[Any, str]:
         if not (isinstance(name, str) and 0 < len(name) <= 200):
             raise InvalidValue(f"a signal's name must have 1 to 200 characters, not {name!r}")
         seconds = None if timeout is None else _seconds(timeout)
         wait = Command("wait", name, type_name(type), seconds=seconds)
         return await self._replay.signal(wait, codec(type, self._replay.legacy))
+
+    def publish(self, name: str, value: object) -> None:
+        """Set the value that `Run.published` returns for a name, also while the flow is parked and after its end."""
+        check_name(name, "a published value")
+        self._replay.outputs.publish(str.__str__(name), to_json_text(value, f"published value {name!r}"))
+
+    def emit(self, value: object) -> None:
+        """Add an item to the stream of the outermost run. A replay does not add it again."""
+        self._replay.outputs.emit(to_json_text(value, "emitted item"))
+
+    def patched(self, name: str) -> bool:
+        """Return False while the flow replays a part of its history that older code has recorded, and else True."""
+        check_name(name, "a patch")
+        return self._replay.outputs.patched(str.__str__(name))
 
     def on_failure(self, function: Target, /, *args: Any, **kwargs: Any) -> None:
         """Register a compensation. If the flow fails or is cancelled, they run newest first."""

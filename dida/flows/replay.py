@@ -22,13 +22,15 @@ from dida.errors import InvalidValue
 from dida.flows.errors import Cancelled, Restart, awaiting, causes, failure, foreign, place
 from dida.flows.mistakes import Mistakes
 from dida.flows.no_loop import no_loop
+from dida.flows.outputs import Outputs
 from dida.flows.signals import Mailbox
 from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.definition import Stop, is_atomic, runs_inline
 from dida.functions.encoding import Codec
 from dida.functions.link import separate_decimal_context
-from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Turned, page
+from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Turn, Turned, page
+from dida.wire.live import NEEDS_UPGRADE
 from dida.wire.runs import CallInfo
 
 E = TypeVar("E", bound=BaseException)
@@ -64,6 +66,7 @@ class Replay:
         self.legacy = False
         """True if its history follows the rules of release 0.2 (`dida.wire.flows.SEMANTICS`)."""
         self.mistakes = Mistakes()
+        self.outputs = Outputs()
         self.seed = ""
         self.time = 0.0
         self.uuids = 0
@@ -109,6 +112,12 @@ class Replay:
         """True while the flow waits for no call, timer or signal."""
         return not self._open
 
+    def take(self, turn: Turn) -> Turned:
+        """Answer a turn of the leader."""
+        if not turn.number:
+            self.outputs.begin(turn.progress)
+        return self.turn(turn.events)
+
     def turn(self, events: Iterable[Event]) -> Turned:
         """Deliver events, and return a page of the commands that have not been returned yet."""
         with no_loop(self.run, self._on_asyncio):
@@ -116,17 +125,23 @@ class Replay:
                 if not self.closed:
                     self._context.run(self._deliver, event)
         warnings = self.mistakes.take(self._unsent[-1].kind if self.closed and self._unsent else "")
-        if self.closed:
+        if self.closed or self.outputs.refused:
             self.close()
-        commands = page(self._unsent)
+        if self.outputs.refused:
+            return Turned(problem=f"cannot go on: {NEEDS_UPGRADE.format(self.outputs.refused)}", needs_upgrade=True)
+        outputs, used = self.outputs.take()
+        commands = [] if self.outputs else page(self._unsent, 0, used)
         del self._unsent[: len(commands)]
         defaults, self._defaults = self._defaults, []
-        return Turned(commands, bool(self._unsent), defaults=defaults, warnings=warnings)
+        return Turned(
+            commands, bool(self._unsent or self.outputs), defaults=defaults, warnings=warnings, outputs=outputs
+        )
 
     def close(self) -> None:
         """Discard the coroutines. That runs their `finally` blocks, from which no command escapes."""
         self.closed = True
         self.mistakes.close()
+        self.outputs.close()
         tasks, self._tasks = self._tasks, {}
         for task in tasks:
             self._current = task
@@ -138,6 +153,7 @@ class Replay:
     def _deliver(self, event: Event) -> None:
         self._before, self.time = (self.events, self._commands), max(self.time, event.time)
         number, self.events = self.events, self.events + 1
+        self.outputs.on_event(number)
         self.history_bytes += ENTRY_BYTES + len(event.value)
         if event.kind == "start":
             self.seed, self.legacy = event.id, not event.semantics
@@ -185,6 +201,7 @@ class Replay:
     def _finish(self, end: Command) -> None:
         if not self.closed:
             self._unsent.append(end)
+            self.outputs.close(failed=end.kind in ("raise", "cancelled"))
             self.closed = True
 
     def _spawn(self, awaitable: Awaitable[Any], ended: deque[Task], known: int) -> Task:
@@ -299,8 +316,8 @@ class Replay:
         if self._unanswered and (max(known, self.varied - 1) >= self._unanswered[0] or "random" in vars(self)):
             self._unanswered = None
 
-    async def signal(self, wait: Command, codec: Codec) -> Any:
-        """Return the next signal that the codec accepts. Raises TimeoutError."""
+    async def signal(self, wait: Command, codec: Codec) -> tuple[Any, str]:
+        """Return the next signal that the codec accepts, and its id. Raises TimeoutError."""
         number, taken = self._begin(wait), False
         self._mailbox.listen(wait.name, number)
         try:
@@ -313,7 +330,7 @@ class Replay:
                         self.emit(Command("take", event.id, str(problem)[:500], number))
                     else:
                         self.emit(Command("take", event.id, target=number))
-                        return value
+                        return value, event.id
                 await _suspend()
             raise self.caused(TimeoutError(f"no signal {wait.name} within {wait.seconds:g} s"))
         finally:

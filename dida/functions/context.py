@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from random import Random
-from typing import Any
+from typing import Any, ParamSpec, TypeVar, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 from dida.errors import InvalidValue, NonRetryable
 from dida.functions.link import StepLink
-from dida.functions.state import AsyncState, State, awaitable
+from dida.functions.live import Emitted, LiveStep
+from dida.functions.state import AsyncState, State, awaitable, finish
 from dida.functions.storage import AsyncStorage, Storage
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -20,8 +26,16 @@ class BaseContext:
     """What `Context` and `AsyncContext` share."""
 
     def __init__(
-        self, run: str, position: int, input: str, storage: Any, link: StepLink, state: AsyncState | None = None
+        self,
+        run: str,
+        position: int,
+        input: str,
+        storage: Any,
+        link: StepLink,
+        state: AsyncState | None = None,
+        live: LiveStep | None = None,
     ) -> None:
+        self._live = live or LiveStep(link, awaitable(lambda request: None), atomic=False)
         self._state = state
         self.run = run
         """The run's id."""
@@ -94,6 +108,31 @@ class Context(BaseContext):
         """The records as typed values."""
         return State(self._state or AsyncState(awaitable(self.storage.call)))
 
+    def emit(self, value: object) -> None:
+        """Add an item to the stream of the outermost run, without waiting. It needs a durable run.
+
+        :raises InvalidValue: if the value has no JSON form or exceeds 64 KiB, or the step is atomic.
+        """
+        self._live.emit(value)
+
+    def once(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function and record its result, which later attempts and retries of this step get instead.
+
+        A crash before the result is stored repeats the call. The result is decoded by the function's return annotation.
+        The function must not use `state` or `storage`. It needs a durable run.
+
+        :raises InvalidValue: if the name was used before in this attempt, or the result cannot be recorded.
+        """
+
+        async def call() -> T:
+            if inspect.iscoroutine(result := fn(*args, **kwargs)):
+                result.close()
+                raise InvalidValue(f"ctx.once({name!r}, …) got a coroutine function: make the operator an async def")
+            return result
+
+        value: T = finish(self._live.once(name, fn, call))
+        return value
+
 
 class AsyncContext(BaseContext):
     """The optional first parameter of an `async def` operator, which awaits the calls of `state` and `storage`."""
@@ -104,3 +143,20 @@ class AsyncContext(BaseContext):
     def state(self) -> AsyncState:
         """The records as typed values."""
         return self._state or AsyncState(self.storage.call)
+
+    def emit(self, value: object) -> Emitted:
+        """See `Context.emit`. It need not be awaited."""
+        self._live.emit(value)
+        return Emitted()
+
+    @overload
+    async def once(self, name: str, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def once(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def once(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """See `Context.once`. The function may be a coroutine function."""
+
+        async def call() -> Any:
+            return await result if inspect.isawaitable(result := fn(*args, **kwargs)) else result
+
+        return await self._live.once(name, fn, call)

@@ -18,13 +18,15 @@ from dida.functions.context import AsyncContext, Context
 from dida.functions.defaults import KeepDefaults
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
-from dida.functions.link import StepLink
+from dida.functions.link import Durability, StepLink
+from dida.functions.live import AwaitChange, GuardedAsyncStorage, GuardedStorage, LiveStep, Wait, check_durable
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Input, Signature, encode_untyped
 from dida.functions.state import AsyncState, awaitable, finish
 from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 from dida.records import is_class_name, label_problem
+from dida.versions import Version
 from dida.wire.runs import CallInfo
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -36,6 +38,7 @@ BACKOFF = 0.1
 MAX_BACKOFF = 60.0
 """A function's default for the longest pause between retries, in seconds."""
 PATH_PARTS = 4
+NOT_ATOMIC = "only an atomic step can raise dida.Wait: add atomic=True"
 
 on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
@@ -212,6 +215,7 @@ class FunctionOperator:
     retry_on: tuple[type[BaseException], ...]
     max_backoff: float
     atomic = inline = False
+    _guard: Callable[[Any], object] = GuardedStorage
 
     def configure_storage(self, storage: Any) -> None:
         self._storage = storage
@@ -221,7 +225,10 @@ class FunctionOperator:
         call = partial(self._call, Context, meta, input, arguments)
         if self.atomic:
             return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
-        return self.signature.result.encode(call(None), "result")
+        try:
+            return self.signature.result.encode(call(None), "result")
+        except Wait as wait:
+            raise InvalidValue(NOT_ATOMIC) from wait
 
     async def _arguments(self, storage: Caller, text: str) -> Iterator[Mapping[str, Any]]:
         """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
@@ -241,7 +248,10 @@ class FunctionOperator:
         values = next(arguments)
         if not self.signature.has_context:
             return self.signature.call(values)
-        return self.signature.call(values, context(meta.run, meta.position, input, self._own_storage, self.link, state))
+        call = self._storage.call if context is AsyncContext else awaitable(self._storage.call)
+        live = LiveStep(self.link, call, self.atomic)
+        ctx = context(meta.run, meta.position, input, self._own_storage, self.link, state, live)
+        return self.signature.call(values, ctx)
 
     @property
     def _own_storage(self) -> Any:
@@ -249,10 +259,14 @@ class FunctionOperator:
             return _NoStorage("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
         if self.inline:
             return _NoStorage("an inline step has no storage: add atomic=True and use ctx.state, or remove inline=True")
-        return self._storage
+        return self._guard(self._storage) if self.link.durability == Durability.LIVE else self._storage
 
     async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
+        read: dict[str, Version | None] = {}
+
         async def body(tx: AsyncTransaction) -> tuple[str, bool]:
+            nonlocal read
+            read = tx.checks
             try:
                 output, stop = self.signature.result.encode(await call(tx), "result"), False
             except Stop as end:
@@ -263,13 +277,24 @@ class FunctionOperator:
                 )
             return output, stop
 
-        output, stop = await transact(storage, body, 0.0, lambda tx, end: StepCommit(tx.checks, tx.writes, *end))
+        try:
+            output, stop = await transact(storage, body, 0.0, lambda tx, end: StepCommit(tx.checks, tx.writes, *end))
+        except Wait as wait:
+            check_durable(self.link, "dida.Wait")
+            if not read:
+                raise InvalidValue(
+                    "the step raised dida.Wait without reading a record, so nothing can wake it"
+                ) from wait
+            await storage(AwaitChange(read))
+            raise
         if stop:
             raise Stop(output)
         return output
 
 
 class _AsyncOperator(FunctionOperator):
+    _guard = GuardedAsyncStorage
+
     async def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
         arguments = await self._arguments(self._storage.call, previous_output if meta.position else input)
 
@@ -277,7 +302,7 @@ class _AsyncOperator(FunctionOperator):
             try:
                 return await self._call(AsyncContext, meta, input, arguments, state)
             except BaseExceptionGroup as group:
-                if all(isinstance(each, Stop) for each in leaves(group)):
+                if all(isinstance(each, Stop | Wait) for each in leaves(group)):
                     raise leaves(group)[0] from None
                 raise
 
@@ -289,6 +314,8 @@ class _AsyncOperator(FunctionOperator):
         except Stop:
             state.check_awaited()
             raise
+        except Wait as wait:
+            raise InvalidValue(NOT_ATOMIC) from wait
         state.check_awaited()
         return self.signature.result.encode(result, "result")
 
@@ -322,7 +349,7 @@ def is_final(kind: type[Any], problem: BaseException) -> bool:
     """Return True if an operator's exception is not to be retried. One such exception in a group is enough."""
     retry_on = kind.retry_on if issubclass(kind, FunctionOperator) else BaseException
     inside = leaves(problem)
-    if any(isinstance(each, NonRetryable | InvalidValue) for each in inside):
+    if any(isinstance(each, NonRetryable | InvalidValue | Wait) for each in inside):
         return True
     return not (isinstance(problem, retry_on) or all(isinstance(each, retry_on) for each in inside))
 

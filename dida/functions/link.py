@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import decimal
+from collections.abc import Callable
+from enum import IntEnum
 
 from dida.functions.warnings import add_warning, collector
 
@@ -12,10 +14,24 @@ def separate_decimal_context() -> None:
     decimal.setcontext(decimal.getcontext().copy())
 
 
+class Durability(IntEnum):
+    """What kind of run a step belongs to."""
+
+    PLAIN = 0
+    DURABLE = 1
+    """Its leader is too old for `dida.functions.live`."""
+    LIVE = 2
+
+
 class StepLink:
     """Connects a running attempt with its worker. Any thread may use it."""
 
-    def __init__(self, attempt: int = 1, started: float = 0.0, scheduled: float = 0.0, form: str = "") -> None:
+    def __init__(
+        self, attempt: int = 1, started: float = 0.0, scheduled: float = 0.0, form: str = "", durability: int = 0
+    ) -> None:
+        self.durability = durability
+        self.emit: Callable[[str, tuple[str, ...]], object] = lambda value, once: None
+        """Passes on an item, with the names of the calls of `once` that it is inside, and returns at once."""
         self.attempt = attempt
         self.started = started
         """The start of the run, in seconds since 1970."""

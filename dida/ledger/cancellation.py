@@ -60,7 +60,11 @@ class Cancellation:
         if job is None or job.phase in (*ENDED, COMPENSATING):
             return
         flows = self._flows
-        if job.phase == QUEUED or (job.flow and (job.phase == PARKED or not flows.histories[job.id].commands)):
+        if (
+            job.phase == QUEUED
+            or job.awaited
+            or (job.flow and (job.phase == PARKED or not flows.histories[job.id].commands))
+        ):
             self._jobs.end(job, CANCELLED)
         elif not (job.flow and job.cancelling):
             job.cancelling = True

@@ -21,6 +21,7 @@ from dida.ledger.ledger import Ledger
 from dida.ledger.rows import RUNNING, Failure, Job
 from dida.wire.flows import Turned
 from dida.wire.grammar import structure
+from dida.wire.live import NEEDS_UPGRADE
 from dida.wire.messages import FIRST, Epoch, Fenced
 
 UNKNOWN_CALL = 3.0
@@ -72,6 +73,7 @@ class Children:
                 updates=job.updates,
                 scheduled=ledger.jobs.families.scheduled_at(job),
                 turn=turn,
+                live=True,
             ),
         )
         self._runs.add_waiting(run)
@@ -147,6 +149,7 @@ class Children:
         """Record a child's success."""
         if job := self.job_of(run):
             self._ledger.depend(run.after)
+            self._ledger.jobs.attempts.on_success(job, run.ended_in, run.steps[0].attempt)
             if self._ledger.table.is_held(job) and run.parent:
                 self._ledger.turns.on_inline_result(job, run.steps[0], run.updated, run.parent.turn, _turned(run))
             else:
@@ -169,8 +172,13 @@ class Children:
             job.epoch = epoch.number
             ledger.table.put(job)
             ledger.table.effects.append(Launch(job, job.child))
+        elif run.awaited and not (job.cancelling or updates) and ledger.environment.upgraded:
+            ledger.jobs.on_wait(job, run.awaited)
         else:
             reason = run.reason + (FRESH_HINT if job.updates and run.unresumable else "")
+            reason += (
+                f": {NEEDS_UPGRADE.format('dida.Wait')}" if run.awaited and not ledger.environment.upgraded else ""
+            )
             failure = Failure(reason, at.worker, run.printed.get(0, ""), run.traceback, run.error, run.failed_attempt)
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))
 

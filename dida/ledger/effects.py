@@ -27,8 +27,8 @@ class LedgerEnvironment:
     """The most outcomes that are kept."""
     labelled_threads: Callable[[str], int] = lambda label: 0
     """The same as `room`, of the workers that have a label."""
-    inline: bool = False
-    """True once all other schedulers are known to understand inline steps."""
+    upgraded: bool = False
+    """True while all other schedulers understand the rows that came after release 0.2."""
     shared_commits: bool = False
     """True while all storage nodes accept users' keys in a ledger commit."""
     splittable: bool = False
@@ -80,4 +80,17 @@ class CommittedStep(Struct, frozen=True):
     job: Job
 
 
-LedgerEffect = Launch | Interrupt | Release | Acknowledge | Deployed | Changed | CommittedStep
+class Streamed(Struct, frozen=True):
+    """The run's stream is stored up to that offset."""
+
+    run: str
+    offset: int
+
+
+class Answered(Struct, frozen=True):
+    """The flow has published a value or replied to a request."""
+
+    run: str
+
+
+LedgerEffect = Launch | Interrupt | Release | Acknowledge | Deployed | Changed | CommittedStep | Streamed | Answered

@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from dida.functions.signature import Input
 from dida.functions.warnings import MAX_WARNINGS
+from dida.ledger.answers import MAX_NAMES
 from dida.ledger.history import History
 from dida.ledger.inbox import number_of
 from dida.ledger.lifecycle import Lifecycle
@@ -29,12 +30,13 @@ from dida.ledger.rows import (
     Job,
     Segment,
 )
-from dida.wire.flows import MAX_BYTES, Command, Event
+from dida.wire.flows import MAX_BYTES, Command, Event, Output
+from dida.wire.live import Items
 
 TOO_LONG = (
     f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
 )
-_DEADLINE, _OVERFLOW = -1, -2
+DEADLINE_TIMER, _OVERFLOW = -1, -2
 
 
 class Session(Struct, gc=False):
@@ -47,6 +49,8 @@ class Session(Struct, gc=False):
     commands: int = 0
     unfinished: dict[int, Command] = {}
     """The open calls that it has replayed, by number. After a retry, their runs have ended."""
+    outputs: list[Output] = []
+    """Those that wait until the replay has matched the history."""
 
 
 class Flows:
@@ -115,6 +119,8 @@ class Flows:
         """Give a flow an empty history. A restart passes its `input`. After a `retry`, earlier calls stay visible."""
         history = self.history(job)
         earlier = history.superseded() if retry or (history.start is None and input is None) else []
+        if retry:
+            self.supersede(job)
         job.flow, job.generation, job.fresh, job.idle_retry = True, job.generation + 1, False, False
         start = Event(
             "start",
@@ -128,6 +134,32 @@ class Flows:
         history.replace([*history.carried_over(), *earlier, start])
         self._jobs.table.put(job)
 
+    def supersede(self, job: Job) -> None:
+        """Tell readers that a flow starts over. If it is the outermost run, the whole stream no longer counts."""
+        root = self._jobs.families.root(job)
+        self._jobs.streams.supersede(root, job, 0, lambda chunk: root == job.id or chunk.items.step == job.id)
+
+    def record_outputs(self, job: Job, session: Session) -> None:
+        """Store what a flow has said in the turns since this was last called."""
+        jobs, outputs, session.outputs = self._jobs, session.outputs, []
+        root, reached, patches = jobs.all.get(jobs.families.root(job)), (session.events, 0), {}
+        jobs.answers.trim(job.id)
+        for it in outputs:
+            if it.kind in ("emit", "gap") and root is not None and root.phase not in ENDED:
+                items = Items(0, values=it.values) if it.values else Items(0, "gap", missing=it.count)
+                jobs.streams.append(root.id, job, items)
+            elif it.kind == "publish" and not jobs.answers.publish(job.id, it.name, it.values[0]):
+                self.warn(
+                    job, [f"{job.operator} has published more than {MAX_NAMES} names, and the oldest are dropped"]
+                )
+            elif it.kind == "reply":
+                jobs.answers.reply(job.id, it.name, it.values[0])
+            elif it.kind == "patch":
+                patches[it.name] = it.number
+            elif it.kind == "failed":
+                reached = it.number, it.count
+        self.histories[job.id].mark_reached(reached, patches)
+
     def input_of(self, job: Job) -> Input:
         """Return the input of a flow's current history."""
         start = self.histories[job.id].start
@@ -136,7 +168,7 @@ class Flows:
 
     def _timers_of(self, job: Job) -> list[tuple[float, str, int]]:
         waits = [(each.until, job.id, number) for number, each in self.histories[job.id].open.items() if each.until]
-        return [*waits, (job.began + job.deadline, job.id, _DEADLINE)] if job.deadline else waits
+        return [*waits, (job.began + job.deadline, job.id, DEADLINE_TIMER)] if job.deadline else waits
 
     def suspend(self, job: Job) -> None:
         """Remove a flow's timers, and give it no more turns."""
@@ -151,7 +183,7 @@ class Flows:
         """End the wait with that command number, or fail a flow that has reached its deadline or size limit."""
         if number == _OVERFLOW:
             self.fail(job, TOO_LONG)
-        elif number == _DEADLINE:
+        elif number == DEADLINE_TIMER:
             self.fail(job, f"did not end within the run's deadline of {job.deadline:g} s")
         elif (history := self.histories[job.id]).inbox.has(history.commands[number].name, before=time):
             history.overdue += (number,)

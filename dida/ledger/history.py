@@ -6,7 +6,7 @@ loaded, so a turn writes only what it adds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Literal
 
 import mmh3
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dida.ledger.inbox import MAX_CARRIED, Inbox
 from dida.ledger.rows import Entry, Marker, RecordedCommand, Segment
 from dida.ledger.table import Table
-from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event
+from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Progress
 
 MAX_EARLIER = 1000
 """The most calls from before a retry that are kept only to be shown."""
@@ -77,6 +77,7 @@ class History:
         "_segments",
         "_table",
         "bytes",
+        "carried",
         "commands",
         "dropped_at",
         "events",
@@ -84,12 +85,16 @@ class History:
         "names",
         "open",
         "overdue",
+        "patches",
         "proposed",
+        "reached",
         "seen",
         "signals",
         "spare",
         "start",
     )
+
+    reached: tuple[int, int]
 
     def __init__(self, table: Table, run: str) -> None:
         self._table = table
@@ -101,7 +106,8 @@ class History:
         self._clear()
         while segment := self._table[Segment].get(f"{self._run}/{len(self._segments)}"):
             self._segments.append(segment)
-            self.seen = segment.seen
+            self.seen, self.reached = segment.seen, max(self.reached, segment.reached, (segment.seen, 0))
+            self.patches |= segment.patches
             for entry in segment.entries:
                 self._note(entry)
             for number, defaults in segment.defaults.items():
@@ -114,6 +120,11 @@ class History:
         self.start: Event | None = None
         self.seen = 0
         """The number of events whose commands are all recorded. The flow is runnable exactly if there are more."""
+        self.reached = (0, 0)
+        self.patches: dict[str, int] = {}
+        """These two as in `Progress`. Unlike `seen`, they survive a retry."""
+        self.carried: set[str] = set()
+        """The ids of signals that were read before a restart."""
         self.open: dict[int, RecordedCommand] = {}
         """The calls and waits that have not ended."""
         self.overdue: tuple[int, ...] = ()
@@ -159,7 +170,21 @@ class History:
     def mark_seen(self, events: int) -> None:
         """Record that the flow has reacted to so many events."""
         if events != self.seen:
+            if events < self.seen:
+                self._last().reached = self.reached
             self.seen = self._last().seen = events
+            self.reached = max(self.reached, (events, 0))
+
+    @property
+    def progress(self) -> Progress:
+        """How far the flow has ever got."""
+        return Progress(self.reached, dict(self.patches))
+
+    def mark_reached(self, reached: tuple[int, int], patches: Mapping[str, int]) -> None:
+        """Record that the flow's outputs are stored up to that point, and from which events some patches apply."""
+        self.reached = self._last().reached = max(self.reached, reached)
+        self._last().patches.update(patches)
+        self.patches.update(patches)
 
     def keep_defaults(self, number: int, defaults: str) -> None:
         """Record the defaults that were generated for the value of an event."""
@@ -210,6 +235,7 @@ class History:
             self.commands.append(entry)
         elif entry.kind == "signal":
             self.signals[entry.id], self.names[entry.id] = "", entry.name
+            self.carried.add(entry.id)
         elif entry.kind != "compensation":
             self.spare.setdefault((entry.name, entry.input), []).append(entry)
 
@@ -250,7 +276,16 @@ class History:
         undone = (entry for entry in self if isinstance(entry, Marker) and entry.kind == "compensation")
         return [*undone, *_spent([*self.earlier(), *(marker for _, marker in self.calls())])]
 
-    def rewound(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> Iterator[Entry]:
+    def rewind(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> None:
+        """Go back to that point for a retry. The events that stay have had their outputs, and patches keep applying."""
+        reached, patches = self.reached, {name: min(number, events) for name, number in self.patches.items()}
+        if events < len(self.events):
+            stay = sum(_stays(event, commands) for event in self.events[events : reached[0] + 1])
+            reached = min(reached, (events + stay, 0))
+        self.replace(self._rewound(events, commands, now, is_cleanup))
+        self.mark_reached(reached, patches)
+
+    def _rewound(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> Iterator[Entry]:
         """Yield the history without the failure at that point and what it caused.
 
         Signals stay, and so do the results of all calls but the cleanup, which would have to happen again.
@@ -263,9 +298,7 @@ class History:
             for number, each in enumerate(self.commands[:commands])
         )
         yield from self.events[:events]
-        for event in self.events[events:]:
-            if event.kind == "signal" or (event.kind == "result" and event.target < commands):
-                yield event
+        yield from (event for event in self.events[events:] if _stays(event, commands))
         spent = [marker for marker in notes if marker.spent]
         for number, marker in self.calls(commands):
             if marker.kind == "result" and is_cleanup(number):
@@ -274,6 +307,10 @@ class History:
                 yield marker
         yield from (marker for markers in self.spare.values() for marker in markers)
         yield from _spent(spent)
+
+
+def _stays(event: Event, commands: int) -> bool:
+    return event.kind == "signal" or (event.kind == "result" and event.target < commands)
 
 
 def _spent(calls: list[Marker]) -> Iterator[Marker]:

@@ -28,7 +28,7 @@ def is_free(jobs: Jobs, flow: Job) -> bool:
     """Return True unless the default queue, the storage or a cancellation keeps a flow from any inline step."""
     queue = jobs.backlogs[DEFAULT_QUEUE].settings
     is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key
-    return jobs.environment.inline and not (is_limited or jobs.halted or flow.cancelling)
+    return jobs.environment.upgraded and not (is_limited or jobs.halted or flow.cancelling)
 
 
 def has_slot(jobs: Jobs, flow: Job, priority_of: Job, command: int) -> bool:

@@ -11,6 +11,8 @@ from sortedcontainers import SortedSet
 from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
+from dida.ledger.answers import Answers
+from dida.ledger.attempts import Attempts
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Changed, Launch, LedgerEnvironment, Release
@@ -30,13 +32,18 @@ from dida.ledger.rows import (
     PARKED,
     QUEUED,
     RUNNING,
+    WAITING,
     Failure,
     InlineCall,
     Job,
     Marker,
     Queue,
 )
+from dida.ledger.streams import Streams
 from dida.ledger.table import Table
+from dida.ledger.unique import UniqueRuns
+from dida.ledger.waiters import Waiters
+from dida.versions import Version
 
 MAX_RUNNING = 5000
 """The most runs that hold a slot, over all queues."""
@@ -77,6 +84,11 @@ class Jobs:
         self.timers = SortedSet()
         """A delayed run has the entry (time, run), and a flow's timer has the entry (time, run, command)."""
         self.families = Families(self.all)
+        self.streams = Streams(table)
+        self.answers = Answers(table)
+        self.attempts = Attempts(self)
+        self.unique = UniqueRuns(self)
+        self.waiters = Waiters(self)
         self.compensations = Compensations(self)
         self.flows = Flows(self)
         self.cancellation = Cancellation(self, self.flows, self.compensations)
@@ -135,6 +147,7 @@ class Jobs:
     def activate(self, job: Job, inherited: bool = True) -> None:
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
         self.families.add(job)
+        self.unique.add(job)
         self.open += 1
         self.scheduled[job.schedule] += 1
         backlog = self.backlogs[job.queue]
@@ -153,6 +166,7 @@ class Jobs:
 
     def deactivate(self, job: Job) -> None:
         """Stop counting a run that has ended. A `Changed` with its last phase must follow."""
+        self.unique.remove(job)
         self.open -= 1
         self.scheduled[job.schedule] -= 1
         self.unsaved[job] += 1
@@ -192,6 +206,9 @@ class Jobs:
         for job in self.retention.expire(wall, self.crowded):
             self.compensations.forget(job)
             self.flows.forget(job)
+            self.attempts.forget(job)
+            self.streams.forget(job.id)
+            self.answers.forget(job.id)
             if job.updates:
                 self.table.effects.append(Release(job.child))
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
@@ -215,6 +232,9 @@ class Jobs:
         if job.phase in (PARKED, COMPENSATING):
             self.backlogs[job.queue].running.discard(job)
         if job.phase == COMPENSATING:
+            return
+        if job.awaited:
+            self.waiters.add(job)
             return
         if job.flow or (not inherited and self.environment.catalog.is_flow(job.operator, job.code or "")):
             self.flows.launch(job)
@@ -244,6 +264,8 @@ class Jobs:
             self.table.effects.append(Release(job.child))
         job.steps, job.epoch, job.updates = (*job.steps, step), 0, 0
         job.defaults, job.attempts = "", (0, 0)
+        self.attempts.forget(job)
+        self.waiters.remove(job)
         self.labels.on_end(job)
         if stop or len(job.steps) == len(job.operators):
             self.end(job, DONE)
@@ -266,6 +288,14 @@ class Jobs:
         job.failure = failure
         self.end(job, CANCELLED if job.cancelling else FAILED)
 
+    def on_wait(self, job: Job, versions: dict[str, Version | None]) -> None:
+        """Record that the job's atomic step has changed nothing, and waits until one of those versions is replaced."""
+        self.abandon_journal(job)
+        self.labels.on_end(job)
+        job.awaited, job.attempts = versions, (0, 0)
+        self.enter(job, WAITING)
+        self.waiters.add(job)
+
     def abandon_journal(self, job: Job) -> None:
         """Release the journal of the current step, so that its next execution starts a new one."""
         self.table.effects.append(Release(job.child))
@@ -273,6 +303,7 @@ class Jobs:
 
     def end(self, job: Job, phase: str) -> None:
         """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
+        self.waiters.remove(job)
         if job.flow:
             self.flows.suspend(job)
         if phase == DONE:
@@ -313,4 +344,5 @@ class Jobs:
             self.retention.hold(job)
         else:
             history = self.flows.histories.get(job.id)
-            self.retention.add(job, history.bytes + history.inbox.bytes if history else 0)
+            live = self.streams.bytes_of(job.id) + self.answers.bytes_of(job.id) + self.attempts.bytes_of(job.id)
+            self.retention.add(job, live + (history.bytes + history.inbox.bytes if history else 0))

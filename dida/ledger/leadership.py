@@ -65,6 +65,8 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     after: Timestamp = {}
     busy: float = 0.0
     """Further seconds that standbys must wait while the leader indexes its rows."""
+    upgraded: bool = False
+    """True if all schedulers were known to be newer than release 0.2, so that a successor need not wait to find out."""
 
 
 class Sleep(Struct, frozen=True):
@@ -148,7 +150,7 @@ class Leadership:
         old = self.leader or Leader("", "", 0, ())
         urls = (*(url for url in old.urls if url != self._url), self._url)[-MAX_URLS:]
         term = max(old.term + 1, int(self._environment.wall() * 1000))
-        self.leader = Leader(self._url, self._life, term, urls, staged=old.staged)
+        self.leader = Leader(self._url, self._life, term, urls, staged=old.staged, upgraded=old.upgraded)
         merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
         yield RoleChanged()
         yield from self._commit({})
@@ -234,6 +236,7 @@ class Leadership:
     def _commit(self, writes: Writes, steps: Sequence[Proposal] = (), **changes: Any) -> Work[Sequence[Proposal]]:
         """Commit the writes, and return the steps that were committed with them."""
         assert self.leader is not None
+        changes["upgraded"] = self._environment.upgraded if self.ledger else self.leader.upgraded
         attempts: list[tuple[Leader, Sequence[Proposal]]] = []
         sent = self._environment.now()
         while True:

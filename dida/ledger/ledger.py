@@ -22,10 +22,11 @@ from dida.ledger.deployments import Deployments
 from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER, Backlog
+from dida.ledger.retention import KEY_AGE, RESEND_AGE
 from dida.ledger.retries import Retries
-from dida.ledger.rows import DEFAULT_QUEUE, Job, Queue, Schedule
+from dida.ledger.rows import DEFAULT_QUEUE, Job, Key, Queue, Schedule
 from dida.ledger.schedules import Schedules
-from dida.ledger.signals import send_signal
+from dida.ledger.signals import request_id, send_signal
 from dida.ledger.table import Table
 from dida.ledger.tree import tree
 from dida.ledger.turns import Turns
@@ -43,6 +44,7 @@ from dida.wire.durable import (
     Signal,
     Tree,
 )
+from dida.wire.live import AskFlow
 from dida.wire.messages import Ok, Request
 from dida.wire.options import options_of
 from dida.wire.runs import FAILED, Cancel, Run
@@ -131,6 +133,9 @@ class Ledger:
                     job.retry_id = request.id
                     self.table.put(job)
                 return Ok((job.id,))
+            case AskFlow():
+                job, id = self.job(request.run), request_id(request) or f"?{self.term}:{next(self._signals)}"
+                return Ok((), {"run": job.id, "id": send_signal(self.jobs, job, request.name, request.value, id)})
             case Signal():
                 job, key = self.job(request.run), request.id or f"{self.term}:{next(self._signals)}"
                 return Ok((), {"run": job.id, "id": send_signal(self.jobs, job, request.name, request.value, key)})
@@ -195,9 +200,16 @@ class Ledger:
             job.set_options(it)
             job.keyed = bool(it.id) and it.retry
             job.not_before = self.environment.wall() + delay if (delay := options_of(it)["delay"]) else 0.0
-            self.jobs.add(job)
+            job.serial = bool(job.option("unique"))
+            if (other := self.jobs.unique.absorb(job)) is None:
+                self.jobs.add(job)
+            else:
+                known = other.id
+                if it.id:
+                    until = self.environment.wall() + (KEY_AGE if it.retry else RESEND_AGE)
+                    self.jobs.retention.add_key(Key(it.id, known, until, id))
             self.depend(it.after)
-        elif not known.startswith(id):
+        elif not (key.request if (key := self.table[Key].get(it.id or "")) and key.request else known).startswith(id):
             text = f"run {known} has that id, with another input, chain or application: give this one another id"
             raise DidaError(errors.ID_IN_USE, it.id or "", text)
         return Ok(
@@ -267,7 +279,7 @@ class Ledger:
         queue, now = backlog.settings, self.environment.wall()
         oldest = next((max(job.start, job.not_before) for job, ready in backlog.queued.items() if ready), now)
         for job in backlog.returning:
-            oldest = min(oldest, job.steps[-1].start + job.steps[-1].ms / 1000)
+            oldest = min(oldest, job.steps[-1].start + job.steps[-1].ms / 1000 if job.steps else now)
         return {
             "name": queue.id,
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},

@@ -6,11 +6,13 @@ from typing import Protocol
 
 from sortedcontainers import SortedSet
 
+from dida.ledger.answers import Answers
 from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.families import Families
 from dida.ledger.labels import LabelledSteps
 from dida.ledger.queues import Backlog
 from dida.ledger.rows import Job
+from dida.ledger.streams import Streams
 from dida.ledger.table import Table
 
 
@@ -24,6 +26,8 @@ class Lifecycle(Protocol):
     timers: SortedSet
     families: Families
     labels: LabelledSteps
+    streams: Streams
+    answers: Answers
 
     def add_child(self, parent: Job, child: Job) -> None: ...
     def enter(self, job: Job, phase: str) -> None: ...

@@ -20,7 +20,9 @@ _Entry = tuple[int, int, int, Job]
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
     """Return what a started run holds: its place in a series, and its queue key. A compensation may have both."""
-    return [(True, job.schedule or job.owner)] * job.serial + [(False, job.queue_key)] * bool(job.queue_key)
+    return [(True, job.schedule or job.owner or f"\n{job.options.get('unique')}")] * job.serial + [
+        (False, job.queue_key)
+    ] * bool(job.queue_key)
 
 
 class Backlog:

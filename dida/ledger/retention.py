@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Iterator
+from heapq import heappop, heappush
 
 from dida.chains.ended_runs import EndedRuns
 from dida.ledger.rows import DONE, Job, Key
@@ -13,6 +14,8 @@ MAX_BYTES = 2**27
 MAX_AGE = 7 * 86_400.0
 KEY_AGE = 86_400.0
 """Seconds after the end of its run for which an idempotency key holds, at least."""
+RESEND_AGE = 120.0
+"""The same for the id of a submission that has joined another run, and that only its client may send again."""
 UNPAID_AGE = 30 * 86_400.0
 """For a failed compensation and its flows, since they are the only record of what is owed."""
 CROWDED_AGE = 60.0
@@ -31,7 +34,14 @@ class Retention:
         self._held: OrderedDict[Job, None] = OrderedDict()
         self._calls: deque[Job] = deque()
         """Those that are successful calls of flows. They go first, so that a large `map` displaces nothing else."""
-        self._keys = deque(sorted(table[Key].values(), key=lambda key: key.until))
+        self._keys = sorted((key.until, key.id) for key in table[Key].values())
+        """A heap."""
+
+    def add_key(self, key: Key) -> None:
+        """Remember the run of a client's id for a while."""
+        self.runs[key.id] = key.run
+        self._table.put(key)
+        heappush(self._keys, (key.until, key.id))
 
     def hold(self, job: Job) -> None:
         """Keep an ended job for UNPAID_AGE, whatever the other limits."""
@@ -54,9 +64,9 @@ class Retention:
     def expire(self, now: float, crowded: bool) -> Iterator[Job]:
         """Delete some of what is past the limits, and yield those jobs."""
         for _ in range(AT_ONCE):
-            if not self._keys or self._keys[0].until > now:
+            if not self._keys or self._keys[0][0] > now:
                 break
-            self._table.remove(key := self._keys.popleft())
+            self._table.remove(key := self._table[Key][heappop(self._keys)[1]])
             del self.runs[key.id]
         while self._held and now >= next(iter(self._held)).ended + UNPAID_AGE:
             self.add(self._held.popitem(last=False)[0])
@@ -75,8 +85,7 @@ class Retention:
             self.remove(job)
             self._table.remove(job)
             if job.keyed and now < job.ended + KEY_AGE:
-                self._keys.append(Key(job.client_id, job.id, job.ended + KEY_AGE))
-                self._table.put(self._keys[-1])
+                self.add_key(Key(job.client_id, job.id, job.ended + KEY_AGE))
             else:
                 self.runs.pop(job.client_id, None)
             yield job

@@ -30,6 +30,8 @@ class Retries:
         """Raise BadRequest or Unavailable if a run cannot be retried with these flags."""
         if job.phase == PARKED:
             return
+        if job.phase in ENDED:
+            self._jobs.unique.check_retry(job)
         if job.parent and not job.undoing:
             raise BadRequest(f"run {job.id} is a call of the flow {job.parent}: retry that")
         if self._only_compensates(job):
@@ -47,10 +49,7 @@ class Retries:
     def retry(self, job: Job, fresh: bool) -> None:
         """Continue a run that has passed `check`, at its failed step and with the current code."""
         if job.phase == PARKED:
-            job.code, job.failure, job.fresh = self._jobs.code, None, fresh
-            self._jobs.enter(job, RUNNING)
-            self._histories[job.id].mark_seen(0)
-            self._flows.review(job)
+            self.resume(job, fresh)
         elif self._only_compensates(job):  # once they have run again, it ends as it did before
             for each in self._failed_compensations(job):
                 self._compensations.clear_failure(each)
@@ -65,10 +64,21 @@ class Retries:
                 self._jobs.table.put(each)
             self.requeue(job, fresh)
 
+    def resume(self, job: Job, fresh: bool) -> None:
+        """Replay an open flow on the current code, and let it go on there."""
+        job.code, job.failure, job.fresh = self._jobs.code, None, fresh
+        self._flows.sessions.pop(job, None)
+        self._jobs.enter(job, RUNNING)
+        self._histories[job.id].mark_seen(0)
+        self._flows.review(job)
+
     def requeue(self, job: Job, fresh: bool) -> None:
         """Queue an ended run again. A flow's history is rewound to before its failure, or started over."""
+        if fresh:
+            self._jobs.attempts.start_over(job)
         if self._is_undone(job):
             self._jobs.abandon_journal(job)
+            self._flows.supersede(job)
             if history := self._histories.get(job.id):
                 history.replace([*history.carried_over(), *history.superseded()])
             job.flow, job.compensated, job.steps = False, False, ()
@@ -77,7 +87,7 @@ class Retries:
         elif job.flow:
             history = self._histories[job.id]
             events, commands = job.rewind or (len(history.events), len(history.commands))
-            history.replace(history.rewound(events, commands, self._flows.now(), partial(_is_among, job.cleanup or ())))
+            history.rewind(events, commands, self._flows.now(), partial(_is_among, job.cleanup or ()))
             job.generation, job.fresh, job.idle_retry = job.generation + 1, fresh, job.rewind is None
         job.rewind, job.cleanup, job.planned, job.unwanted = None, None, (), False
         if fresh and job.updates:

@@ -7,9 +7,12 @@ from typing import Any, Literal
 from msgspec import Struct
 
 from dida.chains.records import Step
+from dida.versions import Version
 from dida.wire.deployments import Manifest
 from dida.wire.durable import ChangeSchedule
 from dida.wire.flows import CallOptions, Event
+from dida.wire.live import Items
+from dida.wire.messages import Epoch
 from dida.wire.options import OPTIONS, options_of
 from dida.wire.runs import CallInfo
 
@@ -63,7 +66,7 @@ class Job(Row, eq=False):
     """Seconds from `began`."""
     schedule: str = ""
     serial: bool = False
-    """True if it waits for the earlier runs of its schedule, or the earlier compensations of its `owner`."""
+    """True if it waits for earlier runs of its schedule or unique key, or earlier compensations of its `owner`."""
     phase: str = QUEUED
     began: float = 0.0
     """When it left its queue. A queued run that has begun holds its key, and waits for a slot after a flow."""
@@ -114,6 +117,8 @@ class Job(Row, eq=False):
     idle_retry: bool = False
     """True while a retry has only replayed the history."""
     warnings: tuple[str, ...] = ()
+    awaited: dict[str, Version | None] = {}
+    """While its atomic step waits, the versions that it has read."""
     options: dict[str, Any] = {}
     """The run options that are set and have no member of their own, by name."""
 
@@ -199,6 +204,54 @@ class Segment(Row, eq=False):
     seen: int = 0
     defaults: dict[int, str] = {}
     """By the number of an event, the defaults that were generated for its value."""
+    reached: tuple[int, int] = (0, 0)
+    """As in `Progress`, if that is beyond `seen`."""
+    patches: dict[str, int] = {}
+
+
+class Chunk(Row, eq=False):
+    """A piece of a stream. Its id is RUN/OFFSET, and `number` its place in the order of arrival over all streams."""
+
+    items: Items
+    number: int
+    once: tuple[str, ...] = ()
+    """The calls of `once` inside which its items were emitted."""
+
+    @property
+    def run(self) -> str:
+        """The id of the stream's run."""
+        return self.id.partition("/")[0]
+
+
+class LatestAttempt(Row, eq=False):
+    """The last attempt at a run's current step that has emitted or used `once`. It has the id of the run."""
+
+    rank: tuple[int, Epoch, int]
+    """The job's generation, the execution's epoch, and the attempt's number."""
+    after: int
+    began: int
+    """The last offsets of the stream before this attempt, and before the first one."""
+    count: int = 0
+    """The number of its items that are stored or dropped."""
+
+
+class OnceRecord(Row, eq=False):
+    """A result of `once` in a run's current step. Its id is RUN/NAME."""
+
+    value: str
+
+
+class Published(Row, eq=False):
+    """A flow's latest value for a name. Its id is RUN/NAME."""
+
+    value: str
+
+
+class RequestReply(Row, eq=False):
+    """A flow's reply to a request. Its id is RUN/SIGNAL, and `number` its place among that run's replies."""
+
+    value: str
+    number: int
 
 
 class HeldSignal(Row, eq=False):
@@ -208,10 +261,12 @@ class HeldSignal(Row, eq=False):
 
 
 class Key(Row, eq=False):
-    """An idempotency key whose run is no longer kept."""
+    """An idempotency key whose run is no longer kept, or was started under another key."""
 
     run: str
     until: float
+    request: str = ""
+    """In the second case, the id that its own run would have had."""
 
 
 class Queue(Row, eq=False):
@@ -283,6 +338,11 @@ TAGS: dict[type[Row], str] = {
     Segment: "Segment",
     HeldSignal: "HeldSignal",
     InlineCall: "InlineCall",
+    Chunk: "Chunk",
+    LatestAttempt: "LatestAttempt",
+    OnceRecord: "OnceRecord",
+    Published: "Published",
+    RequestReply: "RequestReply",
     Key: "Key",
     Queue: "Queue",
     Schedule: "Schedule",

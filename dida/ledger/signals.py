@@ -7,6 +7,7 @@ from dida.ledger.flows import TOO_LONG
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import COMPENSATING, ENDED, Job
 from dida.wire.flows import MAX_BYTES, Event
+from dida.wire.live import AskFlow
 
 
 def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str) -> str:
@@ -27,6 +28,11 @@ def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str) -> str:
     (history.inbox.add if history and history.inbox else jobs.flows.history(job).append)(signal)
     jobs.flows.review(job)
     return id
+
+
+def request_id(request: AskFlow) -> str:
+    """Return the id of a request as a signal, which no plain signal or other name shares; empty without a key."""
+    return request.id and f"?{request.name}\n{request.id}"
 
 
 def is_unread(jobs: Jobs, run: str, signal: str) -> bool:

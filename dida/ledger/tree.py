@@ -59,10 +59,18 @@ def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
         lineage = jobs.families.lineage(job)
         if child and child.phase == QUEUED and (own := jobs.backlogs[child.queue].holders(child, lineage)):
             name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
+        elif child and child.awaited:
+            name += f" (which waits for {awaited_change(child)})"
         elif child and (label := jobs.labels.label_of(child)) and not jobs.environment.labelled_threads(label):
             name += f" (which needs a worker with the label {label})"
         return name
     return (f"signal {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
+
+
+def awaited_change(job: Job) -> str:
+    """Return in words what a step that has raised `Wait` is waiting for."""
+    keys = ", ".join(repr(key[:100]) for key in islice(job.awaited, MAX_NAMED))
+    return f"a change of {keys}" + f" or {len(job.awaited) - MAX_NAMED} more" * (len(job.awaited) > MAX_NAMED)
 
 
 def awaited_signals(history: History) -> list[dict[str, str]]:

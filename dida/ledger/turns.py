@@ -20,7 +20,7 @@ from dida.ledger.history import difference
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import RUNNING, Job
 from dida.timestamps import Timestamp
-from dida.wire.flows import INLINE, SEMANTICS, Event, Turn, Turned, page, turn_after
+from dida.wire.flows import INLINE, SEMANTICS, Event, RunAhead, Turn, Turned, page, turn_after
 
 IN_FLIGHT = 200
 DEADLINE = 40.0
@@ -66,21 +66,9 @@ class Turns:
                 session = flows.sessions[job] = Session(f"{self._term}.{number}", able[number % len(able)])
             input, code = "" if session.turns else flows.input_of(job).text, job.code or ""
             events = tuple(page(history.events, session.events, 4 * len(input)))
-            file = job.call.files.get(job.operator, "") if job.call and not session.turns else ""
             is_last = session.events + len(events) == len(history.events) and job.id not in jobs.families.children
-            turn = Turn(
-                job.id,
-                job.operator,
-                session.id,
-                session.turns,
-                events,
-                input,
-                code,
-                file,
-                jobs.families.scheduled_at(job),
-                self.proposals.permit(job, session) if is_last else None,
-                deadline=DEADLINE,
-            )
+            ahead = self.proposals.permit(job, session) if is_last else None
+            turn = self.turn(job, session.id, session.turns, events, input, code, ahead)
             self.in_flight[job.id] = session.worker, turn
             yield session.worker, turn
 
@@ -90,18 +78,38 @@ class Turns:
         if job in self._flows.interrupted or (session := self._idle_session(job)) is None:
             return None
         result = Event("result", child.began, child.command, name=INLINE)
-        turn = Turn(
+        ahead = self.proposals.permit(job, session)
+        return session.worker, self.turn(job, session.id, session.turns, (result,), "", job.code or "", ahead)
+
+    def turn(
+        self,
+        job: Job,
+        session: str,
+        number: int,
+        events: tuple[Event, ...],
+        input: str,
+        code: str,
+        ahead: RunAhead | None = None,
+    ) -> Turn:
+        """Return the request for a turn of a flow."""
+        jobs, is_first = self._jobs, not number
+        file = job.call.files.get(job.operator, "") if job.call and is_first else ""
+        progress = self._flows.histories[job.id].progress if is_first and jobs.environment.upgraded else None
+        scheduled = jobs.families.scheduled_at(job)
+        return Turn(
             job.id,
             job.operator,
-            session.id,
-            session.turns,
-            (result,),
-            code=job.code or "",
-            scheduled=self._jobs.families.scheduled_at(job),
-            ahead=self.proposals.permit(job, session),
+            session,
+            number,
+            events,
+            input,
+            code,
+            file,
+            scheduled,
+            ahead,
+            progress,
             deadline=DEADLINE,
         )
-        return session.worker, turn
 
     def _idle_session(self, job: Job) -> Session | None:
         session = self._flows.sessions.get(job)
@@ -181,6 +189,11 @@ class Turns:
 
     def _on_turned(self, job: Job, session: Session, reply: Turned) -> None:
         flows = self._flows
+        if reply.needs_upgrade:  # it goes on by itself once they are
+            flows.refusals[job] = f"it {reply.problem}"
+            del flows.sessions[job]
+            self.stalled[job] = None
+            return
         if reply.problem and flows.histories[job.id].commands:
             flows.park(job, f"{reply.problem}: {RESUME}")
         elif reply.problem or reply.fatal:
@@ -189,6 +202,7 @@ class Turns:
             for number, defaults in reply.defaults:
                 flows.histories[job.id].keep_defaults(number, defaults)
             flows.warn(job, reply.warnings)
+            session.outputs += reply.outputs
             self._take(job, session, reply)
             self._jobs.table.effects.append(Changed(job, RUNNING))
         flows.review(job)
@@ -197,6 +211,8 @@ class Turns:
         flows, history = self._flows, self._flows.histories[job.id]
         for command in reply.commands:
             if session.commands >= len(history.commands):
+                if session.outputs:
+                    flows.record_outputs(job, session)
                 self._commands.apply(job, command, session.worker, command is reply.commands[-1] and not reply.more)
             elif differs := difference(history.commands[session.commands], command):
                 self._diverged(job, session, differs)
@@ -208,6 +224,8 @@ class Turns:
         if reply.more:
             return
         if session.commands >= len(history.commands):
+            if session.outputs:
+                flows.record_outputs(job, session)
             history.mark_seen(max(history.seen, session.events))
             unfinished, session.unfinished = session.unfinished, {}
             for number, call in unfinished.items():  # only now is it certain that the code still makes these calls

@@ -14,7 +14,7 @@ from dida.chains.run_view import Durable, Lineage, RunFailure, RunView
 from dida.ledger import calendar
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, WAITING, Job
-from dida.ledger.tree import awaited_signals, waiting_for
+from dida.ledger.tree import awaited_change, awaited_signals, waiting_for
 from dida.wire.runs import GOING_ON, PHASES, ListRuns
 
 _PHASES = {DONE: (DONE,), FAILED: (FAILED, CANCELLED), GOING_ON: tuple(set(PHASES) - set(ENDED))}
@@ -86,6 +86,7 @@ class Views:
                 signals=list(awaited_signals(history)) if history is not None and job.phase in ACTIVE else [],
                 reason=failure.reason if failure is not None and job.phase in (PARKED, COMPENSATING) else "",
                 warnings=job.warnings,
+                unique=job.option("unique"),
             ),
         )
         if phase not in ENDED:
@@ -114,6 +115,8 @@ class Views:
             if not backlog.queued[job]:
                 return f"its delay, until {calendar.shown(job.not_before)}"
             return backlog.obstacle(job, self._ledger.environment.room(), self._ledger.jobs.labels)
+        if job.awaited:
+            return awaited_change(job)
         if job.phase == COMPENSATING or (job.flow and job.phase not in ENDED):
             return waiting_for(self._ledger.jobs, job)
         if child is not None and (child.waits or child.redispatch_reason):

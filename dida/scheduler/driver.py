@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 SHUTTING_DOWN = "the scheduler is shutting down"
+_FOR_STORAGE = (effects.AskLedger, effects.FenceRun, effects.ConfirmUpdates, effects.WatchRecords, effects.ReadVersion)
 
 _log = Logger()
 
@@ -84,7 +85,7 @@ class Driver:
                 self._keeping.save(run).addCallback(self._resume, effect)
             case effects.DropRun(run) if self._keeping:
                 self._keeping.drop(run)
-            case effects.AskLedger() | effects.FenceRun() | effects.ConfirmUpdates() if self._stopped:
+            case _ if self._stopped and isinstance(effect, _FOR_STORAGE):
                 self.tasks.resume(effect, Unavailable(SHUTTING_DOWN))
             case effects.AskLedger(request):
                 self._await(effect, self._storage.ask_ledger(request))
@@ -92,6 +93,10 @@ class Driver:
                 self._await(effect, Deferred.fromCoroutine(self._storage.fence(run, epoch, seconds)))
             case effects.ConfirmUpdates(after, seconds):
                 self._await(effect, Deferred.fromCoroutine(self._storage.confirm(after, seconds)))
+            case effects.WatchRecords(group, prefix, after, seconds):
+                self._await(effect, Deferred.fromCoroutine(self._storage.changed_keys(group, prefix, after, seconds)))
+            case effects.ReadVersion(key):
+                self._await(effect, Deferred.fromCoroutine(self._storage.latest_version(key)))
             case effects.AskScheduler(url, request):
                 to = Address.parse(url)
                 self.schedulers.send(to.host, to.port, request, HOP_TIMEOUT, partial(self.tasks.resume, effect))

@@ -220,6 +220,7 @@ class SchedulerNode(ClientVerbs):
         return self._answer(self.machine.on_report(request))
 
     cmd_reassign = cmd_returned = cmd_superseded = cmd_holding = cmd_ended = cmd_failed = cmd_completed
+    cmd_emit = cmd_once = cmd_completed
 
     def cmd_defaults(self, request: Defaults) -> Answer:
         saved: Answer = self._when_saved(self.cmd_completed(request), request.run)

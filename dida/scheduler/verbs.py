@@ -28,13 +28,14 @@ from dida.scheduling.machine import Answer as MachineAnswer
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.deployments import LOOPBACK_ONLY
 from dida.wire.durable import Retry, Signal, Tree
+from dida.wire.live import AboutLiveRun, ListOutdated
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
 
 if TYPE_CHECKING:
     from dida.scheduler.keeping import Keeping
 
-_AboutRun = Result | Cancel | Retry | Signal | Tree
+_AboutRun = Result | Cancel | Retry | Signal | Tree | AboutLiveRun
 
 
 class ClientVerbs(NodeCommands, ABC):
@@ -136,6 +137,10 @@ class ClientVerbs(NodeCommands, ABC):
         return self._about(request, answer)
 
     cmd_retry = cmd_retryable = cmd_signal = cmd_tree = cmd_cancel
+    cmd_stream = cmd_published = cmd_ask = cmd_upgrade = cmd_cancel
+
+    def cmd_outdated(self, request: ListOutdated) -> Answer:
+        return self._router.route(request, lambda request: self._answer(self.machine.outdated(request)))
 
     def cmd_queue(self, request: Request) -> Answer:
         return self._router.route(request, lambda request: self._answer(self.machine.requests.change(request)))

@@ -8,15 +8,27 @@ from dida.chains.messages import CancelStep, ReportTo
 from dida.chains.run_record import RunRecord
 from dida.errors import DidaError
 from dida.ledger.children import Children
-from dida.ledger.effects import Acknowledge, Changed, CommittedStep, Deployed, Interrupt, Launch, LedgerEffect, Release
+from dida.ledger.effects import (
+    Acknowledge,
+    Answered,
+    Changed,
+    CommittedStep,
+    Deployed,
+    Interrupt,
+    Launch,
+    LedgerEffect,
+    Release,
+    Streamed,
+)
 from dida.ledger.leadership import POLL, Leader
 from dida.ledger.ledger import Ledger
-from dida.ledger.rows import DONE, ENDED, FAILED, QUEUED
+from dida.ledger.rows import DONE, ENDED, FAILED, QUEUED, WAITING
 from dida.ledger.views import Views
 from dida.scheduling.context import Context
 from dida.scheduling.dispatch import Dispatcher
 from dida.scheduling.effects import FenceRun, Introduce, RefreshCatalog, RunEnded, TellWorkers, Wait
 from dida.scheduling.election import Election
+from dida.scheduling.record_watch import RecordWatch
 from dida.scheduling.tasks import Work
 from dida.scheduling.turns import TurnSender
 from dida.wire.grammar import epoch_in
@@ -42,6 +54,7 @@ class Term:
         self._election = election
         self._dispatcher = dispatcher
         self._turns = turns
+        self._records = RecordWatch(context, election, ledger)
         self._refreshed = float("-inf")
         self._runs.began = context.now()
 
@@ -75,6 +88,13 @@ class Term:
                     job.operator, job.code or "", job.steps[0].ms, False, self._context.now()
                 )
                 self._on_changed(Changed(job, DONE))
+            case Streamed():
+                self.ledger.jobs.streams.on_saved(effect)
+                self._context.tasks.notify(("stream", effect.run))
+            case Answered():
+                self.ledger.jobs.answers.on_saved(effect)
+                self._runs.changed.note(effect.run)
+                self._context.tasks.notify(("answers", effect.run))
             case Acknowledge():
                 self._context.tasks.notify(effect)
             case Deployed(version, time):
@@ -91,8 +111,12 @@ class Term:
         runs, job, activity = self._runs, change.job, self._context.activity
         runs.changed.note(job.parent or job.id)
         runs.started += change.phase == QUEUED
+        if change.phase == WAITING:
+            self._records.check()
         if change.phase not in ENDED:
             return
+        self._context.tasks.notify(("stream", job.id))
+        self._context.tasks.notify(("answers", job.id))
         seconds, code, now = job.ended - (job.began or job.ended), job.code or "", self._context.now()
         runs.done += change.phase == DONE
         runs.failed += change.phase != DONE
@@ -138,6 +162,7 @@ class Term:
         """Start the steps that were waiting for a worker."""
         workers, children = self._context.workers, self._runs.children.values()
         self.ledger.turns.tick(workers.there)
+        self._records.check()
         if not (workers.all_reported and self._election.state.certain):
             return
         if now > self._refreshed + REFRESH_INTERVAL and any(run.waits for run in children):

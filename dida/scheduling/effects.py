@@ -58,6 +58,24 @@ class ConfirmUpdates(Query, eq=False):
     seconds: float
 
 
+class WatchRecords(Query, eq=False):
+    """Wait for changes of one storage group's records with that prefix.
+
+    The result has their keys, the next `after`, and whether some may be missing. Without `after` it comes at once.
+    """
+
+    group: int
+    prefix: str
+    after: Timestamp | None
+    seconds: float
+
+
+class ReadVersion(Query, eq=False):
+    """Read a record linearizably. The result is its version, or None if there is no such record."""
+
+    key: str
+
+
 class SaveRun(Query, eq=False):
     """Store a plain run on the scheduler's disk."""
 

@@ -18,10 +18,13 @@ from dida.ledger.table import LEADER
 from dida.scheduling.context import Context
 from dida.scheduling.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduling.tasks import Work
+from dida.wire.live import NEEDS_UPGRADE
 from dida.wire.messages import LedgerRead, Ok, Reply, Status
 
 T = TypeVar("T")
 
+FORMAT = 3
+"""Of the ledger's rows. Release 0.2 has format 2, and does not say so."""
 PROBE_TIMEOUT = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
 STORAGE_TIMEOUT = 3.0
@@ -70,8 +73,8 @@ class Election:
         """What the group that would hold the ledger has said."""
         self._majority = True
         self._others: list[NodeAddress] = []
-        self._understanding: dict[NodeAddress, tuple[bool, float]] = {}
-        """Whether each of those understands inline steps, and when it was last asked."""
+        self._understanding: dict[NodeAddress, tuple[bool | None, float]] = {}
+        """Whether each of those understands the rows that came after release 0.2, and when it was last asked."""
         self._sharing: set[int] = set()
         self._refusal = ""
         self._not_before = float("-inf")
@@ -101,9 +104,8 @@ class Election:
     def status(self) -> dict[str, Any]:
         """Return the members of `status` about the election."""
         leader = self.state.leader
-        return (
-            {"leading": self.state.certain, "leader": leader.url, "term": leader.term, "inline": True} if leader else {}
-        )
+        members = {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
+        return members | {"format": FORMAT}
 
     def ledger(self) -> Ledger:
         """Return the ledger, if this scheduler is certain to lead. Raises NotLeading and BadRequest."""
@@ -178,20 +180,29 @@ class Election:
         living = {member.replica for member in self._context.storage.living}
         self.environment.shared_commits = bool(self._sharing) and living <= self._sharing
 
+    def check_upgraded(self, feature: str) -> None:
+        """Raise BadRequest if another scheduler is too old for a feature, and NotLeading while that is not known."""
+        if any(understands is False for understands, _ in self._understanding.values()):
+            raise BadRequest(NEEDS_UPGRADE.format(feature))
+        if not self.environment.upgraded:
+            raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
+
     def _check_others(self) -> None:
-        """Allow inline steps only while every other scheduler could take them over."""
+        """Allow newer rows only while every other scheduler could take them over. A silent one counts as before."""
         now, known = self.environment.now(), self._understanding
         self._understanding = {each: known[each] for each in self._others if each in known}
-        self.environment.inline = all(self._understanding.get(each, (False, 0.0))[0] for each in self._others)
+        answers = {self._understanding.get(each, (None, 0.0))[0] for each in self._others}
+        before = self.state.leader is not None and self.state.leader.upgraded
+        self.environment.upgraded = False not in answers and (before or None not in answers)
         for each in self._others if self.state.ledger is not None else ():
-            understands, asked = self._understanding.get(each, (False, float("-inf")))
+            understands, asked = self._understanding.get(each, (None, float("-inf")))
             if now >= asked + CHECK_INTERVAL:
                 self._understanding[each] = understands, now
                 self._tasks.start(self._ask_other(each))
 
     def _ask_other(self, other: NodeAddress) -> Work[None]:
         if isinstance(reply := (yield AskScheduler(str(other.address), Status())), Ok):
-            self._understanding[other] = bool(reply.object.get("inline")), self.environment.now()
+            self._understanding[other] = reply.object.get("format", 2) >= FORMAT, self.environment.now()
             self._check_others()
 
     def wake(self) -> None:
@@ -265,6 +276,7 @@ class Election:
             self._tasks.perform(Log("info", f"standing by for {self.standby}" if self.standby else "leading"))
         for note in self.notes:
             self._tasks.perform(Log("warn", note))
+        self._check_others()
         unacknowledged = list(self._unacknowledged)
         self._listener.on_role()
         for effect in unacknowledged:

@@ -20,16 +20,19 @@ from dida.scheduling.dispatch import Dispatcher
 from dida.scheduling.durable import Term
 from dida.scheduling.effects import NewRole, TellWorkers
 from dida.scheduling.election import Election
+from dida.scheduling.live import LiveRequests
 from dida.scheduling.plain import PlainRuns
 from dida.scheduling.requests import LedgerRequests
 from dida.scheduling.tasks import Work
 from dida.scheduling.turns import TurnSender
+from dida.scheduling.upgrades import Upgrades, outdated
 from dida.scheduling.verification import Verifier
 from dida.wire.durable import Retry, Retryable, Signal, Tree
-from dida.wire.messages import Ok, Request
+from dida.wire.live import NEEDS_DURABLE, AboutLiveRun, AskFlow, Emit, ListOutdated, Once, ReadPublished, ReadStream
+from dida.wire.messages import No, Ok, Request, verb_of
 from dida.wire.runs import Cancel, Run
 
-Answer = Ok | Work[Ok]
+Answer = Ok | Work[Ok] | Work[Ok | No]
 
 
 class SchedulerMachine:
@@ -47,6 +50,8 @@ class SchedulerMachine:
         self.dispatcher = Dispatcher(context, self._on_run_ended)
         self.plain = PlainRuns(context, self.dispatcher, on_disk)
         self.requests = LedgerRequests(context, self.election, self.plain)
+        self.live = LiveRequests(context, self.election, self.requests)
+        self._upgrades = Upgrades(context, self.election, self.requests)
         self.term: Term | None = None
         """Only while this scheduler leads."""
         self._turns = TurnSender(context, self.election)
@@ -76,8 +81,12 @@ class SchedulerMachine:
             raise Unavailable(obstacle)
         return self.plain.start(request)
 
-    def on_request(self, view: RunView, request: Cancel | Retry | Signal | Tree, seconds: float) -> Answer:
+    def on_request(
+        self, view: RunView, request: Cancel | Retry | Tree | Signal | AboutLiveRun, seconds: float
+    ) -> Answer:
         """Answer a request about a run within so many seconds. Raises DidaError."""
+        if isinstance(request, AboutLiveRun):
+            return self._on_live_request(view, request)
         if view.durable:
             if isinstance(request, Retryable | Tree):
                 return self.election.ledger().answer(request)
@@ -95,6 +104,22 @@ class SchedulerMachine:
                 return Ok((), {"run": run.id, "total": 0, "counts": {}, "owed": 0, "children": []})
         raise BadRequest(f"run {run.id} is not a flow, so it takes no signals")
 
+    def _on_live_request(self, view: RunView, request: AboutLiveRun) -> Work[Ok]:
+        if not view.durable:
+            verb = verb_of(type(request))
+            raise BadRequest(f"run {view.id} is not durable: {NEEDS_DURABLE.format(verb)}")
+        if isinstance(request, ReadStream):
+            return self.live.stream(request)
+        if isinstance(request, ReadPublished):
+            return self.live.published(request)
+        return self.live.ask(request) if isinstance(request, AskFlow) else self._upgrades.upgrade(request)
+
+    def outdated(self, request: ListOutdated) -> Work[Ok]:
+        """List the flows that an upgrade could move."""
+        if (yield from self.election.has_ledger()):
+            return outdated(self.election.ledger(), request)
+        return Ok((), {"runs": []})
+
     def view_of(self, run: RunRecord | Job) -> RunView:
         """Return the view of the run in a `RunEnded`."""
         if isinstance(run, RunRecord):
@@ -107,6 +132,8 @@ class SchedulerMachine:
     def on_report(self, report: Request) -> Answer:
         """Take a worker's report. Raises no-such-run if the worker must send `adopt` first."""
         runs, id = self.runs, getattr(report, "run", "")
+        if isinstance(report, Emit | Once):
+            return self.live.from_step(report)
         if isinstance(report, Permit):
             return self.requests.read(report)
         if is_child(id) and id not in runs and not isinstance(report, Completed | Defaults):

@@ -16,6 +16,7 @@ from dida.scheduling.tasks import Work, checked
 from dida.timestamps import covers
 from dida.wire.durable import Retry, Signal
 from dida.wire.messages import Ok, Request
+from dida.wire.options import options_of
 from dida.wire.runs import Run
 
 VERDICT_TIMEOUT = 1.0
@@ -40,6 +41,8 @@ class LedgerRequests:
 
     def submit(self, request: Run) -> Work[Ok]:
         """Accept a durable run. Every later batch will depend on its timestamp, so a wrong one would stop them all."""
+        if options_of(request)["unique"]:
+            self._election.check_upgraded("unique")
         if not covers(self._election.ledger().after, request.after):
             yield from checked(ConfirmUpdates(request.after, request.deadline / 2))
         return (yield from self.change(request))

@@ -45,5 +45,6 @@ class TurnSender:
         else:
             ledger.turns.on_reply(turn, Turned(problem=f"could not be run ({reply.code}: {' '.join(reply.words)})"))
         self._context.tasks.notify(("turn", turn.run))
+        self._context.tasks.notify(("answers", turn.run))  # it may have rejected a request
         self.send()
         self._election.wake()

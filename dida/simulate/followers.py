@@ -50,7 +50,7 @@ class Followers:
             return None
         replay = replay or FLOWS[turn.flow].replay(turn.run, turn.input)
         replay.runs_inline, replay.is_atomic = INLINE_STEPS.__contains__, ATOMIC.__contains__
-        sessions.keep(turn, replay, turned := replay.turn(turn.events))
+        sessions.keep(turn, replay, turned := replay.take(turn))
         members: dict[str, Any] = unstructure(turned)
         return members
 

@@ -39,15 +39,18 @@ from dida.chains.worker.effects import Outcome
 from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.functions.definition import Stop, definition_in, definition_of, instantiate, is_final
 from dida.functions.encoding import encode
-from dida.functions.link import StepLink
+from dida.functions.link import Durability, StepLink
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
 from dida.testing.app import app_for
+from dida.testing.live import MemoryLive
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
+from dida.versions import Version
 from dida.wire.messages import Epoch, Read, Request, Update
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.loaded import PREFIX
+from dida.worker.runtime.run_storage import LiveCalls
 
 __all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
 
@@ -138,7 +141,9 @@ async def execute_chain(
     request = Execute(
         meta=meta, input=encode(input, "the input"), next=0, size=len(chain), chain=chain, left=120.0, start=START
     )
-    done, calls = await LocalRun(kinds, kept, crash, meanwhile, zombie).execute(request)
+    records: dict[tuple[int, str], str] = {}
+    run = LocalRun(kinds, kept, crash, meanwhile, zombie, live=lambda attempt: MemoryLive(records, attempt.next))
+    done, calls = await run.execute(request)
     return Execution(done.assignment.output, tuple(steps(done.chain)), done.meta, kept, crash, calls)
 
 
@@ -211,8 +216,15 @@ class LocalRun:
         meanwhile: Meanwhile,
         zombie: bool,
         defaults: dict[int, str] | None = None,
+        live: Callable[[Execute], LiveCalls] | None = None,
     ) -> None:
-        """`defaults` keeps those that are generated for the input of each step, by position."""
+        """`defaults` keeps those that are generated for the input of each step, by position.
+
+        `live` returns where an attempt's items and records of `once` go.
+        """
+        self._live = live
+        self.awaited: Mapping[str, Version | None] = {}
+        """What the failed step had read, if it has raised `Wait`."""
         self._defaults = {} if defaults is None else defaults
         self._kinds = kinds
         self._storage = storage
@@ -253,6 +265,9 @@ class LocalRun:
             before = replace(request, meta=request.meta.copy())
             keep, link = partial(self._defaults.setdefault, request.next), link_of(request)
             view = StepView(self._storage, request.meta, history, request.known, keep)
+            if self._live is not None:
+                view.run.live = self._live(request)
+                link.durability, link.emit = Durability.LIVE, view.run.live.emit
             dies = self._crash if self._crash is not None and self._crash.position == request.next else None
             go_on: Callable[[], None] | None = None
             try:
@@ -279,7 +294,7 @@ class LocalRun:
                     go_on()
                 history = History(request, known)
             except Exception as problem:  # whatever an operator raises is its failure, as at a worker
-                self.mark = history.mark
+                self.mark, self.awaited = history.mark, view.run.awaited
                 if isinstance(problem, DidaError) and problem.code == NOT_DETERMINISTIC:
                     raise NotDeterministic(_text(request, first, view.run.differs or problem.words[0])) from None
                 if view.run.differs:

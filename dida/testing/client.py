@@ -8,6 +8,8 @@ from pathlib import Path
 from threading import RLock
 from warnings import warn
 
+from msgspec.structs import replace
+
 from dida.addresses import NodeAddress
 from dida.chains.run_view import RunView, result, still_running
 from dida.client.conversation import Ask, Call, Conversation
@@ -24,6 +26,7 @@ from dida.testing.ledger import LocalCatalog, LocalScheduler
 from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.wire import grammar
 from dida.wire.durable import DURABLE, Retry, Signal, Tree
+from dida.wire.live import AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
 from dida.wire.runs import GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
@@ -123,7 +126,11 @@ class LocalSystem(Driver):
                 if (run := self._find(request.run)).state == GOING_ON:
                     raise still_running(run, request.detail, scheduler.now())
                 return result(run, request.detail)
-            case Cancel() | Retry() | Signal() | Tree():
+            case ReadStream() | AskFlow():
+                return self._await(request)
+            case ListOutdated():
+                return scheduler.answer(lambda: machine.outdated(request))
+            case ReadPublished() | Upgrade() | Cancel() | Retry() | Signal() | Tree():
                 return scheduler.answer(lambda: machine.on_request(self._find(request.run), request, request.deadline))
             case _ if isinstance(request, DURABLE):
                 return scheduler.answer(lambda: machine.requests.change(request))
@@ -141,7 +148,31 @@ class LocalSystem(Driver):
                 return whole([ADDRESS], [NodeAddress("sc1", ADDRESS.address)])
             case Status():
                 return Ok((), {"ready": True})
-        return self.storage.node.answer(request)
+        reply = self.storage.node.answer(request)
+        if scheduler.ledger.jobs.waiters.keys:
+            scheduler.settle()
+        return reply
+
+    def _await(self, request: ReadStream | AskFlow) -> Reply:
+        """Skip time until there is an item or a reply. If time cannot bring one, say so at once."""
+        scheduler, once = self.durable, replace(request, wait=0.0)
+        if isinstance(once, AskFlow) and not once.id:
+            once = replace(once, id=f"test {scheduler.now()}")
+
+        def reply() -> Reply | None:
+            try:
+                found = scheduler.answer(lambda: scheduler.machine.on_request(self._find(once.run), once, 0.0))
+            except TimedOut:
+                return None
+            return found if found.words or found.object["items"] or found.object["ended"] else None
+
+        if (found := reply() or reply()) is None:  # the first one may only have delivered the request
+            scheduler.wait(once.run, lambda: reply() is not None)
+        if found := found or reply():
+            return found
+        run = self._find(once.run)
+        waiting_for = run.durable and run.durable.waiting_for
+        raise TimedOut(f"run {run.id} is waiting for {waiting_for or 'a step'}", object={"hopeless": True})
 
     def _find(self, name: str) -> RunView:
         if (run := self.durable.runs.shown(name)) is None:

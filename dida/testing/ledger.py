@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -30,12 +31,15 @@ from dida.ledger.table import LEADER
 from dida.scheduling import effects
 from dida.scheduling.context import Context, FixedStorage
 from dida.scheduling.machine import Answer, SchedulerMachine
+from dida.scheduling.record_watch import GAP_INTERVAL, WATCH_INTERVAL
 from dida.scheduling.tasks import Tasks
 from dida.testing.app import app_for
 from dida.testing.chains import START, LocalRun, NotDeterministic, Operator, driven, kind_of
+from dida.testing.live import LeaderLive
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
 from dida.wire.flows import Turn, turn_after
 from dida.wire.grammar import unstructure
+from dida.wire.live import Emit, Once
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
 from dida.wire.runs import GOING_ON
 from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
@@ -122,6 +126,8 @@ class LocalScheduler:
         self._ready: deque[effects.Query] = deque()
         self._turns: deque[tuple[effects.Query, Turn]] = deque()
         self._steps: deque[tuple[effects.Query, Execute]] = deque()
+        self._watch: effects.WatchRecords | None = None
+        self._after_turns: list[effects.Query] = []
         self._tasks, me, ids = Tasks(self._perform), NodeAddress("sc1", ADDRESS.address), map(str, count())
         context = Context(
             me, self.runs, _OneWorker(), FixedStorage([ADDRESS]), self._tasks, self.now, self.wall, ids.__next__
@@ -204,6 +210,11 @@ class LocalScheduler:
                 self._tasks.resume(query, Ok())
                 if (run := self.runs.get(request.meta.run)) and run.state == GOING_ON:
                     self._execute(run, request)
+            elif self._watch is not None and self._watch.after != (applied := self._storage.applied):
+                watch, self._watch = self._watch, None
+                self._tasks.resume(watch, ((), applied, True))
+            elif self._after_turns:
+                self._tasks.resume(self._after_turns.pop())
             else:
                 return
 
@@ -215,6 +226,14 @@ class LocalScheduler:
                 self._steps.append((effect, request))
             case effects.Wait(_, 0.0) | effects.AskLedger() | effects.FenceRun() | effects.ConfirmUpdates():
                 self._ready.append(effect)
+            case effects.ReadVersion():
+                self._ready.append(effect)
+            case effects.WatchRecords():
+                self._watch = effect
+            case effects.Wait(None, seconds) if seconds in (WATCH_INTERVAL, GAP_INTERVAL):
+                self._ready.append(effect)
+            case effects.Wait(("turn", _)):
+                self._after_turns.append(effect)
             case effects.Respond(list() as replies, result):
                 replies.append(result)
             case effects.Log(_, _, Exception() as bug):
@@ -237,6 +256,8 @@ class LocalScheduler:
         match query:
             case effects.FenceRun(run, epoch):
                 return driven(MemoryClient(self._storage).fence(run, epoch, self._storage.deadline))
+            case effects.ReadVersion(key):
+                return driven(MemoryClient(self._storage).latest_version(key))
             case effects.AskLedger(LedgerRead()):
                 return Ok((self._leader, VERSION)) if self._leader else DidaError(NO_SUCH_RECORD)
             case effects.AskLedger(LedgerCommit(_, writes)):
@@ -256,7 +277,7 @@ class LocalScheduler:
                 turn.run, turn.input, turn.scheduled
             )
             replay.mistakes.strict = self._catalog.is_app
-            self._sessions.keep(turn, replay, reply := replay.turn(turn.events))
+            self._sessions.keep(turn, replay, reply := replay.take(turn))
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)
         self._close_evicted()
@@ -265,7 +286,8 @@ class LocalScheduler:
     def _execute(self, run: RunRecord, request: Execute) -> None:
         """Execute a run's steps, and report as a worker does."""
         kinds: list[Any] = []
-        local = LocalRun(kinds, self._storage, None, None, False, defaults := dict(run.defaults))
+        live = partial(LeaderLive, self._from_step) if request.parent else None
+        local = LocalRun(kinds, self._storage, None, None, False, defaults := dict(run.defaults), live)
         report: Request
         try:
             for step in run.chain:
@@ -276,7 +298,9 @@ class LocalScheduler:
             done, _ = driven(local.execute(request))
         except Exception as problem:  # noqa: BLE001 - whatever an operator raises is its failure
             error = raised(problem)
-            sys.stderr.write(f"{error.trace}\n")  # as in a worker's log; pytest shows it if the test fails
+            sys.stderr.write(
+                "" if local.awaited else f"{error.trace}\n"
+            )  # as in a worker's log; pytest shows it if the test fails
             differs = isinstance(problem, NotDeterministic)
             report = Outcomes().failed(
                 local.request or request,
@@ -286,6 +310,7 @@ class LocalScheduler:
                 error=(error.kind, error.text),
                 settled=not differs,
                 unresumable=differs,
+                awaited=local.awaited,
             )
         else:
             self.warnings += (text for step in done.chain for text in step.warnings)
@@ -301,13 +326,22 @@ class LocalScheduler:
         self._commit()  # a heartbeat may be overdue, and until then the machine fences nothing
         self._start(self.machine.on_report(report))
 
-    def wait(self, run: str) -> None:
-        """Skip from timer to timer until a run has ended, or time cannot help it."""
+    def _from_step(self, request: Emit | Once) -> Reply:
+        self._commit()
+        replies: list[Reply | Exception] = []
+        self._start(self.machine.on_report(request), replies)
+        self._commit()
+        if isinstance(replies[0], Exception):
+            raise replies[0]
+        return replies[0]
+
+    def wait(self, run: str, until: Callable[[], bool] = lambda: False) -> None:
+        """Skip from timer to timer until a run has ended, a condition holds, or time cannot help it."""
         if job := self.ledger.find(run):
             self.settle()  # the storage's calls take time too
         for _ in range(MAX_TIMERS):
             job = job and self.ledger.find(job.id)
-            if job is None or job.phase in (*ENDED, PARKED) or (pause := self.ledger.jobs.tick()) == NEVER:
+            if job is None or job.phase in (*ENDED, PARKED) or until() or (pause := self.ledger.jobs.tick()) == NEVER:
                 return
             self._skip(pause)
 

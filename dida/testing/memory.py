@@ -31,9 +31,11 @@ from dida.functions.storage import Storage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
 from dida.replication.config import Config
+from dida.replication.gossip import ReplicaState
 from dida.replication.messages import Member
 from dida.replication.outputs import Answer, Output
 from dida.replication.replica import Replica
+from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import ListRecords, Reply, Request, Versions
@@ -80,6 +82,11 @@ class MemoryStorage(Storage):
             found.update(page.records)
             start = page.next
         return found
+
+    @property
+    def applied(self) -> Timestamp:
+        """A timestamp that changes with every update."""
+        return dict(self.node.state.value_ts)
 
     @property
     def values(self) -> dict[str, str]:
@@ -171,6 +178,11 @@ class _Node:
         self._replica = Replica(Config(max_versions=max_versions), me, (ADDRESS,), self.now)
         while not self._replica.context.serving:
             self.tick()
+
+    @property
+    def state(self) -> ReplicaState:
+        """The replica's records and log."""
+        return self._replica.state
 
     def carry_out(self, operation: ClientOperation[_T]) -> _T:
         """Return the result of the operation; raise the error with which it ends."""

@@ -118,6 +118,33 @@ class RunAhead(Struct, frozen=True, array_like=True, gc=False):
     root: str
 
 
+class Progress(Struct, frozen=True, array_like=True, gc=False):
+    """How far a flow has ever got in its history (`dida.flows.outputs`)."""
+
+    reached: tuple[int, int] = (0, 0)
+    """The number of the first event whose outputs are not all recorded, and how many of its items are."""
+    patches: dict[str, int] = {}
+    """The number of the event from which each patch applies."""
+
+
+class Output(Struct, frozen=True, omit_defaults=True, gc=False):
+    """Something that a flow says besides its commands.
+
+    - emit: the `values` are items of the stream.
+    - gap: `count` items were dropped.
+    - publish: the one value is the latest for `name`.
+    - reply: the one value answers the signal with the id `name`.
+    - patch: the patch `name` applies from the event `number` on.
+    - failed: the flow has raised at the event `number`, after emitting `count` items in reaction to it.
+    """
+
+    kind: Literal["emit", "gap", "publish", "reply", "patch", "failed"]
+    name: str = ""
+    values: list[str] = []
+    number: int = 0
+    count: int = 0
+
+
 class Turn(Request, frozen=True):
     """The reply is `no` if the worker has not got the session at that point; the leader then begins another one."""
 
@@ -138,6 +165,8 @@ class Turn(Request, frozen=True):
     """The end of the path of the file in which its caller has found the flow."""
     scheduled: float = 0.0
     ahead: RunAhead | None = None
+    progress: Progress | None = None
+    """In the first turn of a session, if all schedulers understand outputs."""
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
@@ -176,6 +205,9 @@ class Turned(Struct, frozen=True, omit_defaults=True):
     warnings: Sequence[str] = ()
     atomic: AtomicSteps | None = None
     """What follows the commands, if the turn had `ahead`."""
+    outputs: Sequence[Output] = ()
+    needs_upgrade: bool = False
+    """True if the `problem` is that the first turn had no `progress`."""
 
 
 def turn_after(turn: Turn, output: str, start: float, ms: float) -> Turn:

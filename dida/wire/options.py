@@ -50,6 +50,7 @@ _DEADLINE = (
     "fail a run that has not finished in this time; a durable run's time in its queue does not count"
     " (default: the scheduler's limit)"
 )
+_DEBOUNCE = "start when no submission with the same unique key has come for this long, with the newest input"
 
 
 class ScheduleOptions(TypedDict, total=False):
@@ -74,6 +75,9 @@ class RunOptions(SingleRunOptions, total=False):
     """The options of a client's runs."""
 
     durable: Annotated[bool, Option("store the run before acknowledging it; queue options imply this", bool, False)]
+    unique: Annotated[str | None, Option("return the open run with this key, or start one", ClientId, "", "KEY")]
+    debounce: Annotated[Duration | None, Option(_DEBOUNCE, Delay, 0.0, "DURATION")]
+    max_wait: Annotated[Duration | None, Option("the longest that debounce may delay a run", Delay, 0.0, "DURATION")]
     key: Annotated[str | None, Option("an idempotency key: repeating it returns the same run")]
     wait_parked: Annotated[bool, Option("if False, waiting for a parked flow ends as for a failed run, not at a retry")]
 

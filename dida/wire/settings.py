@@ -39,6 +39,16 @@ def parse_duration(text: str, name: str) -> float:
     return sum(float(number) * _UNITS[unit] for number, unit in re.findall(_PART, text))
 
 
+def seconds_of(duration: Duration, name: str) -> float:
+    """Return a duration in seconds. Raises BadRequest."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if isinstance(seconds, str):
+        return parse_duration(seconds, name)
+    if not (isinstance(seconds, int | float) and seconds >= 0):
+        raise BadRequest(f"invalid {name} {shown(str(duration))}: give seconds, a timedelta or a text such as 10m")
+    return seconds
+
+
 def parse_rate(text: str, name: str) -> float:
     """Return the starts per second in `5`, `100/m` or `3/10s`. Raises BadRequest."""
     match = re.fullmatch(rf"{_NUMBER}(?: ?/ ?{_NUMBER}? ?({'|'.join(_UNITS)}))?", text.strip())

@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 import dida
 from dida.errors import Unreachable
@@ -180,9 +181,14 @@ def test_the_option_is_true_or_false():
         dida.operator(lambda: None, name="f", inline="no")
 
 
-@pytest.mark.parametrize(("status", "inline"), [({"inline": True}, True), ({}, False), (None, False)])
-def test_it_is_an_ordinary_child_unless_every_scheduler_could_take_it_over(calm, monkeypatch, status, inline):
-    tasks = calm.system.durable.machine.tasks
+@pytest.mark.parametrize(
+    ("status", "before", "inline"),
+    [({"format": 3}, False, True), ({}, True, False), (None, False, False), (None, True, True)],
+)
+def test_it_is_an_ordinary_child_unless_every_scheduler_could_take_it_over(calm, monkeypatch, status, before, inline):
+    """A scheduler that does not answer, such as a dead leader, changes nothing."""
+    tasks, state = calm.system.durable.machine.tasks, calm.system.durable.machine.election.state
+    state.leader = replace(state.leader, upgraded=before)
 
     def perform(effect, others=tasks.perform):
         if not isinstance(effect, AskScheduler):

@@ -18,10 +18,10 @@ from dida.testing import local_client
 from dida.wire import grammar
 from dida.wire.runs import Run
 
-GIVEN = {"unique": "u", "debounce": "1m", "tags": {"a": "b=c"}}
-STORED = GIVEN | {"debounce": 60.0}
-FLAGS = "--unique u --debounce 1m --tag a=b=c"
-TOML = """s = {input = "toml", operators = "echo", every = 1, unique = "u", debounce = "1m", tags = {a = "b=c"}}"""
+GIVEN = {"tenant": "u", "expires": "1m", "tags": {"a": "b=c"}}
+STORED = GIVEN | {"expires": 60.0}
+FLAGS = "--tenant u --expires 1m --tag a=b=c"
+TOML = """s = {input = "toml", operators = "echo", every = 1, tenant = "u", expires = "1m", tags = {a = "b=c"}}"""
 
 
 @dida.operator
@@ -82,4 +82,4 @@ assert STORED.items() <= http("GET", "/v1/schedules/http").items()
 for body in ("NewRun", "ScheduleSettings"):
     assert STORED.keys() < openapi.document()["components"]["schemas"][body]["properties"].keys()
 for method in (d.options, d.set_schedule, dida.Flow.options):
-    assert "`debounce`: wait for" in method.__doc__
+    assert "`expires`: drop the run" in method.__doc__

@@ -9,7 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dida.chains.messages import Execute
-from dida.functions.link import StepLink
+from dida.functions.link import Durability, StepLink
 
 
 class Budget:
@@ -66,6 +66,7 @@ class Budget:
 def link_of(request: Execute) -> StepLink:
     """Return the link for an attempt at a request's step."""
     form = request.call.form if request.call and not request.place[1] else ""
-    return StepLink(
-        request.assignment.attempt, request.start, request.parent.scheduled if request.parent else 0.0, form
-    )
+    if (parent := request.parent) is None:
+        return StepLink(request.assignment.attempt, request.start, 0.0, form)
+    durability = Durability.LIVE if parent.live else Durability.DURABLE
+    return StepLink(request.assignment.attempt, request.start, parent.scheduled, form, durability)

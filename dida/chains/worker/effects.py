@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from typing import Any, TypeVar
 
 from msgspec import Struct
@@ -14,6 +14,7 @@ from dida.chains.worker.budget import Budget
 from dida.chains.worker.write_buffer import WriteBuffer
 from dida.records import Access
 from dida.timestamps import Timestamp
+from dida.versions import Version
 from dida.wire.flows import Turn
 from dida.wire.messages import Epoch, Request
 
@@ -128,6 +129,8 @@ class StepFailed(Exception):
     """True if the operator wants no retry of this failure."""
     unresumable: bool = False
     """True if the step cannot go on from its journal."""
+    awaited: Mapping[str, Version | None] = {}
+    """What an atomic step had read when it raised `Wait`."""
 
 
 class JournalUnusable(StepFailed):

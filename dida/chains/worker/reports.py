@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from dida.chains.records import NO_MARK, Assignment, Mark
 from dida.chains.texts import MAX_REASON, bounded
 from dida.chains.worker.deltas import LONG_CHAIN
 from dida.timestamps import Timestamp
+from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import Request
 
@@ -81,6 +83,7 @@ class Outcomes:
         error: tuple[str, str] | None = None,
         settled: bool = False,
         unresumable: bool = False,
+        awaited: Mapping[str, Version | None] | None = None,
     ) -> Failed:
         """Return the report of the run's failure. `bare`: without the steps before, which the scheduler knows."""
         at = request.assignment
@@ -100,6 +103,7 @@ class Outcomes:
             attempt=at.attempt,
             settled=settled,
             unresumable=unresumable,
+            awaited=dict(awaited or {}),
             error=error if request.parent else None,
             printed=self._fitting(printed, request.chain[: request.next]),
             traceback=self._fitting(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),

@@ -65,7 +65,9 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned, wall: Callable[[],
         steps.append(AtomicStep(call, result, round(1000 * seconds, 3), outcome.warnings))
         buffer, meta, known = trial, request.meta, outcome.known
         buffer.bytes += len(outcome.output) + len(call.value)
-        members = yield TakeTurn(replace(turn, number=turn.number + len(steps), events=(result,), input="", ahead=None))
+        members = yield TakeTurn(
+            replace(turn, number=turn.number + len(steps), events=(result,), input="", ahead=None, progress=None)
+        )
         try:
             reply = structure(members, Turned)
         except DidaError:  # the session is gone
@@ -85,7 +87,11 @@ def _atomic_call(reply: Turned, alone: bool) -> Command | None:
     """Return the last command of a reply if it may run ahead. `alone`: only if the reply has nothing else."""
     if not reply.commands or reply.more or not reply.commands[-1].atomic:
         return None
-    return None if alone and (len(reply.commands) > 1 or reply.defaults or reply.warnings) else reply.commands[-1]
+    return (
+        None
+        if alone and (len(reply.commands) > 1 or reply.defaults or reply.warnings or reply.outputs)
+        else reply.commands[-1]
+    )
 
 
 def _request(
@@ -103,7 +109,7 @@ def _request(
         flexible=True,
         known=known,
         start=round(start, 3),
-        parent=Parent(run, 0, root=turn.ahead.root, began=start, scheduled=turn.scheduled),
+        parent=Parent(run, 0, root=turn.ahead.root, began=start, scheduled=turn.scheduled, live=True),
         code=turn.code,
         call=call.call,
     )

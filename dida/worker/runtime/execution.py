@@ -56,7 +56,7 @@ from dida.worker.runtime.listing import OperatorNames, names_in_folder
 from dida.worker.runtime.loops import AsyncioStorage
 from dida.worker.runtime.policy import ExecutionPolicy, engine_option, policy_of
 from dida.worker.runtime.printing import LogOfSteps, Printed
-from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.runtime.run_storage import LiveCalls, RunStorage
 from dida.worker.runtime.runners import MIN_IMPORT_TIMEOUT, Runners, RunnerSettings
 from dida.worker.runtime.threads import Threads, TimedOut
 
@@ -173,6 +173,7 @@ class Operators:
         printed: Printed,
         runners: Runners | None = None,
         buffer: WriteBuffer | None = None,
+        live: LiveCalls | None = None,
     ) -> Outcome:
         """Execute the request's next operator, within its run's budget. Without `runners` it is in the own folder.
 
@@ -208,6 +209,8 @@ class Operators:
         if buffer is not None and isinstance(storage, BufferedStorage):
             storage.buffer = buffer
         link = budget.link = link_of(request)
+        if live is not None:
+            storage.live, link.emit = live, live.emit
         if self._tracer_provider is not None:
             request = _in_own_span(request, self._tracer_provider)
         attempt, stop = StepAttempt(request, policy, storage, limit, budget, link, printed), False
@@ -224,6 +227,8 @@ class Operators:
         except StepFailed as problem:
             problem.lack = problem.lack or self.lack()
             problem.unsure = bool(storage.unanswered)
+            if storage.awaited and problem.final:
+                problem.awaited, problem.trace = storage.awaited, ""
             self._allow_retries(problem, policy, history)
             raise
         finally:

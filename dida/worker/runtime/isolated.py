@@ -28,6 +28,7 @@ from dida.errors import DidaError
 from dida.functions import storage
 from dida.functions.definition import Stop, instantiate, is_final
 from dida.functions.link import StepLink
+from dida.functions.live import EmitItem
 from dida.functions.resources import close_resources
 from dida.protocols import tracing
 from dida.protocols.clock import sleep
@@ -125,6 +126,8 @@ class _RemoteLink(StepLink):
         super().__init__(
             task.get("attempt", 1), task.get("start", 0.0), task.get("scheduled", 0.0), task.get("form", "")
         )
+        self.durability = task.get("durability", 0)
+        self.emit = lambda value, once: worker.ask(**encode_call(EmitItem(value, once)))
         self._worker = worker
         self._syncing = False
 

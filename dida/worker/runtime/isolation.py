@@ -95,6 +95,7 @@ def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
         "start": link.started,
         "scheduled": link.scheduled,
         "form": link.form,
+        "durability": int(link.durability),
     }
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from attrs import define, field
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
@@ -25,6 +25,7 @@ from dida.client.storage_client import StorageClient
 from dida.client.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.functions.defaults import KeepDefaults
+from dida.functions.live import AwaitChange, EmitItem, RecordOnce
 from dida.functions.storage import AsyncStorage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
@@ -43,6 +44,13 @@ _T = TypeVar("_T")
 
 NO_STORAGE = "the run's scheduler knows no storage node: start it with --storage R=ID@URL, or send it: storage R ID URL"
 """The error for operators of a worker to which no storage node was ever named."""
+
+
+class LiveCalls(Protocol):
+    """Where the items and the records of `once` of a durable step go."""
+
+    def emit(self, value: str, once: tuple[str, ...]) -> None: ...
+    def once(self, call: RecordOnce, seconds: float) -> Any: ...
 
 
 class _InFlight(CausalContext, eq=False):
@@ -95,6 +103,10 @@ class RunStorage(AsyncStorage):
         `keep_defaults` answers `KeepDefaults`, at once or later.
         """
         self._keep_defaults = keep_defaults
+        self.live: LiveCalls | None = None
+        """Of a step of a durable run."""
+        self.awaited: dict[str, Version | None] = {}
+        """What the step had read, if it has raised `Wait`."""
         self.deadline = deadline
         self.superseded: Epoch | None = None
         """The epoch of the execution that goes on instead of this one."""
@@ -159,9 +171,22 @@ class RunStorage(AsyncStorage):
                 return self._in_order(deferLater(self._storage_client.reactor, request.seconds), lambda result: None)
             if type(request) is KeepDefaults:
                 return self._in_order(maybeDeferred(self._keep_defaults, request.text), lambda result: None)
+            if isinstance(request, EmitItem | RecordOnce | AwaitChange):
+                return self._in_order(maybeDeferred(self._live, request, *words), lambda result: None)
             return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
             return self._refused(problem)
+
+    def _live(self, request: EmitItem | RecordOnce | AwaitChange, *words: Any) -> Any:
+        """Answer a call that is no part of the journal."""
+        if self._closed or self.live is None:
+            raise Unavailable(self._closed or "this step has to run on its own")
+        if isinstance(request, RecordOnce):
+            return self.live.once(request, self.deadline)
+        if isinstance(request, EmitItem):
+            return self.live.emit(*words)
+        self.awaited = words[0]
+        return None
 
     def _read(self, request: Read, key: str, version: Version | None) -> Deferred[Record]:
         """Return the record: that version, or the one that the run has seen, or the newest."""

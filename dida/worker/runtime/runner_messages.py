@@ -66,7 +66,7 @@ class Start(Message):
     previous_output: str
     deadline: float
     """For a storage call, in seconds."""
-    link: tuple[int, float, float, str]
+    link: tuple[int, float, float, str, int]
     """The arguments of `StepLink`."""
 
 
@@ -134,6 +134,13 @@ class Print(Message):
     skipped: int = 0
 
 
+class Emitted(Message):
+    """The arguments of `StepLink.emit`."""
+
+    value: str
+    once: tuple[str, ...]
+
+
 class Failed(Struct, array_like=True, gc=False):
     """The members of a `StepFailed`."""
 
@@ -159,4 +166,4 @@ class Beat(Message):
 
 
 ToRunner = Find | Describe | TakeTurn | Start | Result | Settle | End
-ToWorker = Loaded | Found | Answered | Refused | Call | Abandon | Settled | Print | Done | Beat
+ToWorker = Loaded | Found | Answered | Refused | Call | Abandon | Settled | Print | Emitted | Done | Beat

@@ -289,7 +289,7 @@ class RemoteStep:
             meta = request.step_meta()
         else:  # a function uses no more of it
             meta = StepMeta(request.place[0], "", traceparent=request.meta.traceparent, position=request.place[1])
-        arguments = link.attempt, link.started, link.scheduled, link.form
+        arguments = link.attempt, link.started, link.scheduled, link.form, link.durability
         name = request.assignment.operator
         self._runner.send(
             m.Start(self._id, name, meta, request.input, request.previous_output, it.storage.deadline, arguments)
@@ -314,6 +314,8 @@ class RemoteStep:
         elif isinstance(message, m.Print):
             self.attempt.printed.write(message.data)
             self.attempt.printed.skip(message.skipped)
+        elif isinstance(message, m.Emitted):
+            self.attempt.link.emit(message.value, message.once)
         elif isinstance(message, m.Abandon) and message.number in self._calls:
             self._calls[message.number].cancel()
         elif isinstance(message, m.Settled) and (then := self._settled) is not None:

@@ -102,6 +102,7 @@ class RunnerStep:
 
     def __init__(self, reactor: Any, pipes: Pipes, start: m.Start, steps: MutableMapping[int, RunnerStep]) -> None:
         self.link = StepLink(*start.link)
+        self.link.emit = lambda value, once: pipes.send(m.Emitted(start.id, value, once))
         self.deadline = start.deadline
         self._reactor = reactor
         self._pipes = pipes

@@ -68,7 +68,7 @@ class Turns:
             if problem.lack:
                 raise Unavailable(str(problem)) from None
             return {"problem": str(problem)}
-        turned = await self._bounded(replay, partial(replay.turn, turn.events), turn.deadline)
+        turned = await self._bounded(replay, partial(replay.take, turn), turn.deadline)
         self._sessions.keep(turn, replay, turned)
         return {name: value for name, value in asdict(turned).items() if value}
 

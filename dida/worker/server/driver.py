@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -38,6 +39,7 @@ from dida.wire.messages import Error, Reply
 from dida.worker.runtime.execution import Operators, WrongWorker
 from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.server.collector import DebugReporter
+from dida.worker.server.live import LiveChannel
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
 from dida.worker.server.turn_driver import TurnDriver
@@ -80,6 +82,8 @@ class StepDriver:
         """Queue a report for its scheduler, and log it if it is bad news."""
         match report.message:
             case Completed() | Ended():
+                pass
+            case Failed(awaited=awaited) if awaited:
                 pass
             case Failed(run=run, reason=reason):
                 _log.warn("run {run}: {reason}", run=run, reason=reason)
@@ -164,9 +168,9 @@ class StepTask:
 
     def _drive(self, given: Any, work: Coroutine[Deferred[Any], Any, Any]) -> None:
         """Run a coroutine up to its next wait, and resume with its result. This saves a Deferred for every step."""
-        given = given.value if isinstance(given, Failure) else given
+        raised = given.value if isinstance(given, Failure) else None  # a result may be an exception too, such as `Stop`
         try:
-            self._waiting = work.throw(given) if isinstance(given, BaseException) else work.send(given)
+            self._waiting = work.send(given) if raised is None else work.throw(raised)
         except StopIteration as end:
             given = end.value
         except BaseException as problem:  # noqa: BLE001 - the machine decides what it means
@@ -178,13 +182,18 @@ class StepTask:
 
     async def _attempt(self, effect: Attempt) -> Outcome:
         driver, request = self._driver, effect.request
+        is_live = request.parent is not None and request.parent.live
+        live = LiveChannel(driver.reactor, driver.pool, driver.state.leader, request) if is_live else None
         try:
             step = request, driver.storage, effect.budget, effect.history, self._printed
+            execute = partial(driver.operators.execute, *step, live=live)
             if request.code or driver.versions.app is not None:
-                url, execute = driver.state.leader.scheduler_of(request), partial(driver.operators.execute, *step)
+                url = driver.state.leader.scheduler_of(request)
                 outcome = await driver.versions.run(request.code, url, effect.budget, execute)
             else:
-                outcome = await driver.operators.execute(*step)
+                outcome = await execute()
+            if live is not None:
+                await live.finish()
         except StepFailed as problem:
             if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
@@ -196,7 +205,13 @@ class StepTask:
                     position=request.place[1],
                     trace=problem.trace,
                 )
+            if live is not None and self in driver.tasks:
+                with suppress(StepFailed):
+                    await live.finish()
             raise
+        finally:
+            if live is not None:
+                live.close()
         if driver.debug.on:
             driver.debug.show(request, outcome.output)
         return outcome

@@ -1,0 +1,189 @@
+"""What a step of a durable run can do while it runs: emit items, record results with `once`, and wait for records."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Generator
+from contextvars import ContextVar
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, get_type_hints
+from uuid import UUID
+
+from dida.errors import BadRequest, InvalidValue, Unavailable
+from dida.functions.encoding import Codec, codec, encode
+from dida.functions.json_text import dump
+from dida.functions.link import Durability, StepLink
+from dida.functions.storage import AsyncStorage, Storage
+from dida.versions import Version
+from dida.wire.live import MAX_ONCE, MAX_VALUE, NEEDS_DURABLE, NEEDS_UPGRADE
+from dida.wire.messages import Request
+
+LEADER_TRIES = 6
+"""How many storage deadlines `once` waits for a leader."""
+_KNOWN_TYPES = {each.__name__: each for each in (UUID, datetime, date, time, timedelta, Decimal, bytes)}
+"""The types that `once` keeps without an annotation, besides those of JSON."""
+
+_inside: ContextVar[tuple[str, ...]] = ContextVar("inside_once", default=())
+
+
+class Wait(Exception):
+    """Raise it in an atomic step to commit nothing, and run again when a record that the step has read has changed."""
+
+
+class EmitItem(Request, frozen=True):
+    """Never sent to a node, like the next two: a step's process gives it to its worker in place of a storage call."""
+
+    value: str
+    once: tuple[str, ...]
+
+
+class RecordOnce(Request, frozen=True):
+    """Gives the value that was recorded first under that name, or None. Without a value it only asks."""
+
+    name: str
+    value: str | None = None
+
+
+class AwaitChange(Request, frozen=True):
+    """Says which versions a step had read when it raised `Wait`."""
+
+    versions: dict[str, Version | None]
+
+
+def to_json_text(value: object, what: str, limit: int = MAX_VALUE) -> str:
+    """Return any value as JSON. Raises InvalidValue."""
+    try:
+        text = dump(str.__str__(value)).decode() if isinstance(value, str) else encode(value, what)
+    except UnicodeError:
+        raise InvalidValue(f"invalid {what}: it has half a surrogate pair, which UTF-8 cannot encode") from None
+    return _within(text, what, limit)
+
+
+def _within(text: str, what: str, limit: int) -> str:
+    if len(text) > limit // 4 and (size := len(text.encode())) > limit:
+        raise InvalidValue(f"the {what} has {size:,} bytes, more than {limit:,}: split it, or store it in a record")
+    return text
+
+
+def check_name(name: object, what: str) -> None:
+    """Raise InvalidValue unless a name is a short text."""
+    if not (isinstance(name, str) and 0 < len(name) <= 200 and name.isprintable()):
+        raise InvalidValue(f"the name of {what} must have 1 to 200 printable characters, not {name!r}")
+
+
+def check_durable(link: StepLink, feature: str) -> None:
+    """Raise InvalidValue unless the step's run supports a feature."""
+    if link.durability != Durability.LIVE:
+        raise InvalidValue((NEEDS_UPGRADE if link.durability else NEEDS_DURABLE).format(feature))
+
+
+class Emitted:
+    """What `emit` returns in an `async def`. Awaiting it is allowed, and does nothing."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
+class LiveStep:
+    """The `emit` and `once` of one attempt. `call` makes a storage call."""
+
+    def __init__(self, link: StepLink, call: Callable[[Request], Awaitable[Any]], atomic: bool) -> None:
+        self._link = link
+        self._call = call
+        self._atomic = atomic
+        self._names: set[str] = set()
+
+    def _check(self, feature: str) -> None:
+        if self._atomic:
+            raise InvalidValue(f"an atomic step may run several times, so it has no {feature}: use another step")
+        check_durable(self._link, feature)
+
+    def emit(self, value: object) -> None:
+        """See `Context.emit`."""
+        self._check("ctx.emit")
+        self._link.emit(to_json_text(value, "emitted item"), _inside.get())
+
+    async def once(self, name: str, function: Callable[..., Any], call: Callable[[], Awaitable[Any]]) -> Any:
+        """See `Context.once`. `call` calls the function."""
+        self._check("ctx.once")
+        check_name(name, "ctx.once")
+        if name in self._names:
+            raise InvalidValue(f"ctx.once({name!r}, …) was called twice in one attempt: give each call its own name")
+        self._names.add(name := str.__str__(name))
+        what, annotated = f"result of ctx.once({name!r})", _result_codec(function)
+        if (record := await self._record(RecordOnce(name))) is None:
+            token = _inside.set((*_inside.get(), name))
+            try:
+                value = await call()
+            except BaseException:
+                self._names.discard(name)  # nothing is recorded, so the step may try again
+                raise
+            finally:
+                _inside.reset(token)
+            record = await self._record(RecordOnce(name, _record_of(value, annotated, what)))
+        kind, _, text = (record or "").partition(" ")
+        return (annotated or codec(_KNOWN_TYPES.get(kind, Any))).decode_json(text, what)
+
+    async def _record(self, request: RecordOnce) -> str | None:
+        tries = 0
+        while True:
+            try:
+                record: str | None = await self._call(request)
+                return record
+            except BadRequest as problem:
+                raise InvalidValue(*problem.words) from None
+            except Unavailable:
+                if (tries := tries + 1) == LEADER_TRIES or self._link.ended:
+                    raise
+
+
+def _result_codec(function: Callable[..., Any]) -> Codec | None:
+    """Return the codec of a function's return annotation; None if it has none that can be used."""
+    try:
+        function = getattr(function, "func", function)
+        annotation = function if inspect.isclass(function) else get_type_hints(function, include_extras=True)["return"]
+        return None if (found := codec(annotation)).is_untyped else found
+    except Exception:  # noqa: BLE001 - a library's annotations may name anything
+        return None
+
+
+def _record_of(value: object, annotated: Codec | None, what: str) -> str:
+    """Return the name of a value's type, if that is needed to read it, then a space and its JSON."""
+    if annotated is not None:
+        return f" {_within(annotated.encode_json(value, what), what, MAX_ONCE)}"
+    kind = type(value).__name__ if type(value) in _KNOWN_TYPES.values() else ""
+    text = to_json_text(value, what, MAX_ONCE)
+    if codec(_KNOWN_TYPES.get(kind, Any)).decode_json(text, what) != value:
+        raise InvalidValue(f"the {what} would change when it is recorded: annotate the function's return type")
+    return f"{kind} {text}"
+
+
+def _check_outside_once() -> None:
+    if inside := _inside.get():
+        raise InvalidValue(
+            f"the function of ctx.once({inside[-1]!r}) must not use ctx.state or ctx.storage, because a retry skips it:"
+            " read before the call, and write after it"
+        )
+
+
+class GuardedStorage(Storage):
+    """A step's storage, which refuses calls from inside `once`."""
+
+    def __init__(self, storage: Storage) -> None:
+        self.deadline, self._storage = storage.deadline, storage
+
+    def call(self, request: Request) -> Any:
+        _check_outside_once()
+        return self._storage.call(request)
+
+
+class GuardedAsyncStorage(AsyncStorage):
+    """The same for an `async def`."""
+
+    def __init__(self, storage: AsyncStorage) -> None:
+        self.deadline, self._storage = storage.deadline, storage
+
+    def call(self, request: Request) -> Awaitable[Any]:
+        _check_outside_once()
+        return self._storage.call(request)

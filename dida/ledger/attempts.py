@@ -1,0 +1,110 @@
+"""What the attempts at a durable step leave while they run: items in a stream, and the records of `once`.
+
+Only the latest attempt may add either. When a later one appears, the items of its predecessor are superseded, except
+those that it emitted inside a recorded `once`, which no later attempt emits again.
+"""
+
+from __future__ import annotations
+
+from dida.errors import BadRequest
+from dida.ledger.lifecycle import Lifecycle
+from dida.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
+from dida.wire.live import Emit, FromAttempt, Items, Once
+from dida.wire.messages import Epoch
+
+MAX_RECORDS, MAX_BYTES = 10_000, 2**26
+"""The limits of one step's records."""
+
+
+class Attempts:
+    """The steps of one ledger that have emitted or used `once`, by the id of their run."""
+
+    def __init__(self, jobs: Lifecycle) -> None:
+        self._jobs, self._table = jobs, jobs.table
+        self._latest = jobs.table[LatestAttempt]
+        self._records: dict[str, dict[str, OnceRecord]] = {}
+        self._bytes: dict[str, int] = {}
+        for row in jobs.table[OnceRecord].values():
+            self._keep(row)
+
+    def _keep(self, row: OnceRecord) -> None:
+        run, _, name = row.id.partition("/")
+        self._records.setdefault(run, {})[name] = row
+        self._bytes[run] = self._bytes.get(run, 0) + len(row.value)
+
+    def _admit(self, request: FromAttempt) -> tuple[Job, LatestAttempt] | None:
+        """Return the job of a request, unless its step has ended or a later attempt has begun."""
+        job = self._jobs.all.get(request.run.partition("~")[0])
+        if job is None or job.phase != RUNNING or job.child != request.run:
+            return None
+        rank, row = (job.generation, request.epoch, request.attempt), self._latest.get(job.id)
+        if row is not None and rank <= row.rank:
+            return (job, row) if rank == row.rank else None
+        self._supersede(job)
+        last = self._jobs.streams.last(self._jobs.families.root(job))
+        self._table.put(row := LatestAttempt(job.id, rank, last, row.began if row else last))
+        return job, row
+
+    def _supersede(self, job: Job) -> None:
+        def is_void(chunk: Chunk) -> bool:
+            return chunk.items.step == job.id and recorded.keys().isdisjoint(chunk.once)
+
+        if (row := self._latest.get(job.id)) and row.count:
+            recorded = self._records.get(job.id, {})
+            self._jobs.streams.supersede(self._jobs.families.root(job), job, row.after, is_void)
+
+    def emit(self, request: Emit, has_room: bool) -> bool:
+        """Store the items that are not stored yet. Return False if their attempt no longer counts."""
+        if (found := self._admit(request)) is None:
+            return False
+        job, row = found
+        root = self._jobs.all.get(self._jobs.families.root(job))
+        if root is None or root.phase in ENDED:  # a call that its flow has abandoned
+            return True
+        values = request.values[max(0, row.count - request.first) :]
+        if missing := max(0, request.first - row.count) + (0 if has_room else len(values)):
+            self._jobs.streams.append(root.id, job, Items(0, "gap", missing=missing))
+        if values and has_room:
+            self._jobs.streams.append(root.id, job, Items(0, values=values), request.once)
+        row.count = max(row.count, request.first + len(request.values))
+        self._table.put(row)
+        return True
+
+    def once(self, request: Once) -> tuple[bool, str | None]:
+        """Return whether the request counts, and the first record under its name. Raises BadRequest."""
+        run = request.run.partition("~")[0]
+        found, records = self._admit(request), self._records.get(run, {})
+        if request.name in records:
+            return True, records[request.name].value
+        if found is not None and request.value is not None:
+            if len(records) >= MAX_RECORDS or self._bytes.get(run, 0) + len(request.value) > MAX_BYTES:
+                limits = f"{MAX_RECORDS:,} results and {MAX_BYTES >> 20} MiB"
+                raise BadRequest(f"ctx.once records at most {limits} for one step: divide the work among several steps")
+            self._table.put(row := OnceRecord(f"{run}/{request.name}", request.value))
+            self._keep(row)
+        return found is not None, request.value
+
+    def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:
+        """Note which attempt's outcome is about to be recorded. It may have emitted nothing."""
+        if (row := self._latest.get(job.id)) and row.rank != (job.generation, epoch, attempt):
+            self._supersede(job)
+        self.forget(job)
+
+    def start_over(self, job: Job) -> None:
+        """Delete the records of a step that is retried afresh, and supersede all that it has emitted."""
+        if row := self._latest.get(job.id):
+            root = self._jobs.families.root(job)
+            self._jobs.streams.supersede(root, job, row.began, lambda chunk: chunk.items.step == job.id)
+        self.forget(job)
+
+    def bytes_of(self, run: str) -> int:
+        """Return about the memory that the records of a run's step take."""
+        return self._bytes.get(run, 0)
+
+    def forget(self, job: Job) -> None:
+        """Delete all about a step that has succeeded, or whose run is no longer kept."""
+        if row := self._latest.get(job.id):
+            self._table.remove(row)
+            self._bytes.pop(job.id, None)
+            for record in self._records.pop(job.id, {}).values():
+                self._table.remove(record)

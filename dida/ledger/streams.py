@@ -1,0 +1,144 @@
+"""The stream of each outermost durable run: what its steps and flows have emitted, in the order of its arrival here."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+from attrs import Factory, define
+from msgspec.structs import replace
+
+from dida.ledger.effects import Streamed
+from dida.ledger.rows import Chunk, Job
+from dida.ledger.table import Table
+from dida.wire.live import ITEM_BYTES, Items
+
+MAX_BYTES, MAX_TOTAL_BYTES = 8 * 2**20, 2**27
+"""Of one stream, and of all. Beyond them the oldest items are dropped."""
+CHUNK_BYTES = 300
+PAGE_BYTES = 100_000
+MAX_RANGES = 1000
+"""Of one notice."""
+
+
+def _size(items: Items) -> int:
+    return CHUNK_BYTES + ITEM_BYTES * (len(items.values) + len(items.superseded)) + sum(map(len, items.values))
+
+
+def _last(items: Items) -> int:
+    return items.offset + max(0, len(items.values) - 1)
+
+
+@define(eq=False)
+class Stream:
+    """The chunks that are kept of one stream. The last one always is, so that no offset is given twice."""
+
+    chunks: list[Chunk] = Factory(list)
+    bytes: int = 0
+    stored: int = 0
+    """The last offset that is committed. Readers see no later one."""
+
+    @property
+    def last(self) -> int:
+        """The last offset that was given."""
+        return _last(self.chunks[-1].items) if self.chunks else 0
+
+
+class Streams:
+    """The streams of one ledger, by the id of their run."""
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._streams: dict[str, Stream] = {}
+        self._by_age: dict[Chunk, None] = {}
+        self._bytes = 0
+        self._number = 0
+        for chunk in sorted(table[Chunk].values(), key=lambda chunk: chunk.number):
+            stream = self._keep(chunk)
+            stream.stored = stream.last
+
+    def _keep(self, chunk: Chunk) -> Stream:
+        stream = self._streams.setdefault(chunk.run, Stream())
+        stream.chunks.append(chunk)
+        stream.bytes, self._bytes = stream.bytes + (size := _size(chunk.items)), self._bytes + size
+        self._by_age[chunk], self._number = None, chunk.number
+        return stream
+
+    def last(self, run: str) -> int:
+        """Return the last offset that was given in a run's stream."""
+        return self._streams[run].last if run in self._streams else 0
+
+    def append(self, run: str, source: Job, items: Items, once: tuple[str, ...] = ()) -> None:
+        """Add items or a notice from a job to a stream. They get the next offsets."""
+        items = replace(items, offset=self.last(run) + 1, step=source.id, operator=source.operator)
+        self._table.put(chunk := Chunk(f"{run}/{items.offset}", items, self._number + 1, once))
+        stream = self._keep(chunk)
+        self._table.effects.append(Streamed(run, stream.last))
+        while stream.bytes > MAX_BYTES:
+            self._drop_oldest(stream)
+        while self._bytes > MAX_TOTAL_BYTES and self._by_age:
+            oldest = next(iter(self._by_age))
+            while oldest in self._by_age:
+                self._drop_oldest(self._streams[oldest.run])
+
+    def _drop_oldest(self, stream: Stream) -> None:
+        chunk = stream.chunks[0]
+        self._by_age.pop(chunk, None)
+        freed = _size(chunk.items)
+        if len(stream.chunks) > 1:
+            self._table.remove(stream.chunks.pop(0))
+        else:
+            chunk.items = Items(_last(chunk.items), "gap", missing=max(len(chunk.items.values), chunk.items.missing))
+            freed -= _size(chunk.items)
+            self._table.put(chunk)
+        stream.bytes, self._bytes = stream.bytes - freed, self._bytes - freed
+
+    def supersede(self, run: str, source: Job, after: int, is_void: Callable[[Chunk], bool]) -> None:
+        """Tell the readers that some chunks after an offset no longer count."""
+        ranges: list[tuple[int, int]] = []
+        for chunk in self._after(run, after):
+            if chunk.items.values and is_void(chunk):
+                follows = ranges and ranges[-1][1] + 1 == chunk.items.offset
+                ranges.append((ranges.pop()[0] if follows else chunk.items.offset, _last(chunk.items)))
+        for first in range(0, len(ranges), MAX_RANGES):
+            self.append(run, source, Items(0, "superseded", superseded=ranges[first : first + MAX_RANGES]))
+
+    def _after(self, run: str, offset: int) -> Iterator[Chunk]:
+        chunks = self._streams[run].chunks if run in self._streams else []
+        return islice(chunks, bisect_right(chunks, offset, key=lambda chunk: _last(chunk.items)), None)
+
+    def on_saved(self, effect: Streamed) -> None:
+        """Let readers see the items that are committed now."""
+        if stream := self._streams.get(effect.run):
+            stream.stored = effect.offset
+
+    def read(self, run: str, after: int) -> list[Items]:
+        """Return a page of the committed items after an offset. It begins with a gap if some are no longer kept."""
+        page: list[Items] = []
+        room = PAGE_BYTES
+        for chunk in self._after(run, after):
+            items = chunk.items
+            if items.offset > self._streams[run].stored or (page and _size(items) > room):
+                break
+            if not page and items.offset > after + 1 and items.kind == "gap" and not items.step:
+                items = replace(items, missing=items.offset - after)
+            elif not page and items.offset > after + 1:
+                page.append(Items(items.offset - 1, "gap", missing=items.offset - 1 - after))
+            elif items.offset <= after:
+                items = replace(items, offset=after + 1, values=items.values[after + 1 - items.offset :])
+            page.append(items)
+            room -= _size(items)
+        return page
+
+    def bytes_of(self, run: str) -> int:
+        """Return about the memory that a run's stream takes."""
+        return self._streams[run].bytes if run in self._streams else 0
+
+    def forget(self, run: str) -> None:
+        """Delete the stream of a run that is no longer kept."""
+        if stream := self._streams.pop(run, None):
+            self._bytes -= stream.bytes
+            for chunk in stream.chunks:
+                self._by_age.pop(chunk, None)
+                self._table.remove(chunk)

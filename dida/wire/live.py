@@ -1,0 +1,125 @@
+"""The verbs for runs while they are under way: streams, published values, requests, `once` and upgrades.
+
+Values in streams, publications, replies and records of `once` are JSON, so that a text and a number stay apart.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, Literal
+
+from msgspec import Meta, Struct
+from msgspec.structs import force_setattr
+
+from dida.permissions import Permission
+from dida.wire.durable import Signal
+from dida.wire.messages import FIRST, Counter, Epoch, Name, Request
+from dida.wire.options import ClientId
+
+MAX_VALUE = 64 * 1024
+"""The most bytes of an emitted item, a published value or a reply."""
+MAX_ONCE = 256 * 1024
+"""The most bytes of a result that `once` records."""
+MAX_UNSTORED = 4 * 2**20
+"""The most bytes that a step or a flow may have emitted and not stored yet. Older items then become a gap."""
+ITEM_BYTES = 32
+"""What each item counts towards the limits, besides its value."""
+NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
+NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
+
+Wait = Annotated[float, Meta(ge=0, le=3600)]
+Kind = Literal["item", "superseded", "gap"]
+
+
+class Items(Struct, frozen=True, omit_defaults=True, gc=False):
+    """Consecutive items of a stream, of which the first has `offset`. A notice has one offset and no values."""
+
+    offset: int
+    kind: Kind = "item"
+    values: list[str] = []
+    step: str = ""
+    """The run whose step or flow has emitted them."""
+    operator: str = ""
+    superseded: list[tuple[int, int]] = []
+    """Of such a notice: the first and last offset of each range of items that no longer count."""
+    missing: int = 0
+    """Of a gap: the number of items that were dropped."""
+
+
+class ReadStream(Request, frozen=True):
+    usage: ClassVar[str] = "stream RUN"
+    about: ClassVar[str] = "the items that a run has emitted: ok {items, ended}; {after: OFFSET, wait: seconds}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    run: Name
+    after: Counter = 0
+    wait: Wait = 0.0
+    """Seconds to wait if there is no item after that offset yet."""
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "deadline", max(self.deadline, self.wait + 0.5))
+
+
+class ReadPublished(Request, frozen=True):
+    usage: ClassVar[str] = "published RUN [NAME]"
+    about: ClassVar[str] = "the values that a flow has published, or one of them: ok {values: {NAME: JSON}, omitted}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    run: Name
+    name: Name | None = None
+
+
+class AskFlow(Signal, frozen=True):
+    usage: ClassVar[str] = "ask RUN NAME VALUE"
+    about: ClassVar[str] = "send a request to a flow: ok JSON is its reply; {id, wait: seconds}"
+    wait: Wait = 9.0
+    """Seconds to wait for the reply. After `timed-out`, send the same id again to go on waiting."""
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "deadline", max(self.deadline, self.wait + 0.5))
+
+
+class ListOutdated(Request, frozen=True):
+    usage: ClassVar[str] = "outdated [RUN]"
+    about: ClassVar[str] = "the open flows that upgrade could move, in all or under RUN: ok {runs, next}; {from}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    run: Name | None = None
+    from_: Counter = 0
+
+
+class Upgrade(Request, frozen=True):
+    usage: ClassVar[str] = "upgrade RUN"
+    about: ClassVar[str] = "move an open flow to the current code: ok {upgraded, reason}; {dry_run}"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    strict: ClassVar[bool] = True
+    run: Name
+    dry_run: bool = False
+
+
+class FromAttempt(Request, frozen=True, kw_only=True):
+    """A request of one attempt at a step of a durable run. The reply is `no` if a later attempt has taken over."""
+
+    permission: ClassVar[Permission] = Permission.NODE
+    run: Name
+    """The id of the step's execution."""
+    epoch: Epoch = FIRST
+    attempt: Counter = 1
+
+
+class Emit(FromAttempt, frozen=True, kw_only=True):
+    usage: ClassVar[str] = "emit"
+    about: ClassVar[str] = "from a worker: add to a run's stream; {run, epoch, attempt, first, values, once}"
+    first: Counter = 0
+    """The number of the first value among those of the attempt."""
+    values: list[str] = []
+    once: tuple[ClientId, ...] = ()
+    """The calls of `once` inside which they were emitted."""
+
+
+class Once(FromAttempt, frozen=True, kw_only=True):
+    usage: ClassVar[str] = "once"
+    about: ClassVar[str] = "from a worker: ok {value} that is recorded first; {run, epoch, attempt, name, value}"
+    name: ClientId = ""
+    value: str | None = None
+    """None only asks for the record."""
+
+
+AboutLiveRun = ReadStream | ReadPublished | AskFlow | Upgrade
+LIVE = (ReadStream, ReadPublished, AskFlow, ListOutdated, Upgrade)

@@ -1,0 +1,137 @@
+"""Carries what an attempt emits, and its calls of `once`, to the leader."""
+
+from __future__ import annotations
+
+from threading import Lock
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+
+from dida import errors
+from dida.chains.messages import HOP_TIMEOUT, Execute
+from dida.chains.worker.effects import StepFailed
+from dida.chains.worker.leader import KnownLeader
+from dida.chains.worker.outbox import Outbox
+from dida.errors import BadRequest, DidaError, Unavailable, plain
+from dida.functions.live import RecordOnce
+from dida.protocols.link_pool import ConnectionPool
+from dida.wire.live import Once
+from dida.wire.messages import Error, No, Reply, Request
+
+LEADER_TIMEOUT = 60.0
+"""Seconds for which a step's outcome waits for its last items to be stored."""
+RETRY_INTERVAL = 0.1
+REFUSALS = (errors.BAD_REQUEST, errors.LINE_TOO_LONG, errors.FORBIDDEN)
+
+
+class LiveChannel:
+    """Of one attempt. Any thread may `emit`; the rest runs on the reactor."""
+
+    def __init__(self, reactor: Any, pool: ConnectionPool, leader: KnownLeader, request: Execute) -> None:
+        self._reactor = reactor
+        self._pool = pool
+        self._leader = leader
+        self._request = request
+        self._outbox = Outbox(request)
+        self._lock = Lock()
+        self._due = False
+        """True from an item's arrival until the outbox is empty again."""
+        self._sender: Deferred[None] | None = None
+        self._waiting: dict[Deferred[None], int] = {}
+        """Those that wait until so many items are stored."""
+        self._closed = False
+        self._problem = ""
+
+    def emit(self, value: str, once: tuple[str, ...]) -> None:
+        """Keep an item, and have it sent soon."""
+        with self._lock:
+            if self._closed:
+                return
+            self._outbox.add(value, once)
+            was_due, self._due = self._due, True
+        if not was_due:
+            self._reactor.callFromThread(self._start)
+
+    def _start(self) -> None:
+        if not self._closed:
+            self._sender = Deferred.fromCoroutine(self._send())
+
+    async def _send(self) -> None:
+        try:
+            while True:
+                with self._lock:
+                    if (message := self._outbox.message()) is None:
+                        self._due = False
+                        return
+                if isinstance(await self._ask(message, float("inf")), No):
+                    break  # a later attempt has taken over
+                with self._lock:
+                    pause = self._outbox.on_stored(message)
+                self._release()
+                await deferLater(self._reactor, pause)
+        except DidaError as problem:
+            self._problem = plain(problem)
+        except CancelledError:
+            return
+        self._closed = True
+        self._release()
+
+    def _release(self) -> None:
+        for waiting, count in list(self._waiting.items()):
+            if (self._closed or self._outbox.stored >= count) and self._waiting.pop(waiting, None) is not None:
+                waiting.callback(None)
+
+    async def _ask(self, request: Request, ends: float) -> Reply:
+        """Return the leader's `ok` or `no`. Raises its refusal, or Unavailable at the time `ends`."""
+        while True:
+            to = self._leader.address_of(self._request)
+            try:
+                reply = await self._pool.ask(to.host, to.port, request, HOP_TIMEOUT)
+            except DidaError as problem:
+                reply = Error(problem.code, problem.words)
+            if not isinstance(reply, Error):
+                return reply
+            if reply.code in REFUSALS:
+                raise BadRequest(*reply.words)
+            if self._reactor.seconds() + RETRY_INTERVAL >= ends:
+                raise Unavailable("no scheduler is leading")
+            await deferLater(self._reactor, RETRY_INTERVAL)
+
+    async def _stored(self, seconds: float) -> None:
+        """Return when all items so far are stored. Raises Unavailable and BadRequest."""
+        if self._outbox.stored < self._outbox.emitted and not self._closed:
+            waiting: Deferred[None] = Deferred(self._waiting.__delitem__)
+            self._waiting[waiting] = self._outbox.emitted
+            await waiting.addTimeout(seconds, self._reactor, _too_late)
+        if self._problem:
+            raise BadRequest(self._problem)
+
+    async def once(self, call: RecordOnce, seconds: float) -> str | None:
+        """Return the first record under a name. One is stored only after the items that were emitted before it."""
+        ends, request = self._reactor.seconds() + seconds, self._request
+        await self._stored(seconds)
+        attempt = request.assignment.attempt
+        once = Once(run=request.meta.run, epoch=request.epoch, attempt=attempt, name=call.name, value=call.value)
+        if isinstance(reply := await self._ask(once, ends), No):
+            raise DidaError(errors.SUPERSEDED, "the run has ended, or another attempt has taken over this step")
+        value: str | None = reply.object.get("value")
+        return value
+
+    async def finish(self) -> None:
+        """Wait until the attempt's last items are stored. Raises StepFailed."""
+        try:
+            await self._stored(LEADER_TIMEOUT)
+        except DidaError as problem:
+            self._closed = True
+            raise StepFailed(f"was executed, but what it has emitted cannot be stored: {plain(problem)}") from None
+
+    def close(self) -> None:
+        """Send nothing more."""
+        self._closed = True
+        if self._sender is not None:
+            self._sender.cancel()
+
+
+def _too_late(result: object, seconds: float) -> None:
+    raise Unavailable(f"no scheduler was leading for {seconds:g} s")
