@@ -50,6 +50,7 @@ _PUBLIC = {
     "results": {
         "client.outcomes": "Outcome",
         "client.live": "StreamItem",
+        "wire.logs": "LogLine",
         "records": "Record Committed Page Change",
         "versions": "Version",
     },
@@ -105,6 +106,7 @@ if TYPE_CHECKING:
     from dida.records import Page as Page
     from dida.records import Record as Record
     from dida.versions import Version as Version
+    from dida.wire.logs import LogLine as LogLine
     # <!-- end -->
 else:
     __all__ = list(_MODULES)

@@ -29,6 +29,7 @@ TIME_OF_DAY = {
     "dida.scheduler.node",
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
+    "dida.worker.runtime.printing",
     "dida.worker.server.driver",
     "dida.worker.server.turn_driver",
 }
@@ -36,6 +37,7 @@ TIME_OF_DAY = {
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
 DATES = {
+    "dida.functions.live",  # the types that `once` records
     "dida.cli.cluster",
     "dida.cli.deploy",
     "dida.security.registrar",

@@ -16,6 +16,7 @@ from dida.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
 from dida.wire.live import LIVE, Emit, Once
+from dida.wire.logs import ReadLogs
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.runs import (
     CallInfo,
@@ -508,6 +509,7 @@ WORKER = (
     Drain,
     ReportTo,
     ListOperators,
+    ReadLogs,
     Build,
     Inspect,
     WorkerDebug,

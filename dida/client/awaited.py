@@ -15,12 +15,14 @@ from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.driver import Awaited
 from dida.client.live import StreamItem, StreamReader
+from dida.client.logs import LogReader
 from dida.client.outcomes import Outcome, Started
 from dida.client.streams import DEFAULT_CONCURRENCY, Map, Watch, map_concurrency
 from dida.errors import DidaError
 from dida.functions.state import AsyncState
 from dida.functions.storage import AsyncListableStorage
 from dida.records import Change
+from dida.wire.logs import LogLine
 from dida.wire.messages import Request
 from dida.wire.settings import Duration
 
@@ -79,6 +81,13 @@ class Run(BaseRun[R], Awaited):
         """
         retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return retried
+
+    async def logs(self, follow: bool = False) -> AsyncIterator[LogLine]:
+        """Iterate over what the run's steps and flows have printed or logged; with `follow`, until the run ends."""
+        reader = LogReader(self._talk, self.id, follow)
+        while not reader.ended:
+            for line in await self._drive(reader.poll()):
+                yield line
 
     async def stream(
         self, after: int = 0, type: Any = Any, *, timeout: Duration | None = None

@@ -478,6 +478,10 @@ class Conversation:
             members = {name: value for name, value in problem.object.items() if name != "after"}
             return {"run": run, **members}
 
+    def await_news(self, run: str) -> Call[None]:
+        """Wait a moment before looking at a run again."""
+        yield Pause(0.25)
+
     def success(self, run: Started, timeout: float | None) -> Call[Outcome]:
         """Do the same; raise RunFailed if the run has failed."""
         outcome = yield from self.result(run, timeout)

@@ -27,6 +27,7 @@ from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
 from dida.client.live import StreamItem, StreamReader
 from dida.client.locate import locate
+from dida.client.logs import LogReader
 from dida.client.membership import renewing
 from dida.client.outcomes import Outcome, Started
 from dida.client.sockets import CONNECT, Connection, Connections
@@ -37,6 +38,7 @@ from dida.functions.storage import ListableStorage
 from dida.protocols.clock import monotonic, sleep
 from dida.records import Change
 from dida.security.client import Access
+from dida.wire.logs import LogLine
 from dida.wire.messages import DEFAULT_DEADLINE, Reply, Request
 from dida.wire.settings import Duration
 
@@ -108,6 +110,12 @@ class Run(BaseRun[R], driver.Blocking):
         """
         self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return self
+
+    def logs(self, follow: bool = False) -> Iterator[LogLine]:
+        """Iterate over what the run's steps and flows have printed or logged; with `follow`, until the run ends."""
+        reader = LogReader(self._talk, self.id, follow)
+        while not reader.ended:
+            yield from self._drive(reader.poll())
 
     def stream(self, after: int = 0, type: Any = Any, *, timeout: Duration | None = None) -> Iterator[StreamItem[Any]]:
         """Iterate over the items that the run's steps and flows emit, from the offset `after` on, until the run ends.

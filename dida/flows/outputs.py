@@ -51,13 +51,13 @@ class Outputs:
 
     @property
     def is_replaying(self) -> bool:
-        """True while the flow reacts to an event for at least the second time."""
-        return self._progress is not None and self._event < self._progress.reached[0]
+        """True while the flow reacts to an event for at least the second time, or is being discarded."""
+        return self._closed or (self._progress is not None and self._event < self._progress.reached[0])
 
     def _is_new(self, feature: str) -> bool:
         if self._progress is None:
             self.refused = self.refused or feature
-        return not (self.is_replaying or self._closed)
+        return not self.is_replaying
 
     def emit(self, value: str) -> None:
         """Add an item to the stream."""

@@ -112,6 +112,10 @@ class Replay:
         """True while the flow waits for no call, timer or signal."""
         return not self._open
 
+    def prepare(self, set_up: Callable[[], object]) -> None:
+        """Let a function set context variables for the flow's code. Call it before the first turn."""
+        self._context.run(set_up)
+
     def take(self, turn: Turn) -> Turned:
         """Answer a turn of the leader."""
         if not turn.number:

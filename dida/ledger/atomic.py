@@ -81,7 +81,7 @@ class Proposals:
             return None
         if job in self._flows.interrupted or jobs.environment.now() < self._contended.get(job.operator, 0.0):
             return None
-        return RunAhead(job.generation, session.commands, dict(self._after), job.traceparent, jobs.families.root(job))
+        return RunAhead(job.generation, session.commands, dict(self._after), job.traceparent)
 
     def add(self, job: Job, session: Session, steps: AtomicSteps) -> None:
         """Keep steps for the next batch."""

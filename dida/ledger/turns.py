@@ -108,6 +108,7 @@ class Turns:
             scheduled,
             ahead,
             progress,
+            jobs.families.root(job) if job.parent else "",
             deadline=DEADLINE,
         )
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from threading import RLock
 from warnings import warn
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dida.addresses import NodeAddress
 from dida.chains.run_view import RunView, result, still_running
@@ -27,6 +27,7 @@ from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.wire import grammar
 from dida.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.wire.live import AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
+from dida.wire.logs import ReadLogs
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
 from dida.wire.runs import GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
@@ -79,6 +80,9 @@ class _Conversation(Conversation):
         self._system.catalog.add(operators)
         return super().names(operators)
 
+    def await_news(self, run: str) -> Call[None]:
+        yield from self.result(Started(run), None)  # time passes only on request
+
     def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
         if timeout != 0:
             with self._system.lock:
@@ -128,6 +132,8 @@ class LocalSystem(Driver):
                 return result(run, request.detail)
             case ReadStream() | AskFlow():
                 return self._await(request)
+            case ReadLogs():
+                return Ok((), asdict(scheduler.logs.read(request.run, request.after)))
             case ListOutdated():
                 return scheduler.answer(lambda: machine.outdated(request))
             case ReadPublished() | Upgrade() | Cancel() | Retry() | Signal() | Tree():

@@ -20,6 +20,7 @@ from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.chains.texts import raised
 from dida.chains.worker.reports import Outcomes
+from dida.chains.worker.run_logs import RunLogs
 from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
 from dida.flows.definition import FlowDefinition
 from dida.flows.sessions import Sessions
@@ -35,11 +36,12 @@ from dida.scheduling.record_watch import GAP_INTERVAL, WATCH_INTERVAL
 from dida.scheduling.tasks import Tasks
 from dida.testing.app import app_for
 from dida.testing.chains import START, LocalRun, NotDeterministic, Operator, driven, kind_of
-from dida.testing.live import LeaderLive
+from dida.testing.live import LeaderLive, capturing
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
 from dida.wire.flows import Turn, turn_after
 from dida.wire.grammar import unstructure
 from dida.wire.live import Emit, Once
+from dida.wire.logs import LogLine
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
 from dida.wire.runs import GOING_ON
 from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
@@ -119,6 +121,7 @@ class LocalScheduler:
         self.runs = Runs(LeastActive(), "test")
         self.runs.catalog = self._catalog = catalog
         self.runs.policy.on_worker("w1")
+        self.logs = RunLogs("test")
         self._storage = storage
         self._skipped = 0.0
         self._leader = ""
@@ -277,7 +280,9 @@ class LocalScheduler:
                 turn.run, turn.input, turn.scheduled
             )
             replay.mistakes.strict = self._catalog.is_app
-            self._sessions.keep(turn, replay, reply := replay.take(turn))
+            outputs = replay.outputs
+            with capturing(partial(self._log, turn.root, turn.run, turn.flow, 0), lambda: not outputs.is_replaying):
+                self._sessions.keep(turn, replay, reply := replay.take(turn))
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)
         self._close_evicted()
@@ -289,13 +294,20 @@ class LocalScheduler:
         live = partial(LeaderLive, self._from_step) if request.parent else None
         local = LocalRun(kinds, self._storage, None, None, False, defaults := dict(run.defaults), live)
         report: Request
+
+        def log(level: str, text: str) -> None:
+            step = local.request or request
+            root = step.parent.root if step.parent else ""
+            self._log(root, step.place[0], step.assignment.operator, step.place[1], level, text)
+
         try:
             for step in run.chain:
                 kinds.append(
                     self._catalog.kind(step.operator, run.call.files.get(step.operator, "") if run.call else "")
                 )
                 policy_of(kinds[-1], DEFAULT_TIMEOUT)  # refuses the options that a worker would
-            done, _ = driven(local.execute(request))
+            with capturing(log):
+                done, _ = driven(local.execute(request))
         except Exception as problem:  # noqa: BLE001 - whatever an operator raises is its failure
             error = raised(problem)
             sys.stderr.write(
@@ -325,6 +337,9 @@ class LocalScheduler:
             self._start(self.machine.on_report(Defaults(run.id, text, position)))
         self._commit()  # a heartbeat may be overdue, and until then the machine fences nothing
         self._start(self.machine.on_report(report))
+
+    def _log(self, root: str, run: str, operator: str, position: int, level: str, text: str) -> None:
+        self.logs.add(root or run, LogLine(self.wall(), level, text, run, operator, position, "w1"))
 
     def _from_step(self, request: Emit | Once) -> Reply:
         self._commit()

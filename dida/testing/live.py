@@ -1,14 +1,20 @@
-"""Where the items and the records of `once` go when a step runs in the process of a test."""
+"""Where the items, the records of `once` and the printed lines go when a step runs in the process of a test."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from typing import Any, TextIO
 
 from dida.chains.messages import Execute
 from dida.chains.worker.outbox import Outbox
 from dida.functions.live import RecordOnce
 from dida.wire.live import Emit, Once
+from dida.wire.logs import STDERR, STDOUT
 from dida.wire.messages import Reply
+from dida.worker.runtime.log_lines import LineCutter, level_of_write
 
 
 class MemoryLive:
@@ -45,3 +51,47 @@ class LeaderLive:
         once = Once(run=it.meta.run, epoch=it.epoch, attempt=it.assignment.attempt, name=call.name, value=call.value)
         value: str | None = self._ask(once).object.get("value")
         return value
+
+
+class _Tee:
+    """A standard stream whose text also goes to a run's log."""
+
+    def __init__(self, stream: TextIO, level: str, lines: LineCutter, is_logged: Callable[[], bool]) -> None:
+        self._stream, self._level, self._lines, self._is_logged = stream, level, lines, is_logged
+
+    def write(self, text: str) -> int:
+        if self._is_logged():
+            self._lines.write(text.encode(errors="backslashreplace"), level_of_write(self._level))
+        return self._stream.write(text)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._stream, name)
+
+
+class _Records(logging.Handler):
+    """Takes the records that a test's own handlers, such as pytest's, keep away from the standard streams."""
+
+    def __init__(self, lines: LineCutter, is_logged: Callable[[], bool]) -> None:
+        super().__init__()
+        self._lines, self._is_logged = lines, is_logged
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._is_logged():
+            self._lines.write(f"{self.format(record)}\n".encode(errors="backslashreplace"), record.levelname)
+
+
+@contextmanager
+def capturing(take: Callable[[str, str], object], is_logged: Callable[[], bool] = lambda: True) -> Iterator[None]:
+    """Pass the level and the text of each line that is printed or logged meanwhile to `take`, too."""
+    lines = LineCutter(take)
+    out: Any = _Tee(sys.stdout, STDOUT, lines, is_logged)
+    err: Any = _Tee(sys.stderr, STDERR, lines, is_logged)
+    records = _Records(lines, is_logged)
+    if logging.root.handlers:  # otherwise they go to standard error
+        logging.root.addHandler(records)
+    try:
+        with redirect_stdout(out), redirect_stderr(err):
+            yield
+    finally:
+        logging.root.removeHandler(records)
+        lines.end()

@@ -115,7 +115,6 @@ class RunAhead(Struct, frozen=True, array_like=True, gc=False):
     """The number of the turn's first command. These two determine the ids of the steps."""
     after: Timestamp
     traceparent: str
-    root: str
 
 
 class Progress(Struct, frozen=True, array_like=True, gc=False):
@@ -167,6 +166,8 @@ class Turn(Request, frozen=True):
     ahead: RunAhead | None = None
     progress: Progress | None = None
     """In the first turn of a session, if all schedulers understand outputs."""
+    root: ClientId = ""
+    """The outermost run, if that is another one."""
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):

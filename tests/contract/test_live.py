@@ -13,7 +13,7 @@ from tools.harness.nodes import until
 from tools.harness.systems import DurableSystem
 
 OPERATORS = """
-import dataclasses, random, uuid
+import dataclasses, logging, sys, random, uuid
 import dida
 
 @dataclasses.dataclass
@@ -90,6 +90,20 @@ def atomic_misuse(ctx, how: str) -> None:
     if how == "emit":
         ctx.emit(1)
     raise dida.Wait
+
+@dida.operator
+def noisy(lines: int) -> None:
+    print("plain", end="")
+    logging.getLogger("shop").warning("two\\nlines")
+    for number in range(lines):
+        print(number, "x" * 50, file=sys.stderr)
+
+@dida.flow
+async def chatty(flow, lines: int) -> None:
+    print("before")
+    await flow.call(noisy, lines)
+    await flow.sleep(0.3)
+    logging.getLogger("shop").error("after")
 
 @dida.operator
 def stops(text: str) -> str:
@@ -306,3 +320,25 @@ def test_steps_wait_for_a_record_oldest_first(durable):
 
 def test_a_deadline_ends_a_wait(durable):
     assert "deadline of 1 s" in durable.options(deadline=1).submit("acquire", "never").outcome().reason
+
+
+def test_a_log_has_the_lines_of_a_flow_and_its_steps(d):
+    run = d.submit("chatty", 1)
+    assert [(line.operator, line.level, line.text[:6]) for line in run.logs(follow=True)] == [
+        ("chatty", "STDOUT", "before"),
+        ("noisy", "STDOUT", "plain"),
+        ("noisy", "WARNING", "two"),
+        ("noisy", "WARNING", "lines"),
+        ("noisy", "STDERR", "0 xxxx"),
+        ("chatty", "ERROR", "after"),
+    ]
+    assert {line.operator for line in d.find(run.children().children[0]["run"]).logs()} == {"noisy"}
+
+
+def test_a_flood_of_output_leaves_gaps_that_the_log_reports(d):
+    run = d.submit("noisy", 30_000)
+    run.value()
+    lines = list(run.logs())
+    assert len(lines) < 5000
+    assert "no longer has" in lines[0].text
+    assert any(line.level == "GAP" and "came faster than" in line.text for line in lines)

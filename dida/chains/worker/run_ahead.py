@@ -98,7 +98,6 @@ def _request(
     worker: WorkerState, turn: Turn, call: Command, meta: Meta, run: str, start: float, known: tuple[KnownValue, ...]
 ) -> Execute:
     """Return the request that the leader would send for a call."""
-    assert turn.ahead is not None
     return Execute(
         meta=meta,
         input=call.value,
@@ -109,7 +108,7 @@ def _request(
         flexible=True,
         known=known,
         start=round(start, 3),
-        parent=Parent(run, 0, root=turn.ahead.root, began=start, scheduled=turn.scheduled, live=True),
+        parent=Parent(run, 0, root=turn.root or turn.run, began=start, scheduled=turn.scheduled, live=True),
         code=turn.code,
         call=call.call,
     )

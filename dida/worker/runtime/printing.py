@@ -10,15 +10,19 @@ from __future__ import annotations
 import io
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, Token
 from typing import Any
 
 from twisted.logger import Logger
 
+from dida.protocols.clock import time_of_day
+from dida.wire.flows import Turn
+from dida.wire.logs import STDERR, STDOUT, LogLine
 from dida.worker import loaded
 from dida.worker.runtime.isolated import log_all
+from dida.worker.runtime.log_lines import LineCutter, level_of_write
 
 MAX_PRINTED = 64 * 1024
 """The most bytes that are kept of what a step prints."""
@@ -34,15 +38,26 @@ _step: ContextVar[Printed | None] = ContextVar("step", default=None)
 class Printed:
     """What one step has printed."""
 
-    def __init__(self, log: Callable[[str], None] = lambda line: None) -> None:
+    def __init__(
+        self, log: Callable[[str], None] = lambda line: None, on_line: Callable[[str, str], object] | None = None
+    ) -> None:
+        """`on_line` gets the level and the text of each line, beyond MAX_PRINTED too."""
+        self.on_line = on_line or (lambda level, text: None)
+        self._lines = on_line and LineCutter(on_line)
         self._log = log
         self._kept = bytearray()
         self._logged = 0
         """The part of the kept text that was logged."""
         self._more = 0
 
-    def write(self, data: bytes) -> None:
-        """Append to it; log whole lines."""
+    def write(self, data: bytes, level: str = STDOUT) -> None:
+        """Take a piece of output."""
+        if self._lines:
+            self._lines.write(data, level)
+        self.keep(data)
+
+    def keep(self, data: bytes) -> None:
+        """Append to the kept text; log whole lines."""
         room = MAX_PRINTED - len(self._kept)
         self._kept += data[:room]
         self._more += max(0, len(data) - room)
@@ -58,6 +73,8 @@ class Printed:
         """Return all of it when the step has ended; log the last line, too."""
         if not self._kept:
             return ""
+        if self._lines:
+            self._lines.end()
         self._log_until(len(self._kept))
         return self.text
 
@@ -92,6 +109,25 @@ class Printed:
         _step.reset(token)
 
 
+class FlowPrinted(Printed):
+    """What a flow prints while it is not replaying, until the end of its turn."""
+
+    def __init__(self, is_replaying: Callable[[], bool]) -> None:
+        self._is_replaying = is_replaying
+        self._taken: list[tuple[float, str, str]] = []
+        self._cutter = LineCutter(lambda level, text: self._taken.append((time_of_day(), level, text)))
+
+    def write(self, data: bytes, level: str = STDOUT) -> None:
+        if not self._is_replaying():
+            self._cutter.write(data, level)
+
+    def take_lines(self) -> list[tuple[float, str, str]]:
+        """Return the time, level and text of each line since the last call."""
+        self._cutter.end()
+        lines, self._taken = self._taken, []
+        return lines
+
+
 class LogOfSteps:
     """The log lines of all steps of a worker: a limited rate, the others are counted."""
 
@@ -99,16 +135,28 @@ class LogOfSteps:
         self._seconds = seconds
         self._second = 0
         self._lines = 0
+        self.keep: Callable[[str, LogLine], object] = lambda root, line: None
+        """Keeps a line for `dida logs`. Any thread may call it."""
 
-    def of(self, run: str, operator: str, position: int) -> Printed:
-        """Return a new object for what a step prints."""
+    def of(self, run: str, operator: str, position: int, root: str = "") -> Printed:
+        """Return a new object for what a step prints. `root` is its outermost run, if that is another one."""
+
+        def keep(level: str, text: str) -> None:
+            self.keep(root or run, LogLine(time_of_day(), level, text, run, operator, position))
 
         def log(line: str) -> None:
             if self._has_room():
                 text = "run {run}: {operator} at position {position} printed: {line}"
                 _log.info(text, run=run, operator=operator, position=position, line=line)
 
-        return Printed(log)
+        return Printed(log, keep)
+
+    def of_flow(self, turn: Turn, lines: Iterable[Sequence[Any]]) -> None:
+        """Log and keep what a flow has printed in a turn: the time, level and text of each line."""
+        for time, level, text in lines:
+            self.keep(turn.root or turn.run, LogLine(time, level, text, turn.run, turn.flow))
+            if self._has_room():
+                _log.info("run {run}: {flow} printed: {line}", run=turn.run, flow=turn.flow, line=text[:MAX_LOGGED])
 
     def of_runner(self, name: str, lines: list[bytes]) -> None:
         """Log the lines that a runner has printed outside of any step."""
@@ -187,6 +235,7 @@ class _Stream(io.TextIOBase):
         self.buffer = _Bytes(self, getattr(behind, "buffer", None))
         self._behind = behind
         self._number = number
+        self.level = STDOUT if number == 1 else STDERR
         self.name = "<stdout>" if number == 1 else "<stderr>"
 
     def write(self, text: str) -> int:
@@ -196,7 +245,7 @@ class _Stream(io.TextIOBase):
         if step is None:
             self._behind.write(text)
         else:
-            step.write(text.encode(errors="backslashreplace"))
+            step.write(text.encode(errors="backslashreplace"), level_of_write(self.level))
         return len(text)
 
     def writable(self) -> bool:
@@ -234,7 +283,7 @@ class _Bytes(io.BufferedIOBase):
         taken = bytes(data)
         step = _step.get()
         if step is not None:
-            step.write(taken)
+            step.write(taken, self._text.level)
         elif self._behind is not None:
             self._behind.write(taken)
         else:

@@ -134,6 +134,13 @@ class Print(Message):
     skipped: int = 0
 
 
+class PrintLine(Message):
+    """A line of what a step has printed, for its run's log."""
+
+    level: str
+    text: str
+
+
 class Emitted(Message):
     """The arguments of `StepLink.emit`."""
 
@@ -166,4 +173,4 @@ class Beat(Message):
 
 
 ToRunner = Find | Describe | TakeTurn | Start | Result | Settle | End
-ToWorker = Loaded | Found | Answered | Refused | Call | Abandon | Settled | Print | Emitted | Done | Beat
+ToWorker = Loaded | Found | Answered | Refused | Call | Abandon | Settled | Print | PrintLine | Emitted | Done | Beat

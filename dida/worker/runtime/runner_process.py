@@ -312,8 +312,10 @@ class RemoteStep:
             asked = self._calls[message.number] = maybeDeferred(self._call, message)
             asked.addBoth(self._answer, message.number)
         elif isinstance(message, m.Print):
-            self.attempt.printed.write(message.data)
+            self.attempt.printed.keep(message.data)
             self.attempt.printed.skip(message.skipped)
+        elif isinstance(message, m.PrintLine):
+            self.attempt.printed.on_line(message.level, message.text)
         elif isinstance(message, m.Emitted):
             self.attempt.link.emit(message.value, message.once)
         elif isinstance(message, m.Abandon) and message.number in self._calls:

@@ -24,11 +24,13 @@ from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
 from dida.protocols import tracing
 from dida.wire import grammar
+from dida.wire.logs import STDOUT
 from dida.wire.messages import Request
 from dida.worker.runtime import runner_messages as m
 from dida.worker.runtime.children import end_forked_child
 from dida.worker.runtime.in_process import InProcess, lacking, outcome_of, output_from, split_result
 from dida.worker.runtime.interrupts import interrupts
+from dida.worker.runtime.log_lines import LineCutter
 from dida.worker.runtime.loops import AsyncioStorage, Loop
 from dida.worker.runtime.policy import ExecutionPolicy
 from dida.worker.runtime.printing import MAX_PRINTED, Printed
@@ -263,13 +265,17 @@ class _Forwarded(Printed):
         self._pipes = pipes
         self._id = id
         self._bytes = 0
+        self._cutter = LineCutter(lambda level, text: pipes.send(m.PrintLine(id, level, text)))
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes, level: str = STDOUT) -> None:
         if kept := data[: max(0, MAX_PRINTED - self._bytes)]:
             self._pipes.send(m.Print(self._id, kept))
         self._bytes += len(data)
+        self._cutter.write(data, level)
 
     def end(self) -> str:
+        if self._bytes:
+            self._cutter.end()
         if self._bytes > MAX_PRINTED:
             self._pipes.send(m.Print(self._id, b"", self._bytes - MAX_PRINTED))
         return ""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from threading import Lock, get_ident
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import asdict
 from twisted.internet.defer import Deferred
@@ -25,6 +26,7 @@ from dida.worker.code.app import AppCode
 from dida.worker.code.source import Code
 from dida.worker.runtime.in_process import InProcess, check_origin
 from dida.worker.runtime.interrupts import Blocked
+from dida.worker.runtime.printing import FlowPrinted
 from dida.worker.runtime.threads import Threads, TimedOut
 
 THREADS = 8
@@ -44,6 +46,7 @@ class Turns:
         self._running: dict[Replay, tuple[int, float]] = {}
         """With the thread and the start of each."""
         self._lock = Lock()
+        self._printed: WeakKeyDictionary[Replay, FlowPrinted] = WeakKeyDictionary()
 
     @property
     def stuck(self) -> int:
@@ -70,7 +73,8 @@ class Turns:
             return {"problem": str(problem)}
         turned = await self._bounded(replay, partial(replay.take, turn), turn.deadline)
         self._sessions.keep(turn, replay, turned)
-        return {name: value for name, value in asdict(turned).items() if value}
+        members = {**asdict(turned), "printed": self._printed[replay].take_lines()}
+        return {name: value for name, value in members.items() if value}
 
     async def _begin(self, turn: Turn, code: Code) -> Replay:
         kind = code.known(turn.flow) or await self._here.find(turn.flow, turn.deadline, code, turn.code)
@@ -80,6 +84,9 @@ class Turns:
             raise StepFailed("is no longer a flow")
         replay = definition.replay(turn.run, turn.input, turn.scheduled)
         replay.mistakes.strict = isinstance(code, AppCode)
+        outputs = replay.outputs
+        self._printed[replay] = FlowPrinted(lambda: outputs.is_replaying)
+        replay.prepare(self._printed[replay].enter)
         return replay
 
     async def _bounded(self, replay: Replay, work: Callable[[], Any], deadline: float) -> Turned:

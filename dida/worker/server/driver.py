@@ -99,8 +99,8 @@ class StepTask:
 
     def __init__(self, driver: StepDriver, request: Execute) -> None:
         self._driver = driver
-        run, position = request.place
-        self._printed = driver.operators.log.of(run, request.assignment.operator, position)
+        (run, position), root = request.place, request.parent.root if request.parent else ""
+        self._printed = driver.operators.log.of(run, request.assignment.operator, position, root)
         self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
         self._work = self._machine.run()
         self._waiting: Deferred[Any] | None = None

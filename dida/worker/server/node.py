@@ -10,8 +10,10 @@ import os
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from threading import Lock
 from typing import Any
 
+from msgspec.structs import asdict, replace
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
@@ -25,6 +27,7 @@ from dida.chains.messages import (
     WorkerDebug,
 )
 from dida.chains.worker.reports import Outcomes
+from dida.chains.worker.run_logs import RunLogs
 from dida.chains.worker.state import WorkerState
 from dida.chains.worker.timing import Timing
 from dida.client.storage_client import StorageClient
@@ -35,6 +38,7 @@ from dida.protocols.link_pool import ConnectionPool
 from dida.wire import grammar
 from dida.wire.deployments import Build, Inspect
 from dida.wire.flows import SEMANTICS, Turn
+from dida.wire.logs import LogLine, ReadLogs
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
@@ -93,6 +97,8 @@ class WorkerNode(NodeCommands):
         name = f"{me.id}.{uuid.uuid4().hex[:6]}"
         self.state = WorkerState(me.id, name, reactor.seconds, Outcomes(max_line), timing, gossip_delay)
         self.steps, self.counts = self.state.steps, self.state.counts
+        self._logs, self._logs_lock = RunLogs(name), Lock()
+        operators.log.keep = self._keep_line
         self.shortage = Shortage(reactor, timing.lacking_time)
         self._reactor = reactor
         self._drain = drain
@@ -260,6 +266,14 @@ class WorkerNode(NodeCommands):
 
     def cmd_turn(self, request: Turn) -> Answer:
         return Deferred.fromCoroutine(self._turns.answer(request))
+
+    def _keep_line(self, root: str, line: LogLine) -> None:
+        with self._logs_lock:
+            self._logs.add(root, replace(line, worker=self.me.id))
+
+    def cmd_logs(self, request: ReadLogs) -> Answer:
+        with self._logs_lock:
+            return Ok((), asdict(self._logs.read(request.run, request.after)))
 
     def cmd_report(self, request: ReportTo) -> Answer:
         try:

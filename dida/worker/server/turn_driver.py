@@ -94,7 +94,8 @@ class TurnDriver:
 
     async def _attempt(self, effect: Speculate, budget: Budget) -> Outcome:
         request = effect.request
-        printed = self.operators.log.of(request.place[0], request.assignment.operator, 0)
+        assert request.parent is not None
+        printed = self.operators.log.of(request.parent.run, request.assignment.operator, 0, request.parent.root)
         step = request, self.storage, budget, History(request), printed
         execute = partial(self.operators.execute, *step, buffer=effect.buffer)
         try:

@@ -1,0 +1,77 @@
+"""Reads a run's log, which is spread over the workers that have run its steps and its flows."""
+
+from __future__ import annotations
+
+from dida.addresses import Address
+from dida.client.conversation import FIND, Ask, Call, Conversation
+from dida.errors import DidaError, Unavailable, UnknownVerb
+from dida.wire.grammar import structure
+from dida.wire.logs import GAP, LogLine, LogPage, ReadLogs
+from dida.wire.messages import expect_ok
+from dida.wire.runs import GOING_ON
+
+MAX_PAGES = 20
+"""The most pages of one worker in one round."""
+
+
+class LogReader:
+    """Asks all workers in rounds. Without `follow` there is one round; with it, the last follows the run's end."""
+
+    def __init__(self, talk: Conversation, run: str, follow: bool = False) -> None:
+        self.ended = False
+        self._talk, self._run, self._follow = talk, run, follow
+        self._cursors: dict[str, tuple[str, int]] = {}
+        """By worker: its incarnation, and the number of lines that were read."""
+        self._silent: set[str] = set()
+        self._time = 0.0
+        self._rounds = 0
+
+    def poll(self) -> Call[list[LogLine]]:
+        """Return the new lines of one round, by time. There may be none. Raises no-such-run."""
+        if self._rounds:
+            yield from self._talk.await_news(self._run)
+        self._rounds += 1
+        try:
+            status, workers = (yield from self._talk.progress(self._run, 0.0)), (yield from self._talk.workers())
+        except Unavailable:
+            if self._rounds == 1:
+                raise
+            return []
+        self._run, self._time = status["run"], self._time or status.get("start", 0.0)
+        self.ended = not self._follow or status.get("state") != GOING_ON
+        lines: list[LogLine] = []
+        for worker in workers:
+            lines += yield from self._read(worker.id, worker.url, worker.reachable)
+        lines.sort(key=lambda line: line.time)
+        self._time = lines[-1].time if lines else self._time
+        return lines
+
+    def _read(self, worker: str, url: str, reachable: bool) -> Call[list[LogLine]]:
+        lines: list[LogLine] = []
+        for _ in range(MAX_PAGES):
+            incarnation, after = self._cursors.get(worker, ("", 0))
+            try:
+                if not reachable:
+                    raise Unavailable
+                reply = expect_ok((yield Ask(Address.parse(url), ReadLogs(self._run, after), FIND)))
+            except DidaError as problem:
+                why = "is too old to keep logs" if isinstance(problem, UnknownVerb) else "does not answer"
+                is_news = worker not in self._silent
+                self._silent.add(worker)
+                return lines + [self._gap(worker, f"{why}, so any lines that it has are missing")] * is_news
+            self._silent.discard(worker)
+            page = structure(reply.object, LogPage)
+            if after and page.incarnation != incarnation:
+                del self._cursors[worker]
+                lines.append(self._gap(worker, "has restarted, and lost the lines that were not read before"))
+                continue
+            if page.missing:
+                lines.append(self._gap(worker, f"no longer has {page.missing:,} lines"))
+            self._cursors[worker] = page.incarnation, page.next
+            lines += page.lines
+            if not page.more:
+                break
+        return lines
+
+    def _gap(self, worker: str, text: str) -> LogLine:
+        return LogLine(self._time, GAP, f"worker {worker} {text}", worker=worker)
