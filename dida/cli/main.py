@@ -29,6 +29,7 @@ COMMANDS = {
     "cluster": ("invite", "join", "remove", "leave"),
     "deploy": ("deploy",),
     "runs": ("run", "map", "runs", "show", "cancel", "signal"),
+    "live": ("logs", "stream", "published", "ask", "upgrade"),
     "retry": ("retry",),
     "queues": ("queue", "schedule"),
     "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),
@@ -40,7 +41,7 @@ COMMANDS = {
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 SECTIONS = {
     "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
-    "Runs": ("runs", "retry", "queues"),
+    "Runs": ("runs", "live", "retry", "queues"),
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Cluster": ("cluster",),

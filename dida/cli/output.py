@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     from dida.console.style import Page
 
 FORMS = ("table", "json", "ndjson", "value")
+_RAW_CONTROLS = re.compile(r"[\x7f-\x9f]")
+"""The control characters that JSON encoders leave as they are."""
 
 
 def page() -> Page:
@@ -56,7 +59,8 @@ def emit(
 
     if form in ("json", "ndjson"):
         for each in found[rows] if rows and form == "ndjson" else [found]:
-            click.echo(encode_object(unstructure(each)))
+            text = encode_object(unstructure(each)).decode()
+            click.echo(_RAW_CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text).encode())
     else:
         for line in values if form == "value" else lines(page()):
             click.echo(line.encode(errors="surrogateescape"))  # click would strip escape codes from a str

@@ -14,7 +14,7 @@ from msgspec.inspect import BoolType, DictType, FloatType, IntType, UnionType, t
 from dida.cli.connection import F, asks, system
 from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
-from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, DidaError, LineTooLong, NoSuchRun
+from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, BadRequest, DidaError, LineTooLong, NoSuchRun
 from dida.wire.options import Option, RunOptions, sent
 
 if TYPE_CHECKING:
@@ -99,13 +99,13 @@ def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], 
     return Application.parse(read_input(find_file(app, ()), MAX_INPUT), app).operators, Path(app).name
 
 
-def _report(outcome: Outcome, tree: Mapping[str, Any], page: Page) -> list[str]:
+def _report(outcome: Outcome, tree: Mapping[str, Any], published: Mapping[str, Any], page: Page) -> list[str]:
     from dida.console.run_report import Outcome as Shown
     from dida.console.run_report import run_report
     from dida.wire.grammar import structure
 
     text = outcome.output or outcome.reason
-    return run_report(outcome.state, text, structure(outcome.members, Shown), page.width, tree)
+    return run_report(outcome.state, text, structure(outcome.members, Shown), page.width, tree, published)
 
 
 def _children(d: Client, run: str, **page: Any) -> Mapping[str, Any]:
@@ -113,6 +113,14 @@ def _children(d: Client, run: str, **page: Any) -> Mapping[str, Any]:
         return d.find(run).children(**page)
     except NoSuchRun:  # a finished child flow was dropped meanwhile
         return {}
+
+
+def _published(d: Client, run: str) -> Mapping[str, Any]:
+    try:
+        values: Mapping[str, Any] = d.find(run).published()
+    except (BadRequest, NoSuchRun):  # the scheduler is too old, or the run was dropped meanwhile
+        return {}
+    return values
 
 
 @click.command(cls=TakesNumbers)
@@ -361,7 +369,7 @@ def emit_runs(form: str, found: Mapping[str, Any]) -> None:
 def show(run: str | None, key: str | None, wait: float, url: str | None, form: str) -> None:
     """Show a run's steps, records and output (verb: result).
 
-    A flow is shown as a tree, with what it is waiting for.
+    A flow is shown as a tree, with what it is waiting for and what it has published.
     """
     from dida.client.outcomes import Outcome
     from dida.console.flow_tree import load_tree
@@ -376,12 +384,14 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
                 raise
             outcome = Outcome(problem.object["run"], problem.object["state"], "", "", problem.object)  # it goes on
         tree = load_tree(outcome.id, partial(_children, d)) if outcome.members.get("flow") else {}
-    emit(form, outcome.shown | tree, lambda page: _report(outcome, tree, page), [outcome.output])
+        published = _published(d, outcome.id) if outcome.members.get("flow") else {}
+    members = outcome.shown | tree | ({"published": published} if published else {})
+    emit(form, members, lambda page: _report(outcome, tree, published, page), [outcome.output])
     if wait and outcome.shown["state"] == "going on":
         sys.exit(STATUS[TIMED_OUT][1])
 
 
-def _whole(d: Client, run: str) -> str:
+def whole_id(d: Client, run: str) -> str:
     """Return the whole id of a run: `r1` is the newest one that begins so, and people shall see which."""
     try:
         return d.find(run).outcome(0).id
@@ -412,7 +422,7 @@ def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
     done: dict[str, bool] = {}
     unknown: list[DidaError] = []
     with system(url) as d:
-        for run in [_whole(d, each) for each in runs]:
+        for run in [whole_id(d, each) for each in runs]:
             try:
                 done[run] = d.find(run).cancel()
             except DidaError as problem:
@@ -443,6 +453,6 @@ def signal(run: str, name: str, value: str, key: str | None, url: str | None, fo
     from dida.console.tables import printable
 
     with system(url) as d:
-        run = _whole(d, run)
+        run = whole_id(d, run)
         d.find(run).signal(name, argument_text(value), key=key)
     emit(form, {"run": run, "signal": name}, lambda page: [f"sent {printable(name)} to run {run}"], [run])

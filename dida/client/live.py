@@ -46,6 +46,14 @@ class StreamItem(Struct, Generic[T], frozen=True):
         return any(item.offset in offsets for offsets in self.superseded)
 
 
+def members_of(item: StreamItem[Any]) -> dict[str, Any]:
+    """Return an item as commands and the gateway write it. A range is its first and its last offset."""
+    members = {"offset": item.offset, "kind": item.kind, "step": item.step, "operator": item.operator}
+    if item.kind == "superseded":
+        return members | {"superseded": [[each[0], each[-1]] for each in item.superseded]}
+    return members | ({"missing": item.missing} if item.kind == "gap" else {"value": item.value})
+
+
 def _ask(talk: Conversation, request: Request, slow: bool = False) -> Call[Ok]:
     try:
         return (yield from talk.ask_leader(request, slow))
@@ -65,20 +73,26 @@ class StreamReader:
         self._talk, self._timeout, self._codec = talk, timeout, codec(type)
         self._run, self._after = run, build(ReadStream, run=run, after=after).after
 
+    def read(self, wait: float) -> Call[list[Items]]:
+        """Return the next page, which is empty if no item comes within `wait` seconds."""
+        reply = yield from _ask(self._talk, ReadStream(self._run, self._after, wait))
+        page, self.ended = structure(reply.object["items"], list[Items]), reply.object["ended"]
+        if page:
+            self._after = page[-1].offset + max(0, len(page[-1].values) - 1)
+        return page
+
     def poll(self) -> Call[list[Items]]:
         """Return the next page as soon as there is one. It is empty only at the end. Outages are waited out."""
         ends = _ends(self._talk, self._timeout)
         while True:
             left = max(0.0, ends - self._talk.now())
             try:
-                reply = yield from _ask(self._talk, ReadStream(self._run, self._after, min(POLL, left)))
+                page = yield from self.read(min(POLL, left))
             except (Unavailable, TimedOut) as problem:
                 if not left or "hopeless" in problem.object:
                     raise
                 continue
-            page, self.ended = structure(reply.object["items"], list[Items]), reply.object["ended"]
             if page or self.ended:
-                self._after = page[-1].offset + max(0, len(page[-1].values) - 1) if page else self._after
                 return page
             if not left:
                 raise TimedOut(f"run {self._run} has emitted nothing more in time: resume with after={self._after}")

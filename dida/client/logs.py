@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+
+from msgspec import json
+
 from dida.addresses import Address
 from dida.client.conversation import FIND, Ask, Call, Conversation
-from dida.errors import DidaError, Unavailable, UnknownVerb
+from dida.errors import BadRequest, DidaError, Unavailable, UnknownVerb
 from dida.wire.grammar import structure
 from dida.wire.logs import GAP, LogLine, LogPage, ReadLogs
-from dida.wire.messages import expect_ok
+from dida.wire.messages import Counter, expect_ok
 from dida.wire.runs import GOING_ON
 
 MAX_PAGES = 20
@@ -25,6 +29,19 @@ class LogReader:
         self._silent: set[str] = set()
         self._time = 0.0
         self._rounds = 0
+
+    def cursor(self) -> str:
+        """Return how far this reader has come, for `resume` of another one."""
+        return urlsafe_b64encode(json.encode([self._cursors, sorted(self._silent), self._time])).decode().rstrip("=")
+
+    def resume(self, cursor: str) -> None:
+        """Skip the lines that the reader of a `cursor` has read. Raises BadRequest if it is not one."""
+        try:
+            data = urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4))
+            state = json.decode(data, type=tuple[dict[str, tuple[str, Counter]], set[str], float])
+        except ValueError:
+            raise BadRequest("invalid cursor: give that of an earlier response") from None
+        self._cursors, self._silent, self._time = state
 
     def poll(self) -> Call[list[LogLine]]:
         """Return the new lines of one round, by time. There may be none. Raises no-such-run."""

@@ -64,6 +64,7 @@ class RunStatus(_Members):
     warnings: list[str] | None
     queue: str | None
     waiting_for: str | None
+    unique: str | None
 
 
 class RunPage(_Members):

@@ -10,6 +10,7 @@ from attrs import frozen
 
 from dida.chains.records import Step, short_id
 from dida.console.flow_tree import tree_lines
+from dida.console.live import json_text
 from dida.console.style import cut, wrapped
 from dida.console.tables import WIDTH, printable, table
 from dida.records import Access
@@ -38,6 +39,7 @@ class Outcome:
     queue_key: str = ""
     priority: int = 0
     schedule: str = ""
+    unique: str = ""
     waiting_for: str = ""
     parent: str = ""
     reason: str = ""
@@ -46,11 +48,16 @@ class Outcome:
 
 
 def run_report(
-    state: str, text: str, outcome: Outcome, width: int | None = WIDTH, tree: Mapping[str, Any] | None = None
+    state: str,
+    text: str,
+    outcome: Outcome,
+    width: int | None = WIDTH,
+    tree: Mapping[str, Any] | None = None,
+    published: Mapping[str, Any] | None = None,
 ) -> list[str]:
     """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended.
 
-    `tree` is what `load_tree` has returned, if the run has a flow.
+    `tree` is what `load_tree` has returned, if the run has a flow, and `published` are that flow's values.
     """
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
@@ -60,12 +67,16 @@ def run_report(
         more = {"key": outcome.queue_key, "priority": outcome.priority, "schedule": outcome.schedule}
         details = (f"{name} {value}" for name, value in more.items() if value)
         lines += _paragraph("queue", ", ".join([outcome.queue, *details]), width)
+    if outcome.unique:
+        lines += _paragraph("unique", outcome.unique, width)
     if outcome.parent:
         lines += _paragraph("parent", outcome.parent, width)
     if outcome.reason not in outcome.waiting_for:
         lines += _paragraph("reason", outcome.reason, width)
     if outcome.waiting_for:
         lines += _paragraph("waiting", f"for {outcome.waiting_for}", width)
+    for name, value in (published or {}).items():
+        lines += _paragraph("published", f"{name} = {json_text(value)}", width)
     if ended:
         lines += _paragraph("output" if state == "done" else "reason", text, width)
     lines += [INDENT + printable(line) for line in outcome.traceback.splitlines()]

@@ -1,0 +1,148 @@
+"""Commands that watch runs while they are under way, talk to them and upgrade them."""
+
+from __future__ import annotations
+
+import sys
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dida.cli.connection import asks, system
+from dida.cli.inputs import TakesNumbers, argument_text
+from dida.cli.output import as_table, displayed, emit, warn
+from dida.cli.runs import FAILED, whole_id
+from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, plain
+
+if TYPE_CHECKING:
+    from dida.wire.logs import LogLine
+
+
+def _emit_value(form: str, members: dict[str, Any], value: Any) -> None:
+    from dida.console.live import bare_text
+
+    text = displayed(bare_text(value))
+    emit(form, members, lambda page: [text], [text])
+
+
+@click.command()
+@click.argument("run")
+@click.option("--follow", "-f", is_flag=True, help="keep printing new lines until the run ends")
+@asks
+def logs(run: str, follow: bool, url: str | None, form: str) -> None:
+    """Print what a run's steps and flows have printed or logged (verb: logs)."""
+    with system(url) as d:
+        for line in d.find(run).logs(follow=follow):
+            _emit_log_line(form, line)
+
+
+def _emit_log_line(form: str, line: LogLine) -> None:
+    from dida.console.tables import printable
+    from dida.wire.logs import GAP
+
+    if form == "value" and line.level == GAP:
+        warn(line.text)
+        return
+    time = f"{datetime.fromtimestamp(line.time, UTC).astimezone():%Y-%m-%d %H:%M:%S.%f}"[:-3]
+    shown = printable(f"{time} {line.level:<8} {line.operator or '-'}  {line.text.expandtabs()}")
+    emit(form, line, lambda page: [shown], [displayed(line.text)])
+
+
+@click.command()
+@click.argument("run")
+@click.option("--after", type=click.IntRange(0), default=0, help="begin after this offset (default 0)")
+@click.option("--timeout", type=click.FloatRange(0), help="stop if no item comes for this many seconds")
+@asks
+def stream(run: str, after: int, timeout: float | None, url: str | None, form: str) -> None:
+    """Print the items that a run emits, until it ends (verb: stream)."""
+    from dida.client.live import members_of
+
+    with system(url) as d:
+        for item in d.find(whole_id(d, run)).stream(after, timeout=timeout):
+            _emit_item(form, members_of(item))
+
+
+def _emit_item(form: str, item: dict[str, Any]) -> None:
+    from dida.console.live import item_line, notice_text
+
+    if form != "value":
+        emit(form, item, lambda page: [item_line(item)])
+    elif item["kind"] == "item":
+        _emit_value(form, item, item["value"])
+    else:
+        warn(notice_text(item))
+
+
+@click.command()
+@click.argument("run")
+@click.argument("name", required=False)
+@asks
+def published(run: str, name: str | None, url: str | None, form: str) -> None:
+    """Print the values that a flow has published, or one of them (verb: published)."""
+    from dida.console.live import bare_text, json_text
+
+    absent = object()
+    with system(url) as d:
+        run = whole_id(d, run)
+        found = d.find(run).published(name, default=absent)
+    if found is absent:
+        warn(f"run {run} has not published {name!r}: dida published {run} lists its values")
+        sys.exit(FAILED)
+    if name is not None:
+        _emit_value(form, {"run": run, "name": name, "value": found}, found)
+        return
+    table = as_table([["name", "value"], *([each, json_text(value)] for each, value in found.items())])
+    values = [displayed(bare_text(value)) for value in found.values()]
+    emit(form, {"run": run, "values": found}, table if found else lambda page: ["nothing is published"], values)
+
+
+@click.command(cls=TakesNumbers)
+@click.argument("run")
+@click.argument("name")
+@click.argument("value", default="null")
+@click.option("--key", "--idempotency-key", "key", help="idempotency key: repeating the command gets the same reply")
+@click.option("--timeout", type=click.FloatRange(0), default=60.0, help="seconds to wait for the reply (default 60)")
+@asks
+def ask(run: str, name: str, value: str, key: str | None, timeout: float, url: str | None, form: str) -> None:
+    """Send a request to a flow and print its reply (verb: ask).
+
+    VALUE is JSON or text, `-` for standard input, or `@FILE`.
+    """
+    from shlex import quote
+
+    with system(url) as d:
+        run = whole_id(d, run)
+        try:
+            reply = d.find(run).ask(name, argument_text(value), key=key, timeout=timeout)
+        except DidaError as problem:
+            if problem.code not in (TIMED_OUT, UNAVAILABLE) or "id" not in problem.object:
+                raise
+            text = plain(problem).removeprefix(f"{problem.code}: ")
+            raise DidaError(problem.code, f"{text} (--key {quote(problem.object['id'])})") from None
+    _emit_value(form, {"run": run, "request": name, "reply": reply}, reply)
+
+
+@click.command()
+@click.argument("run", required=False)
+@click.option("--all", "everything", is_flag=True, help="every open flow that is not on the current code")
+@click.option("--dry-run", is_flag=True, help="replay and report, but move nothing")
+@asks
+def upgrade(run: str | None, everything: bool, dry_run: bool, url: str | None, form: str) -> None:
+    """Move open flows to the current code (verb: upgrade).
+
+    RUN includes its child flows. A flow whose replay would diverge stays on its code, and the exit status is 1.
+    """
+    from dida.console.live import upgrade_line
+
+    if (run is not None) == everything:
+        raise click.UsageError("expected either RUN or --all")
+    with system(url) as d:
+        results = d.upgrade(None if run is None else whole_id(d, run), all=everything, dry_run=dry_run)
+    lines = [upgrade_line(each, dry_run) for each in results] or ["no open flow needs an upgrade"]
+    moved = [each.run for each in results if each.upgraded]
+    emit(form, {"dry_run": dry_run, "flows": results}, lambda page: lines, moved, "flows")
+    for each in results if form == "value" else ():
+        if not each.upgraded:
+            warn(upgrade_line(each, dry_run))
+    if len(moved) < len(results):
+        sys.exit(FAILED)
