@@ -23,9 +23,9 @@ from dida.client.conversation import Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
 from dida.functions.encoding import encode
-from dida.http import conditions, dashboard, deployments, durable
+from dida.http import conditions, dashboard, deployments, durable, live_runs
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
-from dida.http.exchange import Exchange, Response, Route, prefix_of, problem_response
+from dida.http.exchange import MAX_WAIT, Exchange, Response, Route, prefix_of, problem_response
 from dida.http.idempotency import KEY_HEADER, commit_once, issued_id, key_of, scoped_key
 from dida.http.relay import NodeLine, pass_line
 from dida.protocols import tls
@@ -36,8 +36,6 @@ from dida.wire.options import Deadline, Option, RunOptions, add_fields, options_
 from dida.wire.runs import TRACE_PARENT, ListRuns, Operators, Phase
 from dida.wire.settings import build
 
-MAX_WAIT = 50.0
-"""The longest time that a request waits for the end of a run, in seconds."""
 CONFLICT = 409
 MOVED_ON = 412
 NO_VERSION = Version(MAX_NUMBER, 0)
@@ -139,6 +137,8 @@ def start_run(request: Exchange) -> Call[Response]:
     talk = with_options(request.talk, options) if options else request.talk
     new = talk.request(encode(body.input, "the input"), operators, key, application)
     new = msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
+    unique = "unique" in options  # then the scheduler also says `repeated` of an open run that holds the unique key
+    may_be_replay = not unique or (key is not None and bool((yield from talk.runs(build(ListRuns, key=key)))["runs"]))
     try:
         run = yield from request.talk.start(new)
     except DidaError as problem:
@@ -147,11 +147,15 @@ def start_run(request: Exchange) -> Call[Response]:
         rounded = encode(msgspec.json.decode(new.input), "the input")  # as a gateway of release 0.2 has sent it
         run = yield from request.talk.start(msgspec.structs.replace(new, input=rounded))
     headers = {"Location": f"{prefix}/v1/runs/{run.id}"}
-    if run.repeated:
+    if run.repeated and may_be_replay:
         headers["Idempotent-Replayed"] = "true"
-    warning = {"warning": run.warning} if run.warning else {}
+    notes: dict[str, Any] = {"warning": run.warning} if run.warning else {}
+    if unique and run.repeated:
+        notes["existing"] = True
+        if not wait:
+            return Response(200, {**(yield from request.talk.progress(run.id, 0.0)), **notes}, headers)
     if not wait:
-        return Response(201, {"run": run.id, **warning}, headers)
+        return Response(201, {"run": run.id, **notes}, headers)
     try:
         outcome = yield from request.talk.result(run, wait)
     except DidaError as problem:
@@ -159,8 +163,8 @@ def start_run(request: Exchange) -> Call[Response]:
             raise
         names = ("phase", "waiting_for") if problem.object.get("durable") else ()
         status = {name: problem.object[name] for name in names if name in problem.object}
-        return Response(202, {"run": run.id, "state": "going on", **status, **warning}, headers)
-    return Response(200, outcome.shown | warning, headers)
+        return Response(202, {"run": run.id, "state": "going on", **status, **notes}, headers)
+    return Response(200, outcome.shown | notes, headers)
 
 
 def read_run(request: Exchange) -> Call[Response]:
@@ -340,10 +344,10 @@ ROUTES = (
         start_run,
         body=NewRun,
         statuses={
-            200: "the outcome",
+            200: "the outcome; without `Prefer`, the `existing` run with that `unique` key",
             201: "the run was started",
             202: "the run is still in progress",
-            422: "the idempotency key belongs to another run",
+            422: "the idempotency key or the unique key belongs to another run",
         },
         headers={"Prefer": r'^wait=([0-9]{1,2}|"[0-9]{1,2}")$', **KEY_HEADER},
     ),
@@ -375,6 +379,7 @@ ROUTES = (
     ),
     Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still running"}),
     *durable.ROUTES,
+    *live_runs.ROUTES,
     *dashboard.ROUTES,
     *deployments.ROUTES,
     Route(

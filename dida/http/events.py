@@ -1,7 +1,8 @@
-"""The events of a run, for a client that wants them as they happen: a step that has ended, and the outcome.
+"""The events of a run, for a client that wants them as they happen: its steps, or what it emits.
 
 They are server-sent events (https://html.spec.whatwg.org/multipage/server-sent-events.html). The id of a step is its
-place in the chain, from 1; a client that has lost its connection names the last one that it has, and gets the rest.
+place in the chain, from 1, and that of an emitted item is its offset. A client that has lost its connection names the
+last one that it has, and gets the rest.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dida.client.conversation import Call, Conversation
+from dida.client.live import POLL, StreamReader, members_of
 from dida.wire import grammar
+from dida.wire.live import Items
 from dida.wire.runs import GOING_ON
 
 EVENT_STREAM = "text/event-stream"
@@ -59,6 +62,29 @@ class RunEvents:
             self.ended = True
             events.append(Event(END, END, state))
         return events
+
+
+class StreamEvents:
+    """What a run emits after an offset. Only one page of it is held at a time."""
+
+    def __init__(self, talk: Conversation, run: str, after: int) -> None:
+        self._talk = talk
+        self._run = run
+        self._reader = StreamReader(talk, run, after, Any, None)
+        self._first: list[Items] = []
+        self.ended = False
+
+    def open(self) -> Call[None]:
+        """Read the first page, so that an error is known before the response begins."""
+        self._first = yield from self._reader.read(0.0)
+
+    def next(self) -> Call[list[Event]]:
+        """Return the next events, soon: perhaps none. The last event of all is END, with the run's outcome."""
+        if self._reader.ended and not self._first:
+            self.ended = True
+            return [Event(END, END, (yield from self._talk.progress(self._run, 0.0)))]
+        page, self._first = self._first or (yield from self._reader.read(POLL)), []
+        return [Event(item.kind, str(item.offset), members_of(item)) for item in self._reader.items(page)]
 
 
 def last_seen(headers: Mapping[str, str]) -> int | None:

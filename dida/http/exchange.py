@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from dida.client.conversation import Call, Conversation
 from dida.errors import STATUS, BadRequest, DidaError, plain
-from dida.http.events import RunEvents
+from dida.http.events import RunEvents, StreamEvents
 from dida.permissions import Permission
 from dida.protocols.gate import Caller
 from dida.timestamps import Timestamp
@@ -23,6 +23,8 @@ from dida.wire.messages import Timestamp as WireTimestamp
 
 PROBLEM = "application/problem+json"
 JSON = "application/json"
+MAX_WAIT = 50.0
+"""The longest time that a request waits for the end of a run or for a reply, in seconds."""
 RETRY_AFTER = 1
 """Seconds after which a client may try again what was not possible."""
 
@@ -39,7 +41,7 @@ class Response:
     members: Any = None
     """The body: what is written as JSON, or bytes."""
     headers: dict[str, str] = field(factory=dict)
-    events: RunEvents | None = None
+    events: RunEvents | StreamEvents | None = None
     """What the body goes on with."""
     live: bool = False
     """True if it goes on with all that changes."""

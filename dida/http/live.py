@@ -22,6 +22,7 @@ from dida.client.awaited import Drive
 from dida.client.conversation import Conversation
 from dida.client.health import health_of, with_the_dead
 from dida.errors import DidaError
+from dida.http.backpressure import PATIENCE
 from dida.http.events import Event
 
 WAIT = 10.0
@@ -34,8 +35,6 @@ NODES = 0.5
 """Seconds between two looks at all nodes."""
 STATUS = 1.0
 """Time-out for the state of one, in seconds."""
-PATIENCE = 10.0
-"""Seconds for which a client may have no room for more."""
 FOREVER = float("inf")
 ALL = 5.0
 """Seconds between two searches for new nodes."""

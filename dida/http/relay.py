@@ -20,6 +20,8 @@ from dida.pcs.messages import Output
 from dida.permissions import Permission
 from dida.wire import durable, grammar, messages, runs
 from dida.wire.deployments import LOOPBACK_ONLY, Deploy, Install, ListDeployments, Upload
+from dida.wire.live import LIVE
+from dida.wire.logs import ReadLogs
 from dida.wire.messages import Error, Reply, System, vocabulary
 from dida.wire.whole import whole
 
@@ -29,6 +31,7 @@ VERBS = vocabulary(
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
     *(messages.Commit, messages.Watch, messages.Crash, Output),
     *durable.DURABLE,
+    *(*LIVE, ReadLogs),
     *(Upload, Install, Deploy, ListDeployments),
 )
 NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"  # noqa: S105

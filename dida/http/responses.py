@@ -18,10 +18,12 @@ from dida.client.results import (
     RunStatus,
     ScheduleInfo,
     StepInfo,
+    UpgradeInfo,
     WorkerInfo,
 )
 from dida.http.durable import QueueSettings, ScheduleSettings
 from dida.records import Access
+from dida.wire.logs import LogLine
 
 
 class Problem:
@@ -58,6 +60,7 @@ class _RunLabels:
     code: str | None
     durable: bool | None
     queue_key: str | None
+    unique: str | None
     priority: int | None
     schedule: str | None
     flow: bool | None
@@ -98,6 +101,7 @@ class Run(RunStatus, _RunLabels, _Warned):
     rounds: int
     start: float | None
     began: float | None
+    existing: bool | None
     current: CurrentStep | None
     remaining: list[str] | None
     values: list[list[str]] | None  # type: ignore[assignment]
@@ -115,6 +119,7 @@ class AcceptedRun(_Warned):
     state: Literal["going on"] | None
     phase: Phase | None
     waiting_for: str | None
+    existing: bool | None
 
 
 class RunSummary(RunInfo, _RunLabels):
@@ -133,6 +138,46 @@ class Cancellation:
 class SentSignal:
     run: str
     signal: str
+
+
+class PublishedValues:
+    run: str
+    values: dict[str, Any]
+
+
+class PublishedValue:
+    run: str
+    name: str
+    value: Any
+
+
+class FlowReply:
+    run: str
+    request: str
+    reply: Any
+
+
+class Log:
+    """`ended` is true if the run has ended, so that no further lines will come."""
+
+    run: str
+    lines: list[LogLine]
+    cursor: str
+    ended: bool
+
+
+class UpgradedFlow(UpgradeInfo):
+    """`from` and `to` are versions of the code; null is the workers' own folders. `reason` is why the flow stays."""
+
+    flow: str | None  # type: ignore[assignment]
+
+
+UpgradedFlow.__annotations__["from"] = "str | None"
+
+
+class UpgradeReport:
+    dry_run: bool
+    flows: list[UpgradedFlow]
 
 
 class Child:
@@ -308,6 +353,12 @@ RESPONSES: dict[str, Any] = {
     "POST /v1/runs/*/retry": AcceptedRun,
     "POST /v1/runs/*/signals/*": SentSignal,
     "GET /v1/runs/*/children": ChildList,
+    "GET /v1/runs/*/published": PublishedValues,
+    "GET /v1/runs/*/published/*": PublishedValue,
+    "POST /v1/runs/*/requests/*": FlowReply,
+    "GET /v1/runs/*/logs": Log,
+    "POST /v1/runs/*/upgrade": UpgradeReport,
+    "POST /v1/upgrades": UpgradeReport,
     "GET /v1/queues": QueueList,
     "GET /v1/queues/*": QueueSettings,
     "PUT /v1/queues/*": QueueInfo,

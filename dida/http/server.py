@@ -15,6 +15,7 @@ from typing import Any, cast
 from urllib.parse import parse_qsl, unquote
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import TimeoutError as TookTooLong
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.protocol import connectionDone
 from twisted.internet.task import LoopingCall
@@ -30,8 +31,9 @@ from dida.errors import BadRequest, DidaError
 from dida.functions.json_text import read_exactly, with_floats
 from dida.http import exchange
 from dida.http.api import match
+from dida.http.backpressure import Backpressure
 from dida.http.conditions import conditional, unsupported
-from dida.http.events import RunEvents
+from dida.http.events import RunEvents, StreamEvents
 from dida.http.exchange import JSON, Applications, Exchange, Response, problem_response
 from dida.http.guard import Guard, lacking
 from dida.http.idempotency import retry_key
@@ -336,13 +338,18 @@ class _Api(Resource):
             looks.start(LOOK_AGAIN, now=False)
             request.notifyFinish().addBoth(lambda ended: looks.stop())
 
-    async def _follow(self, request: BoundedRequest, response: Response, events: RunEvents) -> None:
-        """Send events until the run has ended, or the scheduler can't be asked: the client reconnects."""
+    async def _follow(self, request: BoundedRequest, response: Response, events: RunEvents | StreamEvents) -> None:
+        """Send events until the run has ended, or the scheduler can't be asked: the client reconnects.
+
+        The next events are fetched only when the client has room for them. One that does not read is disconnected.
+        """
         self._streams += 1
+        request.registerProducer(backpressure := Backpressure(self._reactor), True)
         try:
             self._begin_stream(request, response)
             heard = self._reactor.seconds()
             while not events.ended:
+                await backpressure.room()
                 found = await self._drive(events.next())
                 if found:
                     request.write(b"".join(event.encode() for event in found))
@@ -351,16 +358,19 @@ class _Api(Resource):
                 else:
                     request.write(b":\n\n")  # who is gone is noticed
                 heard = self._reactor.seconds()
-            request.finish()
+        except TookTooLong:
+            cast(Any, request.transport).abortConnection()
+            return
         except DidaError:
-            request.finish()
+            pass
         except CancelledError:
             raise
         except Exception:  # noqa: BLE001 - a bug ends one stream
             _log.failure("a stream of events ended in a bug")
-            request.finish()
         finally:
             self._streams -= 1
+        request.unregisterProducer()
+        request.finish()
 
     async def _found(self, request: BoundedRequest, talk: Conversation, headers: Mapping[str, str]) -> Response:
         method, raw = request.method.decode("latin-1"), request.path.decode("latin-1")

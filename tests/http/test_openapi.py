@@ -24,11 +24,14 @@ import dida
 
 @dida.operator
 def echo(ctx, text: str) -> str:
+    print(text)
     return text
 
 @dida.flow
 async def approval(flow, text: str) -> bool:
+    flow.publish("text", text)
     await flow.call(echo, text)
+    (await flow.request("size")).reply(len(text))
     return await flow.signal("approve", bool)
 """
 
@@ -91,9 +94,15 @@ def test_responses_have_only_the_declared_members(url):
     ask(f"GET /v1/runs/{run}?wait=20")
     for comment in ("# one", "# two"):
         ask("POST /v1/deployments", {"files": {"flows.py": CODE + comment}})
-    flow = ask("POST /v1/runs", {"input": "a", "operators": ["approval"]}, 201)["run"]
+    flow = ask("POST /v1/runs", {"input": "a", "operators": ["approval"], "unique": "u"}, 201)["run"]
     until("the flow waits", lambda: "signals" in ask(f"GET /v1/runs/{flow}"))
-    ask(f"GET /v1/runs/{flow}/children")
+    ask("POST /v1/runs", {"input": "a", "operators": ["approval"], "unique": "u"})
+    for path in ("children", "published", "published/text", "logs"):
+        ask(f"GET /v1/runs/{flow}/{path}")
+    ask(f"POST /v1/runs/{flow}/requests/size")
+    ask(f"POST /v1/runs/{flow}/requests/other?wait=0", None, 504)
+    ask(f"POST /v1/runs/{flow}/upgrade")
+    ask("POST /v1/upgrades", {"dry_run": True})
     for line in sorted(JSON_ROUTES):
         if line.startswith("GET") and "*" not in line:
             ask(line)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -32,7 +33,8 @@ MARKUP = '<img src=x onerror="alert(1)">&amp;' + "W" * 150
 def system(tmp_path_factory):
     folder = tmp_path_factory.mktemp("dashboard")
     (folder / "operators").mkdir()
-    shutil.copy(Path(__file__).parents[1] / "support/dashboard_operators.py", folder / "operators")
+    for name in ("dashboard_operators.py", "live_operators.py"):
+        shutil.copy(Path(__file__).parents[1] / "support" / name, folder / "operators")
     secrets = {str(role): tokens.new(folder / "tokens", role, str(role)) for role in OF_PEOPLE}
 
     def dida(*words):
@@ -101,6 +103,57 @@ def test_a_waiting_flow_is_found_and_signalled(system, visit):
     button(page, "Send signal").click()
     assert run.result(10).output == "false"
     expect(button(page, "Send signal")).to_have_count(0)
+
+
+def test_a_live_flow_is_watched_and_asked(system, visit):
+    run = system.client.options(unique="till").submit("tally", f"{MARKUP}\x1b\u2028\n\nevent: end")
+    page = visit(f"/runs/{run.id}")
+    published, stream, log = (page.locator(f"section[data-key={name}]") for name in ("Published", "Stream", "Log"))
+    for section in (published, stream, log):
+        expect(section).to_contain_text(f"{MARKUP}\\u001b")
+    expect(log).to_contain_text("WARNING says")
+    expect(page.locator("[data-key='unique key']")).to_contain_text("till")
+    for text, notice in (("two", "invalid value"), (str(10**30 + 1), f"Reply to add: {10**30 + 1}")):
+        page.get_by_label("Value of add").fill(text)
+        button(page, "Send request").click()
+        expect(page.locator("#notice")).to_contain_text(notice)
+    expect(stream).to_contain_text(f'2 tally {{"total":{10**30 + 1}}}')
+    expect(published.get_by_role("row", name="total")).to_contain_text(str(10**30 + 1))
+    expect(button(page, "Upgrade…")).to_be_disabled()
+    check_accessibility(page)
+    run.cancel()
+
+
+def test_superseded_items_and_gaps_are_marked(system, visit):
+    durable = system.client.options(durable=True)
+    page = visit(f"/runs/{durable.submit('stutters').id}", "viewer")
+    expect(page.locator("del")).to_have_text("attempt 1")
+    page.get_by_label("Join texts").check()
+    expect(page.get_by_role("group", name="Stream")).to_have_text("3 stutters attempt 2")
+    (run := durable.submit("floods", 200)).result(30)
+    expect(visit(f"/runs/{run.id}").locator("section[data-key=Stream]")).to_contain_text(
+        re.compile(r"Gaps?: \d+ items")
+    )
+
+
+def test_viewers_read_runners_ask_and_admins_upgrade(system, visit):
+    run = system.client.submit("tally", "a")
+    until("it waits", lambda: "signals" in run.status())
+
+    def statuses(method, path):
+        headers = ({"Authorization": f"Bearer {system.tokens[role]}"} for role in ("viewer", "runner", "admin"))
+        body = {"data": {"value": 1} if "requests" in path else {}} if method == "POST" else {}
+        return [system.browser.request.fetch(path, method=method, headers=each, **body).status for each in headers]
+
+    for path in ("published", "published/total", "logs"):
+        assert statuses("GET", f"/v1/runs/{run.id}/{path}") == [200, 200, 200]
+    assert statuses("POST", f"/v1/runs/{run.id}/requests/add") == [403, 200, 200]
+    assert statuses("POST", f"/v1/runs/{run.id}/upgrade") == statuses("POST", "/v1/upgrades") == [403, 403, 200]
+    page = visit(f"/runs/{run.id}", "admin")
+    button(page, "Upgrade…").click()
+    button(page, "Upgrade").click()
+    expect(page.locator("#notice")).to_contain_text("Upgraded 1 flow.")
+    run.cancel()
 
 
 def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):

@@ -46,6 +46,9 @@ export async function get(url, signal) {
   return (await request(url, { signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT), signal].filter(Boolean)) })).json();
 }
 
+/** Parse JSON. Integers that are too long for JavaScript keep their digits when they are written as JSON again. */
+export const exactly = (text) => JSON.parse(text, (key, found, context) => (typeof found === "number" && Math.abs(found) > Number.MAX_SAFE_INTEGER && context ? JSON.rawJSON(context.source) : found));
+
 let unanswered = null;
 /** POST JSON. Repeating a request whose outcome is unknown reuses its idempotency key, so it takes effect once. */
 export async function post(url, members = {}) {
@@ -54,7 +57,7 @@ export async function post(url, members = {}) {
   const headers = { "Content-Type": "application/json", "Idempotency-Key": key };
   unanswered = null;
   try {
-    return await (await request(url, { method: "POST", headers, body, signal: AbortSignal.timeout(TIMEOUT) })).json();
+    return exactly(await (await request(url, { method: "POST", headers, body, signal: AbortSignal.timeout(TIMEOUT) })).text());
   } catch (caught) {
     if (!(caught.status < 500) || caught.status === 409) unanswered = { request: url + body, key };
     throw caught;

@@ -1,12 +1,14 @@
-// Cancelling, retrying and signalling runs.
+// Cancelling, retrying, signalling, asking and upgrading runs.
 import { action, button, confirmed, needs, notify, performing, roleHint } from "./actions.js";
 import { ROOT, path, post } from "./api.js";
 import { dialog, h } from "./dom.js";
 import { count, plural } from "./format.js";
+import { asText } from "./run-live.js";
 import { code, navigate } from "./ui.js";
 
 const CONCURRENCY = 4;
 const MANY = 10;
+const MAX_REPLY = 1000; // characters that are shown
 
 export const canCancel = (run) => run.state === "going on";
 export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent);
@@ -69,6 +71,8 @@ export function toolbar(run) {
     canRetry(run) && suggestsFresh(run.reason) && action("Retry afresh", "runner", fresh),
     canCancel(run) && action("Cancel", "runner", cancel),
     canCancel(run) && run.flow && action(run.signals ? "Other signal…" : "Send signal…", "runner", () => askForSignal(run)),
+    canCancel(run) && run.flow && action(run.signals ? "Other request…" : "Send request…", "runner", () => askForRequest(run)),
+    canCancel(run) && run.flow && action("Upgrade…", "admin", () => upgrade(run)),
     !canCancel(run) && button("Run again…", () => navigate(ROOT + path`start?like=${run.run}`), needs("runner")),
     roleHint("runner", "Changing a run"));
 }
@@ -78,19 +82,39 @@ async function sendSignal(run, name, value) {
   return `Sent signal ${name}.`;
 }
 
-async function askForSignal(run) {
-  const [name, value] = [h("input", { required: true }), h("textarea", { rows: 3 })];
-  const fields = [h("p", {}, "The flow keeps a signal until it waits for that name."), h("label", {}, "Name", name), h("label", {}, "Value (JSON or text)", value)];
-  return (await dialog("Send a signal", "Send", fields)) && sendSignal(run, name.value, value.value);
+async function sendRequest(run, name, value) {
+  const { reply } = await post(path`v1/runs/${run.run}/requests/${name}?wait=10`, { value }).catch((caught) => {
+    throw caught.status === 504 ? new Error(`The flow has not replied to ${name} yet. Send the same request again to keep waiting; it is delivered only once.`) : caught;
+  });
+  const text = asText(reply);
+  return `Reply to ${name}: ${text.slice(0, MAX_REPLY)}${text.length > MAX_REPLY ? "…" : ""}`;
 }
 
-/** A form for each signal that a flow is waiting for. */
+const askFor = (what, send) => async (run) => {
+  const [name, value] = [h("input", { required: true }), h("textarea", { rows: 3 })];
+  const fields = [h("p", {}, `The flow keeps a ${what} until it waits for that name.`), h("label", {}, "Name", name), h("label", {}, "Value (JSON or text)", value)];
+  return (await dialog(`Send a ${what}`, "Send", fields)) && send(run, name.value, value.value);
+};
+const askForSignal = askFor("signal", sendSignal);
+const askForRequest = askFor("request", sendRequest);
+
+async function upgrade(run) {
+  if (!(await confirmed("Upgrade this flow?", "It is replayed on the current code, as are its child flows. Each one moves only if its replay matches its history.", "Upgrade"))) return "";
+  const { flows } = await post(path`v1/runs/${run.run}/upgrade`);
+  const left = flows.filter((each) => !each.upgraded);
+  const text = `Upgraded ${plural(flows.length - left.length, "flow")}.`;
+  if (left.length) throw new Error(`${text} ${count(left.length)} cannot move. Run ${left[0].run} stays on its code: ${left[0].reason}`);
+  return text;
+}
+
+/** A form for each signal or request that a flow is waiting for. */
 export function signalForms(run) {
   return (run.signals ?? []).map(({ name, type }) => {
     const properties = { name: "value", ...needs("runner") };
     const input = type === "bool" ? h("select", properties, h("option", {}, "true"), h("option", {}, "false"))
       : h("input", { ...properties, size: 36, autocomplete: "off", placeholder: type === "str" ? "text" : "JSON" });
-    return h("form", { "data-key": name, onsubmit: performing((form) => sendSignal(run, name, form.elements.value.value)) },
-      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, "Send signal"));
+    return h("form", { "data-key": name, onsubmit: performing((form, submitter) => (submitter?.value === "request" ? sendRequest : sendSignal)(run, name, form.elements.value.value)) },
+      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, "Send signal"),
+      h("button", { value: "request", ...needs("runner") }, "Send request"));
   });
 }

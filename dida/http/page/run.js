@@ -1,10 +1,11 @@
 // One run: where it is, what it is waiting for or why it failed, and what can be done about it.
 import { button, performing } from "./actions.js";
 import { get, path } from "./api.js";
-import { h } from "./dom.js";
+import { h, render } from "./dom.js";
 import { age, awaited, phaseOf, time, took } from "./format.js";
 import { polled } from "./poll.js";
 import { signalForms, toolbar } from "./run-actions.js";
+import { logView, publishedValues, streamView } from "./run-live.js";
 import runRecords from "./run-records.js";
 import steps from "./steps.js";
 import flowTree from "./tree.js";
@@ -12,14 +13,18 @@ import { block, code, facts, link, runLink, section, state, value } from "./ui.j
 
 export default function runPage(main, { name, query, signal }) {
   const tree = flowTree(name, query, signal);
+  const views = [streamView(name, signal), logView(name, signal)];
+  const details = h("div");
   let records = {};
   main.append(polled(signal, 1000, async () => {
     const run = await get(path`v1/runs/${name}`, signal);
+    for (const view of views) view.update(run);
     const stage = `${run.state} ${run.steps?.length} ${run.rounds}`;
     if (records.stage !== stage) records = { stage, draw: await runRecords(run, signal) };
-    return [toolbar(run), explanation(run), summary(run), steps(run), run.flow && (await tree(run)),
-      run.traceback && section("Traceback", block(run.traceback)), records.draw(), printed(run), command(`dida show ${run.run}`)];
-  }));
+    const [published, calls] = run.flow ? await Promise.all([publishedValues(run, signal), tree(run)]) : [];
+    render(details, run.traceback && section("Traceback", block(run.traceback)), records.draw(), printed(run), command(`dida show ${run.run}`));
+    return [toolbar(run), explanation(run), summary(run), published, steps(run), calls];
+  }), ...views.map((view) => view.element), details);
 }
 
 function explanation(run) {
@@ -46,6 +51,7 @@ function summary(run) {
     "code version": run.code ? link("operators", code(run.code)) : run.phase === "queued" ? "chosen at start" : "worker's folder",
     queue: run.queue && link("queues", run.queue),
     "queue key": run.queue_key,
+    "unique key": run.unique,
     priority: run.priority,
     schedule: run.schedule && link("schedules", run.schedule),
     application: !run.schedule && run.application,

@@ -31,16 +31,10 @@ function showVerdict(verdict, reasons) {
 export async function follow() {
   for (let pause = 500; ; pause = Math.min(2 * pause, 5000)) {
     try {
-      const reader = (await request("v1/events")).body.pipeThrough(new TextDecoderStream()).getReader();
+      const response = await request("v1/events");
       say("live", false);
       pause = 500;
-      for (let text = ""; ; ) {
-        const { value, done } = await reader.read();
-        if (done) break;
-        const events = (text + value).split("\n\n");
-        text = events.pop();
-        for (const event of events) deliver(event);
-      }
+      for await (const [kind, data] of events(response)) deliver(kind, JSON.parse(data));
     } catch (problem) {
       if (problem instanceof Refusal && [401, 403].includes(problem.status)) return say(problem.message, true);
     }
@@ -50,11 +44,22 @@ export async function follow() {
   }
 }
 
-function deliver(event) {
-  const kind = /^event: (.*)$/m.exec(event)?.[1];
-  const data = /^data: (.*)$/m.exec(event)?.[1];
-  if (!kind || !data) return;
-  const found = JSON.parse(data);
+/** Yield the kind and the data of each server-sent event. Only a line feed ends a line: U+2028 may be in the data. */
+export async function* events(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let text = ""; ; ) {
+    const { value, done } = await reader.read();
+    if (done) return;
+    const complete = (text + value).split("\n\n");
+    text = complete.pop();
+    for (const lines of complete.map((event) => event.split("\n"))) {
+      const [kind, data] = ["event: ", "data: "].map((field) => lines.find((line) => line.startsWith(field))?.slice(field.length));
+      if (kind && data) yield [kind, data];
+    }
+  }
+}
+
+function deliver(kind, found) {
   if (kind === "runs") keep(found.runs);
   if (found.verdict) showVerdict(found.verdict, found.reasons);
   last[kind] = found;

@@ -1,0 +1,40 @@
+"""Keeps a stream of events from running ahead of its client."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.interfaces import IPushProducer
+from zope.interface import implementer
+
+PATIENCE = 10.0
+"""Seconds for which a client may have no room for more."""
+
+
+@implementer(IPushProducer)
+class Backpressure:
+    """Knows whether a connection has room for more. Register it as the producer of a request."""
+
+    def __init__(self, reactor: Any) -> None:
+        self._reactor = reactor
+        self._is_full = False
+        self._waiting: Deferred[None] | None = None
+
+    def room(self) -> Deferred[None]:
+        """Wait until the client has read what was written. Fails with Twisted's TimeoutError after PATIENCE."""
+        if not self._is_full:
+            return succeed(None)
+        self._waiting = Deferred()
+        return self._waiting.addTimeout(PATIENCE, self._reactor)
+
+    def pauseProducing(self) -> None:
+        self._is_full = True
+
+    def resumeProducing(self) -> None:
+        self._is_full = False
+        if self._waiting is not None and not self._waiting.called:
+            self._waiting.callback(None)
+
+    def stopProducing(self) -> None:
+        """Do nothing: the request has ended, which cancels the wait."""

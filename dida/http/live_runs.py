@@ -1,0 +1,140 @@
+"""The routes for runs that are under way: streams, published values, requests, logs and upgrades."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+
+from dida.client import live
+from dida.client.conversation import Call
+from dida.client.logs import LogReader
+from dida.errors import BAD_REQUEST, BadRequest, Forbidden
+from dida.http.durable import SignalValue
+from dida.http.events import END, EVENT_STREAM, StreamEvents
+from dida.http.exchange import MAX_WAIT, Exchange, Response, Route, problem_response
+from dida.http.idempotency import KEY_HEADER, key_of
+from dida.http.relay import NEEDS_TOKEN
+
+MAX_DIGITS = 15
+"""Of an offset."""
+
+
+class StreamQuery(Struct, forbid_unknown_fields=True):
+    after: Annotated[int, Meta(ge=0, lt=10**MAX_DIGITS)] = 0
+    """The last offset that the client has. `Last-Event-ID` overrides it."""
+
+
+class ReplyQuery(Struct, forbid_unknown_fields=True):
+    wait: Annotated[float, Meta(ge=0, le=MAX_WAIT)] = 30.0
+    """Seconds to wait for the reply."""
+
+
+class LogsQuery(Struct, forbid_unknown_fields=True):
+    cursor: str = ""
+
+
+class UpgradeOptions(Struct, forbid_unknown_fields=True):
+    """`dry_run` replays and reports, but moves nothing."""
+
+    dry_run: bool = False
+
+
+def _last_offset(headers: Mapping[str, str], default: int) -> int:
+    last = headers.get("last-event-id", "")
+    if last and not (last.isascii() and last.isdigit() and len(last) <= MAX_DIGITS):
+        raise BadRequest("invalid Last-Event-ID: give the id of an earlier event, which is its offset")
+    return int(last or default)
+
+
+def _stream(request: Exchange) -> Call[Response]:
+    if request.headers.get("last-event-id") == END:
+        return Response(204)
+    events = StreamEvents(request.talk, request.words[0], _last_offset(request.headers, request.query.after))
+    yield from events.open()
+    return Response(200, None, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-store"}, events)
+
+
+def _all_published(request: Exchange) -> Call[Response]:
+    (run,) = request.words
+    return Response(200, {"run": run, "values": (yield from live.published(request.talk, run, None, Any, None))})
+
+
+def _published(request: Exchange) -> Call[Response]:
+    (run, name), absent = request.words, object()
+    if (value := (yield from live.published(request.talk, run, name, Any, absent))) is absent:
+        return problem_response(404, BAD_REQUEST, f"run {run} has not published {name!r}")
+    return Response(200, {"run": run, "name": name, "value": value})
+
+
+def _ask(request: Exchange) -> Call[Response]:
+    run, name = request.words
+    reply = yield from live.ask(request.talk, run, name, request.body.value, Any, key_of(request), request.query.wait)
+    return Response(200, {"run": run, "request": name, "reply": reply})
+
+
+def _logs(request: Exchange) -> Call[Response]:
+    (run,) = request.words
+    reader = LogReader(request.talk, run, follow=True)
+    if request.query.cursor:
+        reader.resume(request.query.cursor)
+    lines = yield from reader.poll()
+    return Response(200, {"run": run, "lines": lines, "cursor": reader.cursor(), "ended": reader.ended})
+
+
+def _upgrade(request: Exchange) -> Call[Response]:
+    try:
+        flows = yield from live.upgrade(request.talk, next(iter(request.words), None), request.body.dry_run)
+    except Forbidden:
+        raise Forbidden(NEEDS_TOKEN) from None
+    return Response(200, {"dry_run": request.body.dry_run, "flows": flows})
+
+
+_upgrade_route = partial(
+    Route,
+    "POST",
+    answer=_upgrade,
+    body=UpgradeOptions,
+    optional_body=True,
+    statuses={200: "for each flow, whether it was upgraded, or why not"},
+    admin=True,
+)
+
+ROUTES = (
+    Route(
+        "GET",
+        "/v1/runs/*/stream",
+        "Stream what a run emits as server-sent events: `item`, `superseded`, `gap` and `end`. Ids are offsets.",
+        _stream,
+        StreamQuery,
+        statuses={200: "the events", 204: "`Last-Event-ID` was the end"},
+        headers={"Last-Event-ID": rf"^([0-9]{{1,{MAX_DIGITS}}}|end)$"},
+        form=EVENT_STREAM,
+    ),
+    Route("GET", "/v1/runs/*/published", "A flow's published values.", _all_published, statuses={200: "the values"}),
+    Route("GET", "/v1/runs/*/published/*", "One published value.", _published, statuses={200: "the value"}),
+    Route(
+        "POST",
+        "/v1/runs/*/requests/*",
+        "Send a request to a flow, and wait for its reply. The body is that of a signal.",
+        _ask,
+        ReplyQuery,
+        SignalValue,
+        optional_body=True,
+        bare_value=True,
+        statuses={200: "the reply", 504: "no reply yet: repeat the request with `id` as the Idempotency-Key"},
+        headers=KEY_HEADER,
+    ),
+    Route(
+        "GET",
+        "/v1/runs/*/logs",
+        "What a run has printed or logged. With the `cursor` of a response, only the newer lines.",
+        _logs,
+        LogsQuery,
+        statuses={200: "the lines, by time"},
+    ),
+    _upgrade_route("/v1/runs/*/upgrade", "Move an open flow and its child flows to the current code."),
+    _upgrade_route("/v1/upgrades", "Move all open flows to the current code."),
+)

@@ -1,0 +1,142 @@
+// What a run says while it is under way: its published values, its stream and its log.
+import { Refusal, exactly, get, path, request, search } from "./api.js";
+import { h, render } from "./dom.js";
+import { count, plural, time } from "./format.js";
+import { events } from "./stream.js";
+import { code, note, problem, section, table, value } from "./ui.js";
+
+const MAX_ROWS = 1000;
+const MAX_TEXT = 4e6; // characters in all rows of one list
+const REDRAW = 100;
+
+/** Control characters and those that reorder text become escapes. Tabs and newlines stay. */
+const visible = (text) => text.replace(/[^\P{Cc}\t\n]|[\u202a-\u202e\u2066-\u2069]/gu, (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`);
+export const asText = (found) => visible(typeof found === "string" ? found : JSON.stringify(found));
+
+export async function publishedValues(run, signal) {
+  try {
+    const { values } = exactly(await (await request(path`v1/runs/${run.run}/published`, { signal })).text());
+    const rows = Object.entries(values).map(([name, found]) => [code(visible(name)), value(asText(found))]);
+    return rows.length > 0 && section("Published", table(["name:text", "value:text"], rows));
+  } catch (caught) {
+    if (caught.status !== 400) return section("Published", problem(caught)); // 400: the scheduler is too old
+  }
+}
+
+/** A section with the newest rows of a growing list. It stays scrolled to the end, unless the user has scrolled away. */
+function tail(title, noun, command, draw, tools) {
+  const [status, pane] = [h("div"), h("div", { className: "sheet tail", tabIndex: 0, role: "group", "aria-label": title })];
+  const list = { rows: [], trouble: null, element: section(title, tools, status, pane) };
+  let [dropped, missing, size, timer] = [0, 0, 0, null];
+  list.element.hidden = true;
+  list.redraw = () => {
+    timer ??= setTimeout(() => {
+      timer = null;
+      const atEnd = pane.scrollHeight - pane.scrollTop - pane.clientHeight < 30;
+      list.element.hidden = !list.rows.length && !list.trouble;
+      render(status, list.trouble && problem(list.trouble), dropped > 0 && note(`Not shown: ${plural(dropped, `earlier ${noun}`)}. `, h("code", {}, command), " prints all."),
+        missing > 0 && note(`Gaps: ${plural(missing, noun)} dropped before those that are shown.`));
+      render(pane, draw(list.rows));
+      if (atEnd) pane.scrollTop = pane.scrollHeight;
+    }, REDRAW);
+  };
+  list.add = (row) => {
+    list.rows.push(row);
+    size += row.text.length;
+    for (; list.rows.length > MAX_ROWS || size > MAX_TEXT; ) {
+      const oldest = list.rows.shift();
+      size -= oldest.text.length;
+      if (oldest.missing) missing += oldest.missing;
+      else dropped += 1;
+    }
+    list.redraw();
+  };
+  return list;
+}
+
+function noticeText({ kind, missing, superseded }) {
+  if (kind === "gap") return `Gap: ${plural(missing, "item")} dropped.`;
+  return `The step runs again. Superseded: ${superseded.map(([first, last]) => (first === last ? count(first) : `${count(first)}–${count(last)}`)).join(", ")}.`;
+}
+
+const row = (key, labels, text, className = "") => h("div", { "data-key": key, className }, h("span", { className: "quiet" }, labels), " ", text);
+
+/** Merge the consecutive texts of each step, such as a model's tokens, and leave out what is superseded. */
+function joined(items) {
+  const merged = [];
+  for (const item of items.filter((each) => !each.void && each.kind !== "superseded")) {
+    const last = merged.at(-1);
+    if (item.isText && last?.isText && last.step === item.step) last.text += item.text;
+    else merged.push({ ...item });
+  }
+  return merged;
+}
+
+/** The stream of a run. A call of a flow shows its own items of the outermost run's stream. */
+export function streamView(name, signal) {
+  const join = h("input", { type: "checkbox", onchange: () => list.redraw() });
+  const list = tail("Stream", "item", `dida stream ${name}`, (items) => (join.checked ? joined(items) : items).map((item) => row(item.offset,
+    `${item.offset} ${item.operator}`, item.void ? [h("del", {}, item.text), " (superseded)"] : h("bdi", {}, item.text), item.kind === "item" ? "" : "waiting")),
+  h("label", { className: "inline" }, join, "Join texts"));
+  let [after, reading, ended] = [0, null, false];
+
+  async function read(run) {
+    reading = new AbortController();
+    try {
+      const response = await request(path`v1/runs/${run.run}/stream` + search({ after }), { signal: AbortSignal.any([signal, reading.signal]) });
+      list.trouble = null;
+      for await (const [kind, data] of events(response)) {
+        if ((ended = kind === "end")) break;
+        const item = exactly(data);
+        after = item.offset;
+        if (run.parent && item.step && item.step !== run.run) continue;
+        for (const each of item.superseded ? list.rows : []) each.void ||= each.kind === "item" && item.superseded.some(([first, last]) => first <= each.offset && each.offset <= last);
+        list.add({ ...item, value: null, isText: typeof item.value === "string", text: kind === "item" ? asText(item.value) : noticeText(item) });
+      }
+    } catch (caught) {
+      if (caught instanceof Refusal && caught.status !== 400) list.trouble = caught;
+      ended = caught.status === 400;
+    }
+    reading = null;
+    list.redraw();
+  }
+
+  // A browser has only six connections to a host, so hidden tabs give theirs up.
+  document.addEventListener("visibilitychange", () => document.hidden && reading?.abort(), { signal });
+  let stage;
+  return {
+    element: list.element,
+    update(run) {
+      if (!run.durable || reading || document.hidden) return;
+      const now = `${run.state} ${run.began} ${run.ms}`; // a retry reopens the stream
+      if (!ended || now !== stage) read(run);
+      stage = now;
+    },
+  };
+}
+
+export function logView(name, signal) {
+  const tones = { GAP: "waiting", WARNING: "waiting", ERROR: "failed", CRITICAL: "failed" };
+  const list = tail("Log", "line", `dida logs ${name}`, (lines) => lines.map((line) => row(line.number,
+    `${time(line.time)} ${visible(line.level)} ${line.operator}`, h("bdi", {}, line.text), tones[line.level])));
+  let [cursor, number, busy, stage] = ["", 0, false, null];
+  return {
+    element: list.element,
+    async update(run) {
+      const now = `${run.state} ${run.began} ${run.ms}`;
+      if (busy || now === stage) return;
+      busy = true;
+      try {
+        const page = await get(path`v1/runs/${run.run}/logs` + search({ cursor }), signal);
+        for (const line of page.lines) list.add({ ...line, text: visible(line.text), number: (number += 1) });
+        [cursor, stage] = [page.cursor, page.ended ? now : null];
+        if (list.trouble) list.redraw();
+        list.trouble = null;
+      } catch (caught) {
+        list.trouble = caught;
+        list.redraw();
+      }
+      busy = false;
+    },
+  };
+}
