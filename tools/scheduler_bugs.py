@@ -9,16 +9,23 @@ from msgspec.structs import replace
 
 from dida.chains import adoption, endings
 from dida.chains.worker.write_buffer import WriteBuffer
+from dida.flows.outputs import Outputs
 from dida.ledger import leadership
 from dida.ledger.atomic import Proposal, Proposals
+from dida.ledger.attempts import Attempts
+from dida.ledger.effects import Streamed
 from dida.ledger.flows import Flows
 from dida.ledger.jobs import Jobs
 from dida.ledger.leadership import Leadership
+from dida.ledger.retention import Retention
 from dida.ledger.rows import InlineCall
+from dida.ledger.streams import Streams
 from dida.ledger.turns import Turns
+from dida.ledger.waiters import Waiters
 from dida.scheduling import verification
 from dida.scheduling.dispatch import Dispatcher
 from dida.scheduling.durable import Term
+from dida.scheduling.live import LiveRequests
 from dida.scheduling.plain import PlainRuns
 from dida.wire.flows import INLINE
 from dida.wire.messages import Fenced
@@ -92,6 +99,32 @@ def _forgets_writes(add: Any, buffer: WriteBuffer, checks: Any, writes: Any) -> 
     add(buffer, checks, writes)
 
 
+def _shown_at_once(append: Any, streams: Streams, run: str, *rest: Any) -> None:
+    append(streams, run, *rest)
+    streams.on_saved(Streamed(run, streams.last(run)))
+
+
+def _counted_from_zero(emit: Any, attempts: Attempts, request: Any, has_room: bool) -> Any:
+    if row := attempts._latest.get(request.run.partition("~")[0]):
+        row.count = min(row.count, request.first)
+    return emit(attempts, request, has_room)
+
+
+def _any_attempt(admit: Any, attempts: Attempts, request: Any) -> Any:
+    job = attempts._jobs.all.get(request.run.partition("~")[0])
+    row = job and attempts._latest.get(job.id)
+    return admit(attempts, request) or (row and (job, row))
+
+
+def _under_a_new_id(ask: Any, live: LiveRequests, request: Any) -> Any:
+    return ask(live, replace(request, id=""))
+
+
+def _only_once_read(on_version: Any, waiters: Waiters, key: str, version: Any) -> None:
+    if key not in waiters._versions:
+        on_version(waiters, key, version)
+
+
 ATOMIC = FAILOVERS | {"tellers": "1"}
 SCHEDULER_BUGS = tuple(
     Bug(f"scheduler: {name}", patches, plan)
@@ -115,6 +148,15 @@ SCHEDULER_BUGS = tuple(
         ("flows on one key share a batch", ((Proposal, "conflicts", lambda *rest: False),), ATOMIC),
         ("atomic steps ignore later events", around(Proposals, "_holds", _blind_to_events), ATOMIC),
         ("an atomic step hides its predecessor", around(WriteBuffer, "add", _forgets_writes), ATOMIC),
+        ("live: readers see uncommitted items", around(Streams, "append", _shown_at_once), LONG),
+        ("live: a repeated emit counts twice", around(Attempts, "emit", _counted_from_zero), FAILOVERS),
+        ("live: no item is superseded", ((Attempts, "_supersede", lambda *rest: None),), FAILOVERS),
+        ("live: an older attempt may emit", around(Attempts, "_admit", _any_attempt), LONG),
+        ("live: a replay emits again", ((Outputs, "begin", lambda *rest: None),), FAILOVERS),
+        ("live: a repeated request counts twice", around(LiveRequests, "ask", _under_a_new_id), FAILOVERS),
+        ("live: a debounced id is forgotten", ((Retention, "add_key", lambda *rest: None),), FAILOVERS),
+        ("live: a waiter's record is read once", around(Waiters, "on_version", _only_once_read), FAILOVERS),
+        ("live: a woken step holds its line", ((Waiters, "remove", lambda *rest: None),), FAILOVERS),
         ("a cancellation is not fenced", ((PlainRuns, "settle", _announced_at_once),), PLAIN),
         ("a standby keeps its plain runs", ((PlainRuns, "hand_over", lambda *rest: None),), LONG),
     )

@@ -155,6 +155,9 @@ class Audit:
         elif job.undoing:
             calls = [each.phase for each in self.jobs.values() if each.undo and each.input == job.input]
             assert DONE in calls, f"the compensation {job.id} has started while its call is {calls}"
+        if job.option("unique"):
+            rivals = [id for id in self.open if id != job.id and self.jobs[id].option("unique") and self.jobs[id].began]
+            assert job.ended or not rivals, f"{job.id} has started while {rivals} holds its unique key"
         if job.queue == SLOW.name:
             assert now - self._last_slow_start > 0.999 / RATE, f"{job.id} has started faster than the rate allows"
             self._last_slow_start = now
@@ -182,6 +185,10 @@ class Audit:
         self._first_tick = self._first_tick or times[0]
         ticks = [round(time - self._first_tick, 2) for time in times]
         assert ticks == list(range(len(ticks))), f"the schedule does not have one run per tick: {ticks}"
+
+    def table(self) -> Table:
+        """Return the committed rows."""
+        return Table({key: text for key, text in self._records.items() if text is not None})
 
     def judge(self) -> list[str]:
         """Return what is wrong with the records that all members ended with."""

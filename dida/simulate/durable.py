@@ -9,8 +9,9 @@ from dida.chains.messages import Execute
 from dida.chains.run_record import RunRecord
 from dida.simulate.audit import FRESH, QUEUES, SCHEDULE, Audit
 from dida.simulate.flows import FLOWS, SIGNALS
+from dida.simulate.live import LiveClients
 from dida.simulate.node import Node
-from dida.simulate.operators import INITIAL, PROGRAMS, TILLS, Done
+from dida.simulate.operators import GATE, INITIAL, PROGRAMS, TILLS, Done
 from dida.simulate.process import Process
 from dida.simulate.runs import LOSS, SimulatedRuns
 from dida.simulate.scheduler import STORAGE, Scheduler
@@ -27,11 +28,12 @@ AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 class DurableRuns(SimulatedRuns):
     """In place of the plain runs of a simulation."""
 
-    initial = INITIAL | dict.fromkeys(TILLS, "0")
+    initial = INITIAL | dict.fromkeys((*TILLS, GATE), "0")
     _thinking_until = _faults_end = _stall = 0.0
 
     def _new_schedulers(self) -> Sequence[Scheduler]:
         self.audit = Audit(self)
+        self._live = LiveClients(self, self._submit)
         self.candidates = [Scheduler(name, self, failover=True) for name in ("sc1", "sc2")]
         return self.candidates
 
@@ -45,6 +47,7 @@ class DurableRuns(SimulatedRuns):
             self._submit(queue)
         self._submit(SCHEDULE, lambda reply: self._end_schedule())
         self.cluster.at(self.rng.uniform(1, 4), self._depose)
+        self._live.begin()
         super().begin()
 
     def settle(self) -> None:
@@ -68,7 +71,8 @@ class DurableRuns(SimulatedRuns):
         return seconds
 
     def judge(self) -> list[str]:
-        return self.audit.judge() + super().judge()
+        live = () if self.audit.open else self._live.judge(self.audit.table(), self.audit.jobs)
+        return [*self.audit.judge(), *live, *super().judge()]
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -80,7 +84,9 @@ class DurableRuns(SimulatedRuns):
         if rng.random() < 0.2:  # the audit accounts for every transfer
             super()._start(number, [name for name in PROGRAMS if name != "transfer"])
         chain = tuple(rng.choices([*PROGRAMS, *["transfer"] * 3], k=rng.randint(1, 3)))
-        flow = rng.choice(["saga", "relay", *FLOWS]) if rng.random() < 0.4 else ""
+        flow = (
+            rng.choice(["saga", "relay", *(each for each in FLOWS if each != "talker")]) if rng.random() < 0.4 else ""
+        )
         request = build(
             Run,
             input="in",

@@ -6,6 +6,7 @@ Its operator is a generator of storage calls, each of which is logged for the ch
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -19,7 +20,8 @@ from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, St
 from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
-from dida.simulate.operators import ATOMIC, CHANCE, PROGRAMS, RETRIES, Done, Raised
+from dida.simulate.channel import Channel
+from dida.simulate.operators import ATOMIC, CHANCE, EMIT, FLUSH, LIVE, ONCE, PROGRAMS, RETRIES, WAIT, Done, Raised
 from dida.simulate.process import Process
 from dida.simulate.runs import SimulatedRuns
 from dida.timestamps import merged
@@ -141,20 +143,26 @@ class Execution:
         self.request, self.history, self.versions = request, history, request.meta.versions
         self.until = max([self.until, *(done.number for done in self.mine if done.verb != "r" and done.value is None)])
         self.mine = []
-        self.generator = (PROGRAMS | ATOMIC)[request.assignment.operator](request.meta.run, request.previous_output)
+        self.generator = (PROGRAMS | ATOMIC | LIVE)[request.assignment.operator](
+            request.meta.run, request.previous_output
+        )
+        self.channel = Channel(self.runs, self.worker, request)
         self._send(None)
 
     def _send(self, result: Any) -> None:
         try:
             call = self.generator.send(result)
         except StopIteration as end:
-            self._ended(str(end.value))
+            self.channel.flush(partial(self._ended, str(end.value)))
             return
         except Raised as problem:
             self._raised(str(problem))
             return
         if call[0] == CHANCE:
             self._send(str(self.runs.rng.randrange(1000)))
+            return
+        if call[0] in (EMIT, FLUSH, ONCE, WAIT):
+            self._live(*call)
             return
         verb, key, *rest = call
         self.value = rest[-1] if rest else ""
@@ -169,6 +177,22 @@ class Execution:
             self._later(seconds, lambda: self._really(made, verb, key, rest))
         else:
             self._really(made, verb, key, rest)
+
+    def _live(self, verb: str, *words: str) -> None:
+        def recorded(reply: Ok | No) -> None:
+            self._send(reply.object.get("value")) if isinstance(reply, Ok) else self._fail(StepFailed("superseded"))
+
+        if verb == EMIT:
+            self.channel.emit(*words)
+            self._send(None)
+        elif verb == FLUSH:
+            self.channel.flush(partial(self._send, None))
+        elif verb == ONCE:
+            self.channel.once(words[0], words[1] if words[1:] else None, recorded)
+        else:
+            waits = StepFailed("raised Wait")
+            waits.awaited = {words[0]: self.versions[words[0]]}
+            self._fail(waits)
 
     def _from_journal(self, call: Call) -> None:
         assert call.entry is not None

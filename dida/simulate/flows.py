@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 
 from dida.flows.api import Flow
 from dida.flows.definition import FlowDefinition
+from dida.flows.errors import StepFailed
 from dida.ledger.rows import DONE, FAILED, Job
 
 SIGNALS = "abc"
@@ -70,7 +71,24 @@ async def cashier(flow: Flow, input: str) -> str:
     return input
 
 
-FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener, relay, cashier)}
+async def talker(flow: Flow, input: str) -> list[str]:
+    """Answer requests, and emit between steps that emit too. Return the items that should count."""
+    items, total, failure = [], 0, None
+    for _ in range(3):
+        request = await flow.request("add", int)
+        request.reply(total := total + request.value)
+        items.append(f"total {total}")
+        flow.emit(items[-1])
+        try:
+            items += (await flow.call("speaks")).split(",")
+        except StepFailed as problem:
+            failure = problem
+    if failure:
+        raise failure
+    return items
+
+
+FLOWS = {each.__name__: FlowDefinition(each, {}) for each in (race, saga, listener, relay, cashier, talker)}
 
 
 def root_of(job: Job, jobs: Mapping[str, Job]) -> Job:

@@ -162,6 +162,33 @@ def move(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
     return "declined"
 
 
+def speaks(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
+    """Emit inside `once` and after it, and fail now and then. The output lists the items that should count."""
+    if (answer := (yield ONCE, "answer")) is None:
+        answer = f"answer {(yield (CHANCE,))}"
+        yield EMIT, answer, "answer"
+        answer = yield ONCE, "answer", answer
+    first = f"first {(yield (CHANCE,))}"
+    yield EMIT, first
+    yield (FLUSH,)
+    yield "r", "a"
+    if odd((yield (CHANCE,))) and odd(first):
+        raise Raised(first)
+    yield EMIT, "last"
+    return f"{answer},{first},last"
+
+
+def gated(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
+    """Wait until a client has opened the gate."""
+    if int((yield "r", GATE)) < OPEN:
+        yield WAIT, GATE
+    return "passed"
+
+
+LIVE: dict[str, Program] = {"speaks": speaks, "gated": gated}
+"""Only durable runs have these."""
+EMIT, FLUSH, ONCE, WAIT = "emit", "flush", "once", "wait"
+GATE, OPEN = "gate", 3
 ATOMIC: dict[str, Program] = {"deposit": deposit, "move": move}
 """Only flows call these."""
 TILLS = ("till-0", "till-1")
@@ -170,5 +197,5 @@ PROGRAMS: dict[str, Program] = {
     for each in (stock, branch, two, transfer, own, refused, tail, looks, acts, create, flaky, chance)
 }
 CHANCE = "chance"
-RETRIES = {"flaky": 3, "two": 2, "transfer": 2, "own": 1}
+RETRIES = {"flaky": 3, "two": 2, "transfer": 2, "own": 1, "speaks": 3}
 INITIAL = {"stock": "3", "x": "5", "y": "5", **{key: f"initial-{key}" for key in "abcd"}}

@@ -43,6 +43,7 @@ from dida.simulate.process import Later, Process
 from dida.simulate.scheduler import Scheduler
 from dida.wire import grammar
 from dida.wire.flows import Turn
+from dida.wire.live import AboutLiveRun
 from dida.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
 from dida.wire.runs import DONE, Cancel, Run
 
@@ -246,7 +247,7 @@ class SimulatedRuns:
             machine.election.ledger()
         if isinstance(request, Run):
             return machine.submit(request)
-        if isinstance(request, Cancel) and (run := scheduler.table.shown(request.run)):
+        if isinstance(request, Cancel | AboutLiveRun) and (run := scheduler.table.shown(request.run)):
             return machine.on_request(run, request, request.deadline)
         return machine.requests.change(request) if machine.election.active else Ok()
 

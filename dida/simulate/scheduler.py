@@ -24,11 +24,12 @@ from dida.scheduling.tasks import Tasks
 from dida.simulate.flows import FLOWS
 from dida.simulate.followers import Followers, Workers
 from dida.simulate.network import Cluster
-from dida.simulate.operators import ATOMIC, PROGRAMS, Done
+from dida.simulate.operators import ATOMIC, LIVE, PROGRAMS, Done
 from dida.simulate.process import Later, Process
+from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.flows import Turn
-from dida.wire.messages import Error, Fence, No, Ok, Reply, Request
+from dida.wire.messages import Commit, Error, Fence, No, Ok, Reply, Request, WatchKey
 from dida.wire.runs import DONE
 
 RUN_DEADLINE = 60.0
@@ -47,6 +48,7 @@ class World(Workers, Protocol):
     """What a scheduler uses of `dida.simulate.runs`."""
 
     cluster: Cluster
+    clusters: Sequence[Cluster]
     rng: Random
     workers: dict[str, Process]
     schedulers: dict[str, Scheduler]
@@ -63,6 +65,7 @@ class World(Workers, Protocol):
     def receive(self, worker: Process, request: Execute) -> Reply: ...
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[..., None]) -> None: ...
     def take(self, run: RunRecord, log: list[Done]) -> None: ...
+    def shard_of(self, key: str) -> int: ...
     def forget(self, run: str) -> None: ...
     def on_ledger(self, request: Request, reply: Reply | None) -> None: ...
 
@@ -85,11 +88,20 @@ class Scheduler(Process):
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
-            self.table.catalog.on_list(id, [*PROGRAMS, *ATOMIC, *FLOWS], flows=FLOWS)
+            self.table.catalog.on_list(id, [*PROGRAMS, *ATOMIC, *LIVE, *FLOWS], flows=FLOWS)
             self.table.catalog.threads[id] = THREADS
         self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()
         me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"
-        context = Context(me, self.table, self, FixedStorage(), self.tasks, self.now, lambda: self.now() + skew, new_id)
+        context = Context(
+            me,
+            self.table,
+            self,
+            FixedStorage(groups=self.world.clusters),
+            self.tasks,
+            self.now,
+            lambda: self.now() + skew,
+            new_id,
+        )
         self.machine = SchedulerMachine(context, self._failover)
         self._perform(effects.Introduce(ReportTo(self.url, life=self.incarnation)))
         self.machine.election.on_presence(
@@ -198,11 +210,19 @@ class Scheduler(Process):
             case effects.AskLedger(request):
                 world.on_ledger(request, None)
                 self._ask_storage(0, lambda: request, partial(self._stored, effect))
+            case effects.WatchRecords(group, prefix, after):
+                watch = WatchKey(f"{prefix}*", after=after)
+                self._ask_storage(group, lambda: watch, lambda reply: self.tasks.resume(effect, _changes(reply)))
+            case effects.ReadVersion(key):
+                check = Commit({key: None})
+                self._ask_storage(
+                    world.shard_of(key), lambda: check, lambda it: self.tasks.resume(effect, _version(it))
+                )
             case effects.FenceRun(run, epoch, seconds):
                 resume = partial(self.tasks.resume, effect)
                 world.fence(Fence(run, epoch=epoch), lambda found: resume(_result(found)), self._ask_storage)
                 self._later(max(0.0, seconds), partial(resume, Unavailable("no reply")))
-            case effects.Respond(then, result) if callable(then) and isinstance(result, Ok | DidaError):
+            case effects.Respond(then, result) if callable(then) and isinstance(result, Ok | No | DidaError):
                 then(Error(result.code, result.words) if isinstance(result, DidaError) else result)
             case effects.Respond(_, Exception() as bug) | effects.Log(_, _, Exception() as bug):
                 raise bug
@@ -230,3 +250,14 @@ class Scheduler(Process):
 
 def _result(reply: object) -> object:
     return DidaError(reply.code, *reply.words, object=reply.object) if isinstance(reply, Error) else reply
+
+
+def _changes(reply: Reply) -> object:
+    if isinstance(reply, Error):
+        return _result(reply)
+    return {key for key, _, _ in reply.object["changes"]}, reply.object["after"], "gap" in reply.object
+
+
+def _version(reply: Reply) -> object:
+    texts = reply.object.get("stale", {}).values()
+    return _result(reply) if isinstance(reply, Error) else next(map(Version.parse, texts), None)
