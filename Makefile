@@ -195,7 +195,7 @@ bank: $(READY)
 	@$(BIN)/python -m tools.payments crashes
 
 flows: $(READY)
-	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_inline.py
+	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_inline.py tests/system/test_live.py
 
 mixed: $(READY)
 	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed

@@ -55,7 +55,8 @@ def _depth(system: Chains) -> int:
     return int(queue["queued"] + queue["running"])
 
 
-def _cpu(system: Chains) -> float:
+def cpu_of(system: Chains) -> float:
+    """Return the CPU seconds that all nodes have taken."""
     return sum(cpu_seconds(node.pid) for node in system.nodes.values())
 
 
@@ -97,10 +98,10 @@ def queues(bench: Bench) -> Iterator[Row]:
 
 def cpu_per_job(bench: Bench, system: Chains) -> float:
     """Return the milliseconds of CPU to queue and finish a job."""
-    before, count = _cpu(system), bench.scaled(2000)
+    before, count = cpu_of(system), bench.scaled(2000)
     _submit(system, JOB, count)
     _drain(system)
-    return 1000 * (_cpu(system) - before) / count
+    return 1000 * (cpu_of(system) - before) / count
 
 
 def flow_p50(bench: Bench, system: Chains, name: str = "in_a_row") -> float:
@@ -110,14 +111,14 @@ def flow_p50(bench: Bench, system: Chains, name: str = "in_a_row") -> float:
 
 def _cpu_per_job(system: Chains, depth: int, count: int) -> float:
     """Return the milliseconds of CPU to finish a job from a backlog of `depth`, and to queue another."""
-    before = _cpu(system)
+    before = cpu_of(system)
     ask(system.port, "queue resume default")
     _drain(system, depth - count)
     ask(system.port, "queue pause default")
     until("no job is running", lambda: not object_of(ask(system.port, "queues"))["queues"][0]["running"])
     finished = depth - _depth(system)
     _submit(system, JOB, finished)
-    return 1000 * (_cpu(system) - before) / finished
+    return 1000 * (cpu_of(system) - before) / finished
 
 
 def _failover(leader: NodeProcess, standby: NodeProcess) -> float:
@@ -179,9 +180,9 @@ def children(bench: Bench) -> Iterator[Row]:
     """CPU per child of a large flow, beside flows a tenth of its size."""
 
     def cpu(name: str, calls: int, runs: int) -> float:
-        before = _cpu(system)
+        before = cpu_of(system)
         pipelined(system.port, repeat(_flow(name, calls), runs), 1, b"ok done")
-        return 1000 * (_cpu(system) - before) / calls / runs
+        return 1000 * (cpu_of(system) - before) / calls / runs
 
     with durable_system() as system:
         for name, text, share in (("fan_out", "map of {:,}", 10), ("in_a_row", "{:,} in a row", 100)):
@@ -199,9 +200,9 @@ def sleeping(bench: Bench) -> Iterator[Row]:
         _drain(full)
 
     def idle(system: Chains) -> float:
-        before = _cpu(system)
+        before = cpu_of(system)
         time.sleep(2 * bench.seconds)
-        return 1000 * (_cpu(system) - before) / (2 * bench.seconds)
+        return 1000 * (cpu_of(system) - before) / (2 * bench.seconds)
 
     with durable_system() as full:
         yield _memory_row("sleeping", "memory per sleeping flow", full, fill, bench.backlog, 4)

@@ -1,5 +1,7 @@
 """Jobs and flows whose steps do nothing."""
 
+import time
+
 import dida
 
 
@@ -45,3 +47,22 @@ async def atomic_in_a_row(flow: dida.Flow, calls: int) -> None:
     key = f"count/{flow.random.randrange(1000)}"
     for _ in range(calls):
         await flow.call(count, key)
+
+
+@dida.operator
+def tokens(ctx: dida.Context, count: int) -> None:
+    for _ in range(count):
+        ctx.emit("token")
+        time.sleep(0.001)
+
+
+@dida.operator(atomic=True)
+def take(ctx: dida.Context, change: int) -> None:
+    if ctx.state.update("free", int, lambda free: free - change) < 0:
+        raise dida.Wait
+
+
+@dida.flow
+async def guest(flow: dida.Flow) -> None:
+    await flow.call(take, 1)
+    await flow.call(take, -1)

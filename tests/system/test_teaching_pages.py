@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+import dida
 from dida.testing import local_client
 from tests.support.apps import write
 from tests.support.readers import Reader, all_blocks
@@ -41,6 +42,16 @@ def test_the_tutorial(tmp_path):
 
 def test_the_flow_in_the_readme_is_that_of_the_tutorial():
     assert blocks(README, "## Flows")[0].text in TUTORIAL.read_text()
+
+
+def test_the_flow_patterns():
+    """The page has an example of every call of a flow, and all of them work."""
+    code = [block.text for block in all_blocks(DOCS / "howto" / "flow-patterns.md") if block.language == "python"]
+    with local_client() as d:
+        names = {"d": d, "__name__": __name__}
+        for text in code:
+            exec(text, names)
+    assert [name for name in vars(dida.Flow) if name[0] != "_" and f"flow.{name}" not in "".join(code)] == []
 
 
 def test_the_concepts():
