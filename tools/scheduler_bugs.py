@@ -148,7 +148,7 @@ SCHEDULER_BUGS = tuple(
         ("flows on one key share a batch", ((Proposal, "conflicts", lambda *rest: False),), ATOMIC),
         ("atomic steps ignore later events", around(Proposals, "_holds", _blind_to_events), ATOMIC),
         ("an atomic step hides its predecessor", around(WriteBuffer, "add", _forgets_writes), ATOMIC),
-        ("live: readers see uncommitted items", around(Streams, "append", _shown_at_once), LONG),
+        ("live: readers see uncommitted items", around(Streams, "append", _shown_at_once), FAILOVERS),
         ("live: a repeated emit counts twice", around(Attempts, "emit", _counted_from_zero), FAILOVERS),
         ("live: no item is superseded", ((Attempts, "_supersede", lambda *rest: None),), FAILOVERS),
         ("live: an older attempt may emit", around(Attempts, "_admit", _any_attempt), LONG),

@@ -186,6 +186,10 @@ class Audit:
         ticks = [round(time - self._first_tick, 2) for time in times]
         assert ticks == list(range(len(ticks))), f"the schedule does not have one run per tick: {ticks}"
 
+    def has(self, key: str) -> bool:
+        """Return True if a row is committed."""
+        return bool(self._records.get(key))
+
     def table(self) -> Table:
         """Return the committed rows."""
         return Table({key: text for key, text in self._records.items() if text is not None})

@@ -33,7 +33,7 @@ class DurableRuns(SimulatedRuns):
 
     def _new_schedulers(self) -> Sequence[Scheduler]:
         self.audit = Audit(self)
-        self._live = LiveClients(self, self._submit)
+        self._live = LiveClients(self, self._submit, self.audit.has)
         self.candidates = [Scheduler(name, self, failover=True) for name in ("sc1", "sc2")]
         return self.candidates
 

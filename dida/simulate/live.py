@@ -23,7 +23,8 @@ Submit = Callable[[Request, Callable[[Ok], None], float], None]
 class LiveClients:
     """`submit` repeats a request after a delay until it is answered, and passes on the `ok`, or an empty one."""
 
-    def __init__(self, world: SimulatedRuns, submit: Submit) -> None:
+    def __init__(self, world: SimulatedRuns, submit: Submit, is_committed: Callable[[str], bool]) -> None:
+        self._is_committed = is_committed
         self._world, self._submit, self._rng = world, submit, world.rng
         self._read: dict[str, list[Items]] = {}
         """By run, what its reader has got."""
@@ -50,6 +51,7 @@ class LiveClients:
     def _follow(self, run: str, after: int) -> None:
         def read(reply: Ok) -> None:
             page: list[Items] = reply.object.get("items", [])
+            assert all(self._is_committed(f"Chunk/{run}/{it.offset}") for it in page), f"{page} is read too soon"
             self._read[run] += page
             if not reply.object.get("ended"):
                 self._follow(run, page[-1].offset + max(0, len(page[-1].values) - 1) if page else after)
