@@ -40,6 +40,7 @@ DATES = {
     "dida.functions.live",  # the types that `once` records
     "dida.cli.cluster",
     "dida.cli.deploy",
+    "dida.cli.live",
     "dida.security.registrar",
     "dida.django.arguments",
     "dida.django.results",

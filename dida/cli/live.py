@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -43,7 +43,8 @@ def _emit_log_line(form: str, line: LogLine) -> None:
     if form == "value" and line.level == GAP:
         warn(line.text)
         return
-    time = f"{datetime.fromtimestamp(line.time, UTC).astimezone():%Y-%m-%d %H:%M:%S.%f}"[:-3]
+    when = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=line.time)
+    time = f"{when.astimezone():%Y-%m-%d %H:%M:%S.%f}"[:-3]
     shown = printable(f"{time} {line.level:<8} {line.operator or '-'}  {line.text.expandtabs()}")
     emit(form, line, lambda page: [shown], [displayed(line.text)])
 

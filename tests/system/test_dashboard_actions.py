@@ -14,6 +14,7 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 from dida.client.sync import connect
+from dida.errors import Forbidden
 from dida.permissions import OF_PEOPLE
 from dida.security import tokens
 from tools.harness.chromium import chromium
@@ -54,7 +55,13 @@ def system(tmp_path_factory):
             client.set_schedule("nightly", MARKUP, ["reserve"], cron="0 3 * * *")
             context = browser.new_context(base_url=state["http"], ignore_https_errors=True)
             context.set_default_timeout(30_000)
-            yield SimpleNamespace(client=client, browser=context, tokens=secrets)
+            yield SimpleNamespace(
+                client=client,
+                browser=context,
+                tokens=secrets,
+                http=state["http"].removeprefix("https://"),
+                authority=str(folder / ".dida/tls"),
+            )
     finally:
         dida("down")
 
@@ -149,6 +156,12 @@ def test_viewers_read_runners_ask_and_admins_upgrade(system, visit):
         assert statuses("GET", f"/v1/runs/{run.id}/{path}") == [200, 200, 200]
     assert statuses("POST", f"/v1/runs/{run.id}/requests/add") == [403, 200, 200]
     assert statuses("POST", f"/v1/runs/{run.id}/upgrade") == statuses("POST", "/v1/upgrades") == [403, 403, 200]
+    with connect(system.http, tls=system.authority, token=system.tokens["runner"]) as runner:
+        assert runner.find(run.id).ask("add", 1) == 3
+        with pytest.raises(Forbidden):
+            runner.upgrade(run.id)
+    with connect(system.http, tls=system.authority, token=system.tokens["admin"]) as admin:
+        assert admin.upgrade(run.id)[0].upgraded
     page = visit(f"/runs/{run.id}", "admin")
     button(page, "Upgrade…").click()
     button(page, "Upgrade").click()

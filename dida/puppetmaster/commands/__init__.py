@@ -61,6 +61,7 @@ BY_NAME = {name.lower(): kind for kind in COMMANDS for name in (kind.name(), *ki
 _IN_SHELL = (
     *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
     *("drain", "top", "backup", "restore", "data", "init", "completion", "ca", "token", "shell"),
+    *("logs", "stream", "published", "ask", "upgrade"),
     *("service", "invite", "join", "remove", "leave"),
 )
 """The commands of `dida` that the console lacks."""
