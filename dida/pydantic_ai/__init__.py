@@ -1,0 +1,5 @@
+"""Runs a Pydantic AI agent in a step: `await agent.run(prompt, capabilities=[Durability(ctx)])`."""
+
+from dida.pydantic_ai.capability import Durability
+
+__all__ = ["Durability"]
