@@ -31,6 +31,7 @@ TIME_OF_DAY = {
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.worker.runtime.printing",
     "dida.worker.server.driver",
+    "dida.worker.server.node",
     "dida.worker.server.turn_driver",
 }
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins

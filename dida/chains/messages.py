@@ -70,6 +70,8 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Of an inline step: the turn that its worker gives to the flow once it has the result (`turn_after`)."""
     live: bool = False
     """True if its leader knows `emit`, `once` and steps that wait."""
+    caller: str = ""
+    """The flow that has called its run."""
 
 
 class Execute(Request, frozen=True, kw_only=True):

@@ -12,7 +12,17 @@ from dida.client.results import UpgradeInfo
 from dida.errors import BadRequest, DidaError, TimedOut, Unavailable, UnknownVerb
 from dida.functions.encoding import codec, encode
 from dida.wire.grammar import structure
-from dida.wire.live import NEEDS_UPGRADE, AskFlow, Items, Kind, ListOutdated, ReadPublished, ReadStream, Upgrade
+from dida.wire.live import (
+    NEEDS_UPGRADE,
+    PARENT_STAYS,
+    AskFlow,
+    Items,
+    Kind,
+    ListOutdated,
+    ReadPublished,
+    ReadStream,
+    Upgrade,
+)
 from dida.wire.messages import Ok, Request, verb_of
 from dida.wire.settings import Duration, build, seconds_of
 
@@ -175,4 +185,9 @@ def upgrade(talk: Conversation, run: str | None, dry_run: bool) -> Call[list[Upg
     results = []
     for each in (yield from outdated(talk, run)):
         results.append((yield from upgrade_one(talk, each, dry_run, each == run)))  # noqa: PERF401 - it yields
+    moved: set[str] = set()
+    for it in results:  # parents come first
+        if it.upgraded and "parent" in it and it["parent"] not in moved:
+            it.update(upgraded=False, reason=PARENT_STAYS)
+        moved |= {it.run} if it.upgraded else set()
     return results

@@ -27,7 +27,7 @@ class LogReader:
         self._cursors: dict[str, tuple[str, int]] = {}
         """By worker: its incarnation, and the number of lines that were read."""
         self._silent: set[str] = set()
-        self._time = 0.0
+        self._time = self._began = 0.0
         self._rounds = 0
 
     def cursor(self) -> str:
@@ -55,6 +55,7 @@ class LogReader:
                 raise
             return []
         self._run, self._time = status["run"], self._time or status.get("start", 0.0)
+        self._began = status.get("began") or (0.0 if status.get("durable") else status.get("start", 0.0))
         self.ended = not self._follow or status.get("state") != GOING_ON
         lines: list[LogLine] = []
         for worker in workers:
@@ -82,6 +83,8 @@ class LogReader:
                 del self._cursors[worker]
                 lines.append(self._gap(worker, "has restarted, and lost the lines that were not read before"))
                 continue
+            if not incarnation and not lines and 0 < self._began < page.since:
+                lines.append(self._gap(worker, "has started after this run, so any lines that it had before are lost"))
             if page.missing:
                 lines.append(self._gap(worker, f"no longer has {page.missing:,} lines"))
             self._cursors[worker] = page.incarnation, page.next

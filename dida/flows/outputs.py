@@ -1,7 +1,7 @@
 """What a flow says while it runs: stream items, published values, replies, and the patches that it has taken.
 
-None of these is a command, so adding or removing one never makes a replay diverge. A replay leaves out those of the
-events that the history has already `reached`.
+None of these is a command, so adding or removing one never makes a replay diverge. A replay leaves out the items
+and replies of the events that the history has already `reached`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class Outputs:
         self._event = -1
         self._count = 0
         """The number of items that the flow has emitted in reaction to the current event."""
-        self._items: deque[str] = deque()
+        self._items: deque[tuple[int, str]] = deque()
+        """Each after the number of its event."""
         self._bytes = 0
         self._missing = 0
         self._others: dict[tuple[str, str], Output] = {}
@@ -63,17 +64,17 @@ class Outputs:
         """Add an item to the stream."""
         self._count += 1
         if self._is_new("flow.emit") and self._progress and (self._event, self._count) > self._progress.reached:
-            self._items.append(value)
+            self._items.append((self._event, value))
             self._bytes += ITEM_BYTES + len(value)
             while self._bytes > MAX_UNSTORED:
-                self._bytes, self._missing = self._bytes - ITEM_BYTES - len(self._items.popleft()), self._missing + 1
+                self._bytes, self._missing = self._bytes - ITEM_BYTES - len(self._items.popleft()[1]), self._missing + 1
 
     def publish(self, name: str, value: str) -> None:
         """Set a published value. Raises InvalidValue."""
         if name not in self._names and len(self._names) >= MAX_NAMES:
             raise InvalidValue(f"a flow can publish at most {MAX_NAMES} names: put the values in one dictionary")
         self._names.add(name)
-        if self._is_new("flow.publish"):
+        if self._is_new("flow.publish") or not self._closed:  # a retry may have cut off a later value
             self._others["publish", name] = Output("publish", name, [value])
 
     def reply(self, signal: str, value: str) -> None:
@@ -98,15 +99,16 @@ class Outputs:
 
     def take(self) -> tuple[list[Output], int]:
         """Remove and return a page of the outputs, with about its number of bytes."""
-        page, values, used = [], [], 0
+        page, used = [], 0
         if self._missing:
             page.append(Output("gap", count=self._missing))
         while self._items and used < PAGE_BYTES // 2:
-            values.append(self._items.popleft())
-            used += ITEM_BYTES + len(values[-1])
+            event, value = self._items.popleft()
+            if not page or (page[-1].kind, page[-1].number) != ("emit", event):
+                page.append(Output("emit", number=event))
+            page[-1].values.append(value)
+            used += ITEM_BYTES + len(value)
         self._bytes, self._missing = self._bytes - used, 0
-        if values:
-            page.append(Output("emit", values=values))
         while self._others and used < PAGE_BYTES // 2:
             page.append(self._others.pop(next(iter(self._others))))
             used += 500 + sum(map(len, page[-1].values))

@@ -45,6 +45,8 @@ class BaseContext:
         """The step's place in its chain, from 0."""
         self.attempt = link.attempt
         """The number of this execution of the step, from 1."""
+        self.caller = link.caller or None
+        """The id of the flow that has called this step, or None."""
         self.input = input
         """The run's input, as text."""
         self.storage = storage

@@ -27,9 +27,17 @@ class StepLink:
     """Connects a running attempt with its worker. Any thread may use it."""
 
     def __init__(
-        self, attempt: int = 1, started: float = 0.0, scheduled: float = 0.0, form: str = "", durability: int = 0
+        self,
+        attempt: int = 1,
+        started: float = 0.0,
+        scheduled: float = 0.0,
+        form: str = "",
+        durability: int = 0,
+        caller: str = "",
     ) -> None:
         self.durability = durability
+        self.caller = caller
+        """The id of the flow that has called the step's run, if one has."""
         self.emit: Callable[[str, tuple[str, ...]], object] = lambda value, once: None
         """Passes on an item, with the names of the calls of `once` that it is inside, and returns at once."""
         self.attempt = attempt
@@ -43,6 +51,11 @@ class StepLink:
         self.warnings: list[str] = []
         self.ended = False
         self.progress: tuple[float, float | None] | None = None
+
+    @property
+    def arguments(self) -> tuple[int, float, float, str, int, str]:
+        """Those for the same link in another process."""
+        return self.attempt, self.started, self.scheduled, self.form, int(self.durability), self.caller
 
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""

@@ -43,6 +43,7 @@ class RecordOnce(Request, frozen=True):
 
     name: str
     value: str | None = None
+    failed: bool = False
 
 
 class AwaitChange(Request, frozen=True):
@@ -93,6 +94,8 @@ class LiveStep:
         self._call = call
         self._atomic = atomic
         self._names: set[str] = set()
+        self._emitting: set[str] = set()
+        """The calls of `once` inside which something was emitted."""
 
     def _check(self, feature: str) -> None:
         if self._atomic:
@@ -103,6 +106,7 @@ class LiveStep:
         """See `Context.emit`."""
         self._check("ctx.emit")
         self._link.emit(to_json_text(value, "emitted item"), _inside.get())
+        self._emitting.update(_inside.get())
 
     async def once(self, name: str, function: Callable[..., Any], call: Callable[[], Awaitable[Any]]) -> Any:
         """See `Context.once`. `call` calls the function."""
@@ -116,7 +120,9 @@ class LiveStep:
             token = _inside.set((*_inside.get(), name))
             try:
                 value = await call()
-            except BaseException:
+            except Exception:
+                if name in self._emitting:
+                    await self._record(RecordOnce(name, failed=True))
                 self._names.discard(name)  # nothing is recorded, so the step may try again
                 raise
             finally:
@@ -150,12 +156,15 @@ def _result_codec(function: Callable[..., Any]) -> Codec | None:
 
 def _record_of(value: object, annotated: Codec | None, what: str) -> str:
     """Return the name of a value's type, if that is needed to read it, then a space and its JSON."""
-    if annotated is not None:
-        return f" {_within(annotated.encode_json(value, what), what, MAX_ONCE)}"
-    kind = type(value).__name__ if type(value) in _KNOWN_TYPES.values() else ""
-    text = to_json_text(value, what, MAX_ONCE)
-    if codec(_KNOWN_TYPES.get(kind, Any)).decode_json(text, what) != value:
-        raise InvalidValue(f"the {what} would change when it is recorded: annotate the function's return type")
+    kind = type(value).__name__ if annotated is None and type(value) in _KNOWN_TYPES.values() else ""
+    text = (
+        _within(annotated.encode_json(value, what), what, MAX_ONCE)
+        if annotated
+        else to_json_text(value, what, MAX_ONCE)
+    )
+    is_checked = annotated is not None and not isinstance(value, dict | list | tuple)  # the codec has compared it
+    if not is_checked and (annotated or codec(_KNOWN_TYPES.get(kind, Any))).decode_json(text, what) != value:
+        raise InvalidValue(f"the {what} would change when it is recorded: annotate the function's return type in full")
     return f"{kind} {text}"
 
 

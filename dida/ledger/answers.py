@@ -34,6 +34,8 @@ class Answers:
     def publish(self, run: str, name: str, value: str) -> bool:
         """Set a value. Return False if the name that was published longest ago had to go."""
         values = self.published.setdefault(run, {})
+        if name in values and values[name].value == value:
+            return True
         values.pop(name, None)
         values[name] = Published(f"{run}/{name}", value)
         self._table.put(values[name])

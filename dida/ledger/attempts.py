@@ -6,7 +6,7 @@ those that it emitted inside a recorded `once`, which no later attempt emits aga
 
 from __future__ import annotations
 
-from dida.errors import BadRequest
+from dida.errors import BadRequest, Unavailable
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
 from dida.wire.live import Emit, FromAttempt, Items, Once
@@ -45,9 +45,10 @@ class Attempts:
         self._table.put(row := LatestAttempt(job.id, rank, last, row.began if row else last))
         return job, row
 
-    def _supersede(self, job: Job) -> None:
+    def _supersede(self, job: Job, inside: str | None = None) -> None:
         def is_void(chunk: Chunk) -> bool:
-            return chunk.items.step == job.id and recorded.keys().isdisjoint(chunk.once)
+            is_meant = chunk.items.step == job.id and inside in (None, *chunk.once)
+            return is_meant and recorded.keys().isdisjoint(chunk.once)
 
         if (row := self._latest.get(job.id)) and row.count:
             recorded = self._records.get(job.id, {})
@@ -70,13 +71,17 @@ class Attempts:
         self._table.put(row)
         return True
 
-    def once(self, request: Once) -> tuple[bool, str | None]:
-        """Return whether the request counts, and the first record under its name. Raises BadRequest."""
+    def once(self, request: Once, has_room: bool) -> tuple[bool, str | None]:
+        """Return whether the request counts, and the first record under its name. Raises DidaError."""
         run = request.run.partition("~")[0]
         found, records = self._admit(request), self._records.get(run, {})
         if request.name in records:
             return True, records[request.name].value
+        if found is not None and request.failed:
+            self._supersede(found[0], request.name)
         if found is not None and request.value is not None:
+            if not has_room:
+                raise Unavailable("the storage is nearly full, so ctx.once records nothing: raise --max-memory")
             if len(records) >= MAX_RECORDS or self._bytes.get(run, 0) + len(request.value) > MAX_BYTES:
                 limits = f"{MAX_RECORDS:,} results and {MAX_BYTES >> 20} MiB"
                 raise BadRequest(f"ctx.once records at most {limits} for one step: divide the work among several steps")

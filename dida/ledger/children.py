@@ -74,6 +74,7 @@ class Children:
                 scheduled=ledger.jobs.families.scheduled_at(job),
                 turn=turn,
                 live=True,
+                caller=job.parent,
             ),
         )
         self._runs.add_waiting(run)

@@ -25,6 +25,7 @@ from dida.ledger.rows import (
     PARKED,
     RUNNING,
     WAITING,
+    Chunk,
     Failure,
     HeldSignal,
     Job,
@@ -120,7 +121,8 @@ class Flows:
         history = self.history(job)
         earlier = history.superseded() if retry or (history.start is None and input is None) else []
         if retry:
-            self.supersede(job)
+            self.supersede(job, job.stream_before)
+        job.stream_before = self._jobs.streams.last(self._jobs.families.root(job))
         job.flow, job.generation, job.fresh, job.idle_retry = True, job.generation + 1, False, False
         start = Event(
             "start",
@@ -134,20 +136,30 @@ class Flows:
         history.replace([*history.carried_over(), *earlier, start])
         self._jobs.table.put(job)
 
-    def supersede(self, job: Job) -> None:
-        """Tell readers that a flow starts over. If it is the outermost run, the whole stream no longer counts."""
-        root = self._jobs.families.root(job)
-        self._jobs.streams.supersede(root, job, 0, lambda chunk: root == job.id or chunk.items.step == job.id)
+    def supersede(self, job: Job, after: int, event: int | None = None) -> None:
+        """Tell readers that items after an offset no longer count.
+
+        Those are the flow's own from that `event` on, or else all that it and its calls have emitted.
+        """
+
+        def is_void(chunk: Chunk) -> bool:
+            if event is not None:
+                return chunk.items.step == job.id and chunk.event >= event
+            return job.id in (chunk.run, chunk.items.step, *chunk.callers)
+
+        self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
 
     def record_outputs(self, job: Job, session: Session) -> None:
         """Store what a flow has said in the turns since this was last called."""
+        if session.events < self.histories[job.id].reached[0]:
+            return  # what it has published so far is out of date
         jobs, outputs, session.outputs = self._jobs, session.outputs, []
         root, reached, patches = jobs.all.get(jobs.families.root(job)), (session.events, 0), {}
         jobs.answers.trim(job.id)
         for it in outputs:
             if it.kind in ("emit", "gap") and root is not None and root.phase not in ENDED:
                 items = Items(0, values=it.values) if it.values else Items(0, "gap", missing=it.count)
-                jobs.streams.append(root.id, job, items)
+                jobs.streams.append(root.id, job, items, event=it.number)
             elif it.kind == "publish" and not jobs.answers.publish(job.id, it.name, it.values[0]):
                 self.warn(
                     job, [f"{job.operator} has published more than {MAX_NAMES} names, and the oldest are dropped"]

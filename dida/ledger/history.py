@@ -63,7 +63,7 @@ def _said(it: RecordedCommand | Command, value: str) -> str:
         "call": f"a call of {it.name}({value})",
         "owe": f"the compensation {it.name}({value})",
         "wait": f"a wait for signal {it.name}" if it.name else "a sleep",
-        "take": "a rejected signal" if value else "a received signal",
+        "take": f"a rejected signal ({value})" if value else "a received signal",
         "raise": value,
     }
     return texts.get(it.kind, f"the cancellation of command {it.target}" if it.target >= 0 else f"a {it.kind}")
@@ -277,11 +277,9 @@ class History:
         return [*undone, *_spent([*self.earlier(), *(marker for _, marker in self.calls())])]
 
     def rewind(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> None:
-        """Go back to that point for a retry. The events that stay have had their outputs, and patches keep applying."""
-        reached, patches = self.reached, {name: min(number, events) for name, number in self.patches.items()}
-        if events < len(self.events):
-            stay = sum(_stays(event, commands) for event in self.events[events : reached[0] + 1])
-            reached = min(reached, (events + stay, 0))
+        """Go back to that point for a retry. The events before it have had their outputs, and patches keep applying."""
+        reached = min(self.reached, (events, 0)) if events < len(self.events) else self.reached
+        patches = {name: min(number, events) for name, number in self.patches.items()}
         self.replace(self._rewound(events, commands, now, is_cleanup))
         self.mark_reached(reached, patches)
 
@@ -298,7 +296,9 @@ class History:
             for number, each in enumerate(self.commands[:commands])
         )
         yield from self.events[:events]
-        yield from (event for event in self.events[events:] if _stays(event, commands))
+        for event in self.events[events:]:
+            if event.kind == "signal" or (event.kind == "result" and event.target < commands):
+                yield event
         spent = [marker for marker in notes if marker.spent]
         for number, marker in self.calls(commands):
             if marker.kind == "result" and is_cleanup(number):
@@ -307,10 +307,6 @@ class History:
                 yield marker
         yield from (marker for markers in self.spare.values() for marker in markers)
         yield from _spent(spent)
-
-
-def _stays(event: Event, commands: int) -> bool:
-    return event.kind == "signal" or (event.kind == "result" and event.target < commands)
 
 
 def _spent(calls: list[Marker]) -> Iterator[Marker]:

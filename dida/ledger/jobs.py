@@ -84,7 +84,7 @@ class Jobs:
         self.timers = SortedSet()
         """A delayed run has the entry (time, run), and a flow's timer has the entry (time, run, command)."""
         self.families = Families(self.all)
-        self.streams = Streams(table)
+        self.streams = Streams(table, self.families)
         self.answers = Answers(table)
         self.attempts = Attempts(self)
         self.unique = UniqueRuns(self)

@@ -78,7 +78,7 @@ class Retries:
             self._jobs.attempts.start_over(job)
         if self._is_undone(job):
             self._jobs.abandon_journal(job)
-            self._flows.supersede(job)
+            self._flows.supersede(job, 0)
             if history := self._histories.get(job.id):
                 history.replace([*history.carried_over(), *history.superseded()])
             job.flow, job.compensated, job.steps = False, False, ()
@@ -87,6 +87,7 @@ class Retries:
         elif job.flow:
             history = self._histories[job.id]
             events, commands = job.rewind or (len(history.events), len(history.commands))
+            self._flows.supersede(job, job.stream_before, events)
             history.rewind(events, commands, self._flows.now(), partial(_is_among, job.cleanup or ()))
             job.generation, job.fresh, job.idle_retry = job.generation + 1, fresh, job.rewind is None
         job.rewind, job.cleanup, job.planned, job.unwanted = None, None, (), False

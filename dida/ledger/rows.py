@@ -117,6 +117,8 @@ class Job(Row, eq=False):
     idle_retry: bool = False
     """True while a retry has only replayed the history."""
     warnings: tuple[str, ...] = ()
+    stream_before: int = 0
+    """The last offset of its stream when its flow's history began."""
     awaited: dict[str, Version | None] = {}
     """While its atomic step waits, the versions that it has read."""
     options: dict[str, Any] = {}
@@ -216,6 +218,10 @@ class Chunk(Row, eq=False):
     number: int
     once: tuple[str, ...] = ()
     """The calls of `once` inside which its items were emitted."""
+    event: int = -1
+    """If a flow has emitted them, the event that it was reacting to."""
+    callers: tuple[str, ...] = ()
+    """The flows between the outermost run and the one that has emitted them."""
 
     @property
     def run(self) -> str:

@@ -10,6 +10,7 @@ from attrs import Factory, define
 from msgspec.structs import replace
 
 from dida.ledger.effects import Streamed
+from dida.ledger.families import Families
 from dida.ledger.rows import Chunk, Job
 from dida.ledger.table import Table
 from dida.wire.live import ITEM_BYTES, Items
@@ -48,7 +49,8 @@ class Stream:
 class Streams:
     """The streams of one ledger, by the id of their run."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, families: Families) -> None:
+        self._families = families
         self._table = table
         self._streams: dict[str, Stream] = {}
         self._by_age: dict[Chunk, None] = {}
@@ -69,10 +71,11 @@ class Streams:
         """Return the last offset that was given in a run's stream."""
         return self._streams[run].last if run in self._streams else 0
 
-    def append(self, run: str, source: Job, items: Items, once: tuple[str, ...] = ()) -> None:
+    def append(self, run: str, source: Job, items: Items, once: tuple[str, ...] = (), event: int = -1) -> None:
         """Add items or a notice from a job to a stream. They get the next offsets."""
         items = replace(items, offset=self.last(run) + 1, step=source.id, operator=source.operator)
-        self._table.put(chunk := Chunk(f"{run}/{items.offset}", items, self._number + 1, once))
+        callers = tuple(each.id for each in self._families.lineage(source))[1:-1]
+        self._table.put(chunk := Chunk(f"{run}/{items.offset}", items, self._number + 1, once, event, callers))
         stream = self._keep(chunk)
         self._table.effects.append(Streamed(run, stream.last))
         while stream.bytes > MAX_BYTES:

@@ -1,20 +1,20 @@
 """Atomic steps that have raised `Wait`. Each runs again once a record no longer has the version that it read.
 
-Steps with the same operators, input and keys form a line, of which only the oldest is woken. If that one waits again,
-the others would too, so a semaphore wakes two steps for each release, however many wait.
+Steps with the same keys, operator, input, queue and code form a line, of which only the oldest is woken. If that one
+waits again, the others would too, so a semaphore wakes two steps for each release, however many wait.
 """
 
 from __future__ import annotations
 
 from attrs import Factory, define
-from sortedcontainers import SortedKeyList
+from sortedcontainers import SortedDict, SortedKeyList
 
 from dida.ledger.flows import DEADLINE_TIMER
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import QUEUED, Job
 from dida.versions import Version
 
-_LineId = tuple[str, str, frozenset[str]]
+_LineId = tuple[frozenset[str], str, str, str, str | None]
 
 
 @define(eq=False)
@@ -29,7 +29,8 @@ class Waiters:
     """The waiting steps of one ledger. `dida.scheduling.record_watch` reads the keys in `unread`."""
 
     def __init__(self, jobs: Lifecycle) -> None:
-        self.keys: dict[str, dict[_Line, None]] = {}
+        self.keys = SortedDict()
+        """The lines of each awaited key."""
         self.unread: dict[str, None] = {}
         """The awaited keys that may have changed since their version was last read."""
         self._jobs = jobs
@@ -40,7 +41,7 @@ class Waiters:
     def add(self, job: Job) -> None:
         """Let a step wait for a change of the records in `job.awaited`. It gives up its slot."""
         before = self._line_of.pop(job, None)
-        id = job.operator, job.steps[-1].output if job.steps else job.input, frozenset(job.awaited)
+        id = frozenset(job.awaited), job.operator, job.steps[-1].output if job.steps else job.input, job.queue, job.code
         line = self._line_of[job] = self._lines.setdefault(id, _Line(id))
         line.jobs.add(job)
         for key in job.awaited:
@@ -75,7 +76,7 @@ class Waiters:
             return
         if not line.jobs:
             del self._lines[line.id]
-            for key in line.id[2]:
+            for key in line.id[0]:
                 del self.keys[key][line]
                 if not self.keys[key]:
                     del self.keys[key]

@@ -54,7 +54,7 @@ class LiveRequests:
         if isinstance(request, Emit):
             counts, value = self._election.guarded(attempts.emit, request, not ledger.jobs.crowded), None
         else:
-            counts, value = self._election.guarded(attempts.once, request) or (False, None)
+            counts, value = self._election.guarded(attempts.once, request, not ledger.jobs.crowded) or (False, None)
         if self._election.state.ledger is not ledger:
             raise NotLeading(LEADER_CHANGED)
         reply = yield from self._requests.committed(request, Ok((), {} if value is None else {"value": value}))

@@ -17,6 +17,8 @@ from dida.scheduling.election import Election
 from dida.scheduling.tasks import Work
 from dida.timestamps import Timestamp
 
+READERS = 16
+"""The most reads at a time."""
 WATCH_SECONDS = 1.0
 """The longest wait for changes, after which the prefix of the watch is chosen again."""
 WATCH_INTERVAL, GAP_INTERVAL = 0.005, 0.25
@@ -32,7 +34,7 @@ class RecordWatch:
         self._ledger = ledger
         self._waiters = ledger.jobs.waiters
         self._watched: set[int] = set()
-        self._reading = False
+        self._readers = 0
 
     def check(self) -> None:
         """Start whatever is needed now."""
@@ -41,26 +43,32 @@ class RecordWatch:
         for group in set(range(max(1, len(self._context.storage.groups)))) - self._watched:
             self._watched.add(group)
             self._context.tasks.start(self._watch(group))
-        if self._waiters.unread and not self._reading:
-            self._reading = True
+        for _ in range(min(len(self._waiters.unread), READERS - self._readers)):
+            self._readers += 1
             self._context.tasks.start(self._read())
 
     def _is_needed(self) -> bool:
         return bool(self._waiters.keys) and self._election.state.ledger is self._ledger
 
+    def _prefix(self) -> str:
+        keys = self._waiters.keys.keys()
+        prefix: str = commonprefix([keys[0], keys[-1]]) if keys else ""  # noqa: RUF071 - these are no paths
+        return prefix
+
     def _watch(self, group: int) -> Work[None]:
         waiters = self._waiters
         after: Timestamp | None = None
         while self._is_needed():
-            prefix = commonprefix([min(waiters.keys), max(waiters.keys)])  # noqa: RUF071 - these are no paths
+            prefix = self._prefix()
             found = yield WatchRecords(group, prefix, after, WATCH_SECONDS)
             if isinstance(found, DidaError):
                 after = None
                 yield Wait(seconds=POLL)
                 continue
             changed, following, gap = found
-            changed = waiters.keys if gap or after is None else changed
-            waiters.unread |= {key: None for key in waiters.keys if key in changed or not key.startswith(prefix)}
+            if gap or after is None or not self._prefix().startswith(prefix):
+                changed = waiters.keys
+            waiters.unread |= {key: None for key in changed if key in waiters.keys}
             after = following
             self.check()
             yield Wait(seconds=GAP_INTERVAL if gap else WATCH_INTERVAL)
@@ -76,4 +84,4 @@ class RecordWatch:
             elif self._is_needed():
                 self._election.guarded(self._waiters.on_version, key, version)
                 self._election.wake()
-        self._reading = False
+        self._readers -= 1

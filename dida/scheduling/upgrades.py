@@ -17,7 +17,7 @@ from dida.scheduling.requests import LedgerRequests
 from dida.scheduling.tasks import Work
 from dida.wire.flows import Command, Turned, page
 from dida.wire.grammar import structure
-from dida.wire.live import ListOutdated, Upgrade
+from dida.wire.live import PARENT_STAYS, ListOutdated, Upgrade
 from dida.wire.messages import Error, Ok
 
 TRIES = 5
@@ -60,6 +60,10 @@ class Upgrades:
         if not (job.flow and job.phase in (*ACTIVE, PARKED)):
             raise BadRequest(f"run {job.id} is not an open flow: only those have a history to upgrade")
         members = {"run": job.id, "flow": job.operator, "from": job.code or None}
+        if (parent := jobs.all.get(job.parent)) and parent.code != jobs.code:  # it inherits this one's compensations
+            members["parent"] = parent.id
+            if not request.dry_run:
+                return Ok((), {**members, "to": jobs.code or None, "upgraded": False, "reason": PARENT_STAYS})
         for _ in range(TRIES):
             before, code = self._state(ledger, job), jobs.code
             reason = self._missing(ledger, job, code) or (yield from self._replay(ledger, job, code))

@@ -9,6 +9,7 @@ from functools import partial
 from dida.chains.messages import Execute
 from dida.chains.worker.outbox import Outbox
 from dida.errors import DidaError
+from dida.functions.live import RecordOnce
 from dida.simulate.process import Process
 from dida.simulate.runs import AGAIN, SimulatedRuns
 from dida.wire.live import Emit, Once
@@ -49,6 +50,4 @@ class Channel:
 
     def once(self, name: str, value: str | None, then: Callable[[Ok | No], None]) -> None:
         """Ask for a record, or store one."""
-        it = self._request
-        once = Once(run=it.meta.run, epoch=it.epoch, attempt=it.assignment.attempt, name=name, value=value)
-        self.flush(partial(self._ask, once, then))
+        self.flush(partial(self._ask, self._outbox.once(RecordOnce(name, value)), then))

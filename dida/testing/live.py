@@ -36,7 +36,7 @@ class LeaderLive:
     """For one attempt in the local client. `ask` returns the reply of its scheduler."""
 
     def __init__(self, ask: Callable[[Emit | Once], Reply], request: Execute) -> None:
-        self._ask, self._request, self._outbox = ask, request, Outbox(request)
+        self._ask, self._outbox = ask, Outbox(request)
 
     def emit(self, value: str, once: tuple[str, ...]) -> None:
         """Store an item."""
@@ -47,9 +47,7 @@ class LeaderLive:
 
     def once(self, call: RecordOnce, seconds: float) -> str | None:
         """Return the first record under a name."""
-        it = self._request
-        once = Once(run=it.meta.run, epoch=it.epoch, attempt=it.assignment.attempt, name=call.name, value=call.value)
-        value: str | None = self._ask(once).object.get("value")
+        value: str | None = self._ask(self._outbox.once(call)).object.get("value")
         return value
 
 

@@ -129,7 +129,7 @@ class Progress(Struct, frozen=True, array_like=True, gc=False):
 class Output(Struct, frozen=True, omit_defaults=True, gc=False):
     """Something that a flow says besides its commands.
 
-    - emit: the `values` are items of the stream.
+    - emit: the `values` are items of the stream, emitted in reaction to the event `number`.
     - gap: `count` items were dropped.
     - publish: the one value is the latest for `name`.
     - reply: the one value answers the signal with the id `name`.

@@ -25,6 +25,7 @@ ITEM_BYTES = 32
 """What each item counts towards the limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
 NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
+PARENT_STAYS = "the flow that has called it stays on older code"
 
 Wait = Annotated[float, Meta(ge=0, le=3600)]
 Kind = Literal["item", "superseded", "gap"]
@@ -115,10 +116,12 @@ class Emit(FromAttempt, frozen=True, kw_only=True):
 
 class Once(FromAttempt, frozen=True, kw_only=True):
     usage: ClassVar[str] = "once"
-    about: ClassVar[str] = "from a worker: ok {value} that is recorded first; {run, epoch, attempt, name, value}"
+    about: ClassVar[str] = "from a worker: ok {value} of the first record; {run, epoch, attempt, name, value, failed}"
     name: ClientId = ""
     value: str | None = None
     """None only asks for the record."""
+    failed: bool = False
+    """True if the function has raised, so that the items which it has emitted no longer count."""
 
 
 AboutLiveRun = ReadStream | ReadPublished | AskFlow | Upgrade

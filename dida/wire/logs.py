@@ -38,6 +38,8 @@ class LogPage(Struct, frozen=True, gc=False):
     missing: int = 0
     """The number of lines before these that are no longer kept."""
     more: bool = False
+    since: float = 0.0
+    """When the worker started, in seconds since 1970."""
 
 
 class ReadLogs(Request, frozen=True):

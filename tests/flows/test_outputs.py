@@ -178,3 +178,113 @@ def test_nothing_new_is_stored_while_a_scheduler_is_too_old(d, monkeypatch):
     monkeypatch.setattr(machine.context.runs.durable._ledger.turns, "tick", lambda there: None)
     run = d.submit(talks)
     assert "flow.emit needs a newer release" in run.status().waiting_for
+
+
+def counting(run):
+    """Return the values of the items that are not superseded."""
+    items = list(run.stream())
+    return [it.value for it in items if it.kind == "item" and not any(other.supersedes(it) for other in items)]
+
+
+def test_a_retry_supersedes_what_it_cuts_off_and_publishes_again(d):
+    broken = [1]
+
+    @dida.operator
+    def shaky(number: int) -> None:
+        assert number not in broken
+
+    @dida.flow
+    async def loop(flow) -> None:
+        flow.publish("state", "working")
+        failure = None
+        for number in range(3):
+            try:
+                await flow.call(shaky, number)
+                flow.emit(number)
+            except dida.StepFailed as problem:
+                failure = problem
+        if failure:
+            flow.publish("state", "failed")
+            raise failure
+
+    run = d.submit(loop)
+    run.outcome()
+    broken.clear()
+    assert (counting(run.retry(continue_=True)), run.published("state")) == ([0, 1, 2], "working")
+
+
+def test_a_request_that_a_failed_flow_has_not_read_is_answered_after_a_retry(d):
+    broken = [True]
+
+    @dida.operator
+    def shaky() -> None:
+        assert not broken
+
+    @dida.flow
+    async def serves(flow) -> None:
+        async def serve():
+            (await flow.request("ping")).reply("pong")
+
+        try:
+            await flow.gather(serve(), flow.call(shaky))
+        finally:
+            await flow.sleep(10)
+
+    run = d.submit(serves)
+    with pytest.raises(BadRequest, match="without replying"):
+        run.ask("ping", key="k")
+    broken.clear()
+    assert run.retry().ask("ping", key="k") == "pong"
+
+
+def test_starting_over_supersedes_exactly_what_runs_again(d):
+    broken = [True]
+
+    @dida.operator
+    def talk(ctx, text: str) -> None:
+        ctx.emit(text)
+
+    @dida.flow
+    async def rounds(flow, number: int) -> None:
+        await flow.call(talk, f"round {number}")
+        if not number:
+            flow.restart(1)
+        assert not broken
+
+    @dida.flow
+    async def outer(flow) -> None:
+        flow.emit("outer")
+        await flow.call(rounds, 0)
+
+    run = d.submit(outer)
+    run.outcome()
+    run.retry(fresh=True).outcome()
+    broken.clear()
+    assert counting(run.retry()) == ["outer", "round 0", "round 1"]
+
+
+def test_the_items_of_a_once_that_has_raised_are_superseded(d):
+    @dida.operator
+    def answers(ctx) -> None:
+        def model(fails: bool) -> None:
+            ctx.emit("Hel")
+            assert not fails
+            ctx.emit("lo")
+
+        try:
+            ctx.once("model", model, True)
+        except AssertionError:
+            ctx.once("model", model, False)
+
+    assert counting(d.options(durable=True).submit(answers)) == ["Hel", "lo"]
+
+
+def test_once_refuses_a_result_that_a_loose_annotation_would_change(d):
+    @dida.operator
+    def records(ctx) -> None:
+        def loose() -> dict:
+            return {1: (1, 2)}
+
+        ctx.once("a", loose)
+
+    assert "would change when it is recorded" in d.options(durable=True).submit(records).outcome().reason

@@ -110,6 +110,13 @@ def test_a_stream_misses_nothing_when_the_leader_dies(system, d, tmp_path):
     assert values == [*range(len(values) - 1), "end"]
 
 
+def test_a_log_says_that_a_restarted_worker_has_lost_its_lines(system, d):
+    run = d.options(durable=True).submit("now", 0)
+    system.crash(worker := run.result().steps[0].worker)
+    until("it is back", lambda: all(each.reachable for each in d.workers()))
+    assert [(line.level, line.worker) for line in run.logs()] == [("GAP", worker)]
+
+
 def test_a_flood_becomes_gaps_and_holds_up_no_other_run(d):
     run = d.options(durable=True).submit("flood")
     assert d.options(durable=True).call("now", 0)

@@ -11,6 +11,7 @@ import pytest_twisted
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
+from dida.chains.journal import ONCE_HINT
 from dida.chains.messages import Ended, Execute, Failed, Superseded
 from dida.protocols.lines import Answer
 from dida.wire.messages import Epoch, Error, Note, Ok, Read, Reply, Request, UpdateIf, Write, vocabulary
@@ -123,7 +124,7 @@ async def test_another_value_ends_the_run(stage: Stage) -> None:
     text = (
         'Op at position 0 on w1, executed again, is not deterministic: call 1 was write "a", now it has another value'
     )
-    assert failed.reason == text
+    assert failed.reason == text + ONCE_HINT
     assert [value for _, value in stage.storage.group.records["a"]] == ["1"]
 
 
@@ -136,7 +137,7 @@ async def test_it_ends_the_run_even_if_it_is_caught(stage: Stage) -> None:
     assert isinstance(await stage.outcome(request), Ended)
     failed = await stage.outcome(again(request))
     assert isinstance(failed, Failed)
-    assert failed.reason.endswith('call 1 was read "1", now it is read "2"')
+    assert failed.reason.endswith('call 1 was read "1", now it is read "2"' + ONCE_HINT)
     assert stage.workers["w1"].counts["retried"] == 0
 
 

@@ -69,4 +69,4 @@ def link_of(request: Execute) -> StepLink:
     if (parent := request.parent) is None:
         return StepLink(request.assignment.attempt, request.start, 0.0, form)
     durability = Durability.LIVE if parent.live else Durability.DURABLE
-    return StepLink(request.assignment.attempt, request.start, parent.scheduled, form, durability)
+    return StepLink(request.assignment.attempt, request.start, parent.scheduled, form, durability, parent.caller)

@@ -6,7 +6,8 @@ from collections import deque
 from itertools import islice
 
 from dida.chains.messages import Execute
-from dida.wire.live import ITEM_BYTES, MAX_UNSTORED, Emit
+from dida.functions.live import RecordOnce
+from dida.wire.live import ITEM_BYTES, MAX_UNSTORED, Emit, Once
 
 MESSAGE_BYTES = 100_000
 BYTES_PER_SECOND = 2_000_000
@@ -48,6 +49,11 @@ class Outbox:
             values.append(value)
         run, epoch, attempt = self._sender
         return Emit(run=run, epoch=epoch, attempt=attempt, first=self.stored, values=values, once=once)
+
+    def once(self, call: RecordOnce) -> Once:
+        """Return the request for a call of `once`. Send it when all items so far are stored."""
+        run, epoch, attempt = self._sender
+        return Once(run=run, epoch=epoch, attempt=attempt, name=call.name, value=call.value, failed=call.failed)
 
     def on_stored(self, message: Emit) -> float:
         """Forget the items of a message. Return the seconds to wait before the next one."""

@@ -108,7 +108,9 @@ def _request(
         flexible=True,
         known=known,
         start=round(start, 3),
-        parent=Parent(run, 0, root=turn.root or turn.run, began=start, scheduled=turn.scheduled, live=True),
+        parent=Parent(
+            run, 0, root=turn.root or turn.run, began=start, scheduled=turn.scheduled, live=True, caller=turn.run
+        ),
         code=turn.code,
         call=call.call,
     )

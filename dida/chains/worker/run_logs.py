@@ -27,7 +27,8 @@ class _Log:
 class RunLogs:
     """By outermost run. `incarnation` tells a reader when the numbers of the lines have begun again."""
 
-    def __init__(self, incarnation: str) -> None:
+    def __init__(self, incarnation: str, since: float = 0.0) -> None:
+        self._since = since
         self._incarnation = incarnation
         self._logs: OrderedDict[str, _Log] = OrderedDict()
         self._filled: OrderedDict[_Log, None] = OrderedDict()
@@ -73,4 +74,4 @@ class RunLogs:
                 lines.append(line)
                 room -= LINE_BYTES + len(line.text)
         more = following < log.dropped + len(log.lines)
-        return LogPage(self._incarnation, following, lines, max(0, log.dropped - after), more)
+        return LogPage(self._incarnation, following, lines, max(0, log.dropped - after), more, self._since)

@@ -123,10 +123,7 @@ class _RemoteLink(StepLink):
     """From its first use on, a thread keeps it in step with the worker."""
 
     def __init__(self, worker: Worker, task: Mapping[str, Any]) -> None:
-        super().__init__(
-            task.get("attempt", 1), task.get("start", 0.0), task.get("scheduled", 0.0), task.get("form", "")
-        )
-        self.durability = task.get("durability", 0)
+        super().__init__(*task.get("link", ()))
         self.emit = lambda value, once: worker.ask(**encode_call(EmitItem(value, once)))
         self._worker = worker
         self._syncing = False

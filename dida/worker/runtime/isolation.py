@@ -83,7 +83,6 @@ def environment(python: str = "") -> dict[str, str]:
 
 def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
     """Return what a process needs to know of the next step; `deadline` is that of a storage call, in seconds."""
-    link = link_of(request)
     return {
         "operator": request.assignment.operator,
         "module": module,
@@ -91,11 +90,7 @@ def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
         "input": request.input,
         "previous_output": request.previous_output,
         "deadline": deadline,
-        "attempt": link.attempt,
-        "start": link.started,
-        "scheduled": link.scheduled,
-        "form": link.form,
-        "durability": int(link.durability),
+        "link": link_of(request).arguments,
     }
 
 

@@ -289,10 +289,9 @@ class RemoteStep:
             meta = request.step_meta()
         else:  # a function uses no more of it
             meta = StepMeta(request.place[0], "", traceparent=request.meta.traceparent, position=request.place[1])
-        arguments = link.attempt, link.started, link.scheduled, link.form, link.durability
         name = request.assignment.operator
         self._runner.send(
-            m.Start(self._id, name, meta, request.input, request.previous_output, it.storage.deadline, arguments)
+            m.Start(self._id, name, meta, request.input, request.previous_output, it.storage.deadline, link.arguments)
         )
         return self.done
 

@@ -16,7 +16,6 @@ from dida.chains.worker.outbox import Outbox
 from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.functions.live import RecordOnce
 from dida.protocols.link_pool import ConnectionPool
-from dida.wire.live import Once
 from dida.wire.messages import Error, No, Reply, Request
 
 LEADER_TIMEOUT = 60.0
@@ -95,7 +94,7 @@ class LiveChannel:
             if reply.code in REFUSALS:
                 raise BadRequest(*reply.words)
             if self._reactor.seconds() + RETRY_INTERVAL >= ends:
-                raise Unavailable("no scheduler is leading")
+                raise Unavailable(*reply.words)
             await deferLater(self._reactor, RETRY_INTERVAL)
 
     async def _stored(self, seconds: float) -> None:
@@ -109,11 +108,9 @@ class LiveChannel:
 
     async def once(self, call: RecordOnce, seconds: float) -> str | None:
         """Return the first record under a name. One is stored only after the items that were emitted before it."""
-        ends, request = self._reactor.seconds() + seconds, self._request
+        ends = self._reactor.seconds() + seconds
         await self._stored(seconds)
-        attempt = request.assignment.attempt
-        once = Once(run=request.meta.run, epoch=request.epoch, attempt=attempt, name=call.name, value=call.value)
-        if isinstance(reply := await self._ask(once, ends), No):
+        if isinstance(reply := await self._ask(self._outbox.once(call), ends), No):
             raise DidaError(errors.SUPERSEDED, "the run has ended, or another attempt has taken over this step")
         value: str | None = reply.object.get("value")
         return value

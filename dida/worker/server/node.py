@@ -33,6 +33,7 @@ from dida.chains.worker.timing import Timing
 from dida.client.storage_client import StorageClient
 from dida.errors import BadRequest, Unavailable, UserError
 from dida.metrics import Metric, gauge
+from dida.protocols.clock import time_of_day
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.link_pool import ConnectionPool
 from dida.wire import grammar
@@ -97,7 +98,7 @@ class WorkerNode(NodeCommands):
         name = f"{me.id}.{uuid.uuid4().hex[:6]}"
         self.state = WorkerState(me.id, name, reactor.seconds, Outcomes(max_line), timing, gossip_delay)
         self.steps, self.counts = self.state.steps, self.state.counts
-        self._logs, self._logs_lock = RunLogs(name), Lock()
+        self._logs, self._logs_lock = RunLogs(name, time_of_day()), Lock()
         operators.log.keep = self._keep_line
         self.shortage = Shortage(reactor, timing.lacking_time)
         self._reactor = reactor

@@ -91,6 +91,8 @@ class Versions:
             if problem.lack or not is_new:  # a flow that is under way waits until the code is repaired
                 raise Unavailable(f"it {problem}") from None
             members = {"problem": str(problem)}
+        if members and members.get("needs_upgrade"):  # an older leader would take the problem for the flow's own
+            raise Unavailable(f"it {members['problem']}")
         if members and "printed" in members:
             self._operators.log.of_flow(turn, members.pop("printed"))
         return No() if members is None else Ok((), members)
