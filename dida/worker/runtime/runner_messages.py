@@ -142,10 +142,9 @@ class PrintLine(Message):
 
 
 class Emitted(Message):
-    """The arguments of `StepLink.emit`."""
+    """The arguments of some calls of `StepLink.emit`."""
 
-    value: str
-    once: tuple[str, ...]
+    items: list[tuple[str, tuple[str, ...]]]
 
 
 class Failed(Struct, array_like=True, gc=False):

@@ -316,7 +316,8 @@ class RemoteStep:
         elif isinstance(message, m.PrintLine):
             self.attempt.printed.on_line(message.level, message.text)
         elif isinstance(message, m.Emitted):
-            self.attempt.link.emit(message.value, message.once)
+            for item in message.items:
+                self.attempt.link.emit(*item)
         elif isinstance(message, m.Abandon) and message.number in self._calls:
             self._calls[message.number].cancel()
         elif isinstance(message, m.Settled) and (then := self._settled) is not None:

@@ -39,6 +39,8 @@ MARGIN = 2.0
 """Seconds that a thread waits beyond the deadline of a storage call, for the worker's error."""
 FOREVER = 10.0**8
 """The worker enforces the timeouts."""
+GATHER, MAX_GATHERED = 0.02, 100
+"""Emitted items share a message for so many seconds, or until there are so many."""
 ENDED = "the step has ended: its storage is closed"
 
 
@@ -104,7 +106,9 @@ class RunnerStep:
 
     def __init__(self, reactor: Any, pipes: Pipes, start: m.Start, steps: MutableMapping[int, RunnerStep]) -> None:
         self.link = StepLink(*start.link)
-        self.link.emit = lambda value, once: pipes.send(m.Emitted(start.id, value, once))
+        self.link.emit = self._emit
+        self._items: list[tuple[str, tuple[str, ...]]] = []
+        self._items_lock = RLock()
         self.deadline = start.deadline
         self._reactor = reactor
         self._pipes = pipes
@@ -141,6 +145,20 @@ class RunnerStep:
             self._work = Deferred.fromCoroutine(interrupts.execute(lambda: self._call(kind, storage)))
             self._printed.leave(printing)
         self._work.addBoth(lambda result: self._finish(kind, policy, *split_result(result)))
+
+    def _emit(self, value: str, once: tuple[str, ...]) -> None:
+        with self._items_lock:
+            self._items.append((value, once))
+            if len(self._items) == 1:
+                self._reactor.callFromThread(self._reactor.callLater, GATHER, self._send_items)
+            elif len(self._items) >= MAX_GATHERED:
+                self._send_items()
+
+    def _send_items(self) -> None:
+        if self._items:
+            with self._items_lock:
+                self._pipes.send(m.Emitted(self._start.id, self._items))
+                self._items = []
 
     def _call(self, kind: type[Any], storage: object) -> Any:
         start = self._start
@@ -185,6 +203,7 @@ class RunnerStep:
         if self._steps.pop(self._start.id, None) is not None:
             self.link.ended = True
             self._printed.end()
+            self._send_items()
             self._pipes.send(m.Done(self._start.id, outcome, stop, self.link.warnings))
             for take in list(self._calls.values()) if self._work is None else ():  # of threads that it has left behind
                 take({"error": "unavailable", "words": [ENDED]})
@@ -210,6 +229,7 @@ class RunnerStep:
             raise Unavailable(ENDED)
         call, number = encode_call(request, m.MAX_LINE // 2), next(self._numbers)  # the worker applies --max-line
         self._calls[number] = take
+        self._send_items()
         self._pipes.send(m.Call(self._start.id, number, call["call"], call["arguments"]))
         return number
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
 
 from dida import errors
 from dida.chains.messages import HOP_TIMEOUT, Execute
@@ -20,6 +21,8 @@ from dida.wire.messages import Error, No, Reply, Request
 
 LEADER_TIMEOUT = 60.0
 """Seconds for which a step's outcome waits for its last items to be stored."""
+LINGER = 0.05
+"""Seconds after a message in which further items gather, unless the step is waiting. Each message costs a commit."""
 RETRY_INTERVAL = 0.1
 REFUSALS = (errors.BAD_REQUEST, errors.LINE_TOO_LONG, errors.FORBIDDEN)
 
@@ -39,6 +42,7 @@ class LiveChannel:
         self._sender: Deferred[None] | None = None
         self._waiting: dict[Deferred[None], int] = {}
         """Those that wait until so many items are stored."""
+        self._lingering: Deferred[None] | None = None
         self._closed = False
         self._problem = ""
 
@@ -69,12 +73,18 @@ class LiveChannel:
                     pause = self._outbox.on_stored(message)
                 self._release()
                 await deferLater(self._reactor, pause)
+                if not self._waiting:
+                    self._lingering = deferLater(self._reactor, LINGER)
+                    await self._lingering.addErrback(self._hurried)
         except DidaError as problem:
             self._problem = plain(problem)
         except CancelledError:
             return
         self._closed = True
         self._release()
+
+    def _hurried(self, cancelled: Failure) -> Failure | None:
+        return cancelled if self._closed else None
 
     def _release(self) -> None:
         for waiting, count in list(self._waiting.items()):
@@ -102,7 +112,10 @@ class LiveChannel:
         if self._outbox.stored < self._outbox.emitted and not self._closed:
             waiting: Deferred[None] = Deferred(self._waiting.__delitem__)
             self._waiting[waiting] = self._outbox.emitted
-            await waiting.addTimeout(seconds, self._reactor, _too_late)
+            waiting.addTimeout(seconds, self._reactor, _too_late)
+            if self._lingering is not None:
+                self._lingering.cancel()
+            await waiting
         if self._problem:
             raise BadRequest(self._problem)
 
