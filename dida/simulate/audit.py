@@ -63,7 +63,10 @@ class Audit:
         if isinstance(request, LedgerCommit):
             leader = msgspec.json.decode(request.writes[LEADER] or "", type=Leader)
             began = self._batches.setdefault((leader.term, request.checks[LEADER]), self.world.cluster.now)
-            self._proposed.setdefault(request.writes[LEADER], (request, began))
+            row = request.writes[LEADER]
+            earlier = self._proposed.setdefault(row, (request, began))
+            if earlier and earlier[0].checks[LEADER] != request.checks[LEADER]:
+                self._proposed[row] = request, began  # that was a refused attempt at the previous batch
 
     def on_reply(self, request: Request, reply: Reply) -> None:
         if isinstance(reply, Ok) and isinstance(request, LedgerCommit | LedgerRead):
