@@ -168,8 +168,12 @@ class PlainRuns:
                     self._context.tasks.start(self._offer(run, leader.url))
 
     def _offer(self, run: RunRecord, leader: str) -> Work[None]:
-        if isinstance((yield AskScheduler(leader, Adopt(request=self._dispatcher.request(run), late=DOUBT))), Ok):
+        epoch, doubted = run.epoch, run.id in self._runs.doubts
+        request = self._dispatcher.request(run)
+        if isinstance((yield AskScheduler(leader, Adopt(request=request, late=DOUBT))), Ok):
             self.drop(run)
+        elif run.state == GOING_ON and run.epoch == request.epoch and (doubted or run.epoch != epoch):
+            run.redispatch_reason = "the leader did not take it over"  # so nobody has this execution
 
 
 def _reason(run: RunRecord, position: int | None) -> str:
