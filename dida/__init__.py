@@ -39,6 +39,7 @@ _PUBLIC = {
         "functions.state": "State AsyncState",
         "functions.needs": "Needs",
         "functions.live": "Wait",
+        "blobs.handle": "Blob",
     },
     "flows": {
         "flows.definition": "flow",
@@ -72,6 +73,7 @@ if TYPE_CHECKING:
     # <!-- table: imports -->
     from dida import aio as aio
     from dida import errors as errors
+    from dida.blobs.handle import Blob as Blob
     from dida.chains.records import StepMeta as StepMeta
     from dida.client.live import StreamItem as StreamItem
     from dida.client.outcomes import Outcome as Outcome

@@ -52,6 +52,10 @@ class Catalog:
         """Of the workers that can execute durable steps; older releases do not announce theirs."""
         self.semantics: dict[str, int] = {}
         """Of the same workers, the newest rules for flows that each one knows."""
+        self.blobs = ""
+        """The location of the blob store (`dida.blobs.store`); empty if there is none."""
+        self.without_blobs: set[str] = set()
+        """The workers that are too old for it."""
         self.engines: dict[str, Collection[str]] = {}
         """Of the workers that can execute deployed code."""
         self.labels: dict[str, Collection[str]] = {}
@@ -158,6 +162,11 @@ class Catalog:
         if code:  # if it lacks the flow, the worker's reply parks the run
             return list(self.with_label(self.of(code).label_of(name), self.of(code).modern(workers)))
         return [id for id in workers if (known := self._lists.get(id)) and name in known.flows]
+
+    @property
+    def usable_blobs(self) -> str:
+        """The location of the blob store, unless a worker would take a reference for the value itself."""
+        return "" if self.without_blobs else self.blobs
 
     def common_semantics(self) -> int:
         """Return the rules for a flow that starts now: the newest that every worker knows."""

@@ -24,6 +24,7 @@ from dida.wire.runs import (
     Changes,
     ClientId,
     Drain,
+    FindBlobs,
     ListOperators,
     ListRuns,
     ListWorkers,
@@ -129,6 +130,8 @@ class Execute(Request, frozen=True, kw_only=True):
     call: CallInfo | None = None
     failures: Counter = 0
     """How many attempts at this step have failed before, on any worker. They count against its retries."""
+    blobs: str = ""
+    """The location of the blob store; empty: there is none."""
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size
@@ -426,6 +429,7 @@ SCHEDULER = (
     *LIVE,
     *DEPLOYMENT,
     ListWorkers,
+    FindBlobs,
     AddWorker,
     Register,
     AddStorage,

@@ -234,4 +234,5 @@ def next_request(
         code=run.code,
         call=run.call,
         failures=failures,
+        blobs=runs.catalog.usable_blobs,
     )

@@ -13,6 +13,7 @@ from types import TracebackType
 
 from attrs import frozen
 
+from dida.blobs.references import SETTING
 from dida.chains.records import MAX_OUTPUT
 from dida.errors import DidaError
 from dida.functions.exception_groups import leaves
@@ -46,7 +47,7 @@ def output_of(returned: object) -> str:
         raise NotAnOutput("returned text that can't be encoded as UTF-8 (half a surrogate pair)") from None
     if size > MAX_OUTPUT:
         raise NotAnOutput(
-            f"returned {size} bytes, more than the {MAX_OUTPUT} of an output: store it and return its key"
+            f"returned {size} bytes, more than the {MAX_OUTPUT} of an output: store it and return its key, or {SETTING}"
         )
     return text
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -50,6 +51,9 @@ def settings_of(project: Project, file: str = CONFIG) -> ClusterSettings:
         raise UserError(f"{file} [cluster]: invalid certificate-lifetime: choose one from {SHORTEST:g}s to 3650d")
     ports = Ports() if project.ports is None else Ports(*range(project.ports, project.ports + 5))
     defaults: dict[str, Any] = {"worker-nodes": project.worker_nodes, "restart": project.restart}
+    if project.blobs and "://" not in project.blobs and not os.path.isabs(project.blobs):
+        raise UserError(f"{file}: a cluster's blobs must be at the same path on every machine: make it absolute")
+    defaults |= {"blobs": project.blobs} if project.blobs else {}
     for table in ("storage", "worker", "scheduler", "gateway"):
         defaults[table] = {key: value for key, value in getattr(project, table).items() if key not in PER_MACHINE}
     return ClusterSettings(servers, structs.replace(ports, http=project.http or ports.http), lifetime, defaults)

@@ -11,6 +11,7 @@ import click
 from msgspec import structs
 
 from dida.cli.config import ROLES, node_options
+from dida.client.locate import FOLDER
 from dida.client.project import CONFIG, Project, load, resolved
 from dida.errors import UserError
 from dida.security.machine import Machine
@@ -75,6 +76,8 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "")
     options += [f"storage.drain={HAND_OVER}"] * in_cluster
     options += node_options(project, CONFIG, standby=in_cluster)
     options += [f"{role}.project={root}" for role in ("storage", "scheduler")]
+    if blobs := project.blobs or not in_cluster and os.path.join(project.data or root / FOLDER, "blobs"):
+        options.append(f"scheduler.blobs={blobs if '://' in blobs else os.path.abspath(os.path.expanduser(blobs))}")
     if project.app is not None:
         resolved(project.app, Path(), CONFIG)
         options.append(f"worker.app={Path(CONFIG).absolute()}")
@@ -86,7 +89,9 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "")
 def fixed_part(project: Project, in_cluster: bool) -> dict[str, Any]:
     """Return the settings that only `dida down` and `dida up` can change."""
     storage = _kebab(project.storage)
-    fixed = {name: getattr(project, name) for name in ("data", "ports", "http", "restart")} | {"tls": bool(project.tls)}
+    fixed = {name: getattr(project, name) for name in ("data", "blobs", "ports", "http", "restart")} | {
+        "tls": bool(project.tls)
+    }
     fixed |= {f"[storage] {name}": storage.get(name) for name in ("replication-factor", "cluster")}
     if not in_cluster:
         fixed["[storage] membership"] = storage.get("membership", "available")

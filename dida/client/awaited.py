@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Protocol, TypeVar, overload
 
 from dida.client import calls
+from dida.client.blobs import AwaitedBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.driver import Awaited
@@ -110,6 +111,7 @@ class Client(BaseClient, Awaited):
         self.close = close
         self.storage = Storage(talk, drive)
         self.state = AsyncState(self.storage.call)
+        self.blobs = AwaitedBlobs(talk, drive)
         self._talk = talk
         self._drive = drive
 

@@ -12,7 +12,7 @@ from dida.client.deployments import CodeDeployment
 from dida.client.driver import driven
 from dida.client.filters import RunFilters, filtered
 from dida.client.health import Health
-from dida.client.outcomes import Outcome, Started
+from dida.client.outcomes import Outcome, RunFailed, Started
 from dida.client.queues import QueuesAndSchedules
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, UpgradeInfo, WorkerInfo
 from dida.errors import UserError
@@ -54,7 +54,8 @@ def submit(
     if isinstance(target, list | tuple):
         raise UserError("call and submit take one operator: for a chain, write run(input, [operator, ...])")
     input, result = encode_call(target, args, kwargs)
-    run = yield from talk.start(talk.request(input.text, [target], None, "", wait, form=input.form))
+    text = yield from talk.stored(input.text)
+    run = yield from talk.start(talk.request(text, [target], None, "", wait, form=input.form))
     run.result = result
     return run
 
@@ -69,8 +70,9 @@ def call(
 
 def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:
     """Wait for a run and decode its output."""
-    outcome = yield from talk.success(run, timeout)
-    return (run.result or codec(Any)).decode(outcome.output, f"result of run {run.id}")
+    if (outcome := (yield from talk.ended(run, timeout))).reason:
+        raise RunFailed(outcome)
+    return (run.result or codec(Any)).decode((yield from talk.loaded(outcome.output)), f"result of run {run.id}")
 
 
 def retry(talk: Conversation, run: Started, fresh: bool, continue_: bool, handle: R) -> Call[R]:

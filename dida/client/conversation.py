@@ -15,7 +15,7 @@ from contextlib import suppress
 from copy import copy
 from itertools import chain, count, repeat
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from warnings import warn
 
 from msgspec import Struct, field
@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.addresses import Address, StorageAddress, entry_address
+from dida.blobs.references import NO_STORE, PREFIX, Packed, expanded, pack, value_reference
 from dida.client.health import Health, health_of, with_the_dead
 from dida.client.operations import (
     ClientOperation,
@@ -41,6 +42,7 @@ from dida.errors import (
     TLS_REQUIRED,
     BadRequest,
     DidaError,
+    InvalidValue,
     Unavailable,
     UnknownOutcome,
     Unreachable,
@@ -56,7 +58,7 @@ from dida.text import escape_controls
 from dida.timestamps import Timestamp
 from dida.wire.deployments import ListDeployments
 from dida.wire.durable import Tree
-from dida.wire.grammar import structure
+from dida.wire.grammar import MAX_LINE, structure
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
     Error,
@@ -78,6 +80,7 @@ from dida.wire.runs import (
     CallInfo,
     Cancel,
     Changes,
+    FindBlobs,
     ListOperators,
     ListRuns,
     ListWorkers,
@@ -85,8 +88,11 @@ from dida.wire.runs import (
     Run,
 )
 from dida.wire.settings import build
-from dida.wire.texts import plain
+from dida.wire.texts import ENVELOPE, plain
 from dida.wire.whole import KnownNodes
+
+if TYPE_CHECKING:
+    from dida.blobs.store import BlobStore
 
 T = TypeVar("T")
 
@@ -126,9 +132,16 @@ class Ask(Struct, frozen=True):
     """Of a gateway's client, for which the request is sent."""
 
 
+class UseBlobs(Struct, frozen=True):
+    """Call a function, which blocks, with the blob store at that location. Its result is sent like a reply."""
+
+    location: str
+    work: Callable[[BlobStore], Any]
+
+
 Operator = str | Callable[..., Any]
 """An operator's name, function or class."""
-Call = Generator[Ask | Pause, Reply, T]
+Call = Generator[Ask | Pause | UseBlobs, Reply, T]
 """A call: it yields what to do, and returns the result."""
 
 
@@ -313,6 +326,47 @@ class Conversation:
         """Return the `ok` of one node."""
         return expect_ok((yield Ask(Address.parse(url), request, request.deadline + GRACE)))
 
+    # --- blobs ----------------------------------------------------------------------------------
+
+    def with_blobs(self, work: Callable[[BlobStore], T]) -> Call[T]:
+        """Return the result of a function of the blob store. Raises InvalidValue if there is no store."""
+        try:
+            location = (yield from self.ask_leader(FindBlobs())).object["location"]
+        except errors.UnknownVerb:
+            location = ""
+        if not location:
+            raise InvalidValue(NO_STORE)
+        return cast(T, (yield UseBlobs(location, work)))
+
+    def stored(self, input: object) -> Call[Any]:
+        """Return a run's input as it is sent: if it is large, a reference. One that fits a line needs no store."""
+        if isinstance(input, type | FunctionType) or (
+            isinstance(input, list | tuple) and any(map(callable, input[:1]))
+        ):
+            return input  # `request` has the words for that
+        text = pack(input if isinstance(input, str) else encode(input, "the input"), "the input")
+        if not isinstance(text, Packed):
+            return text
+        try:
+            yield from self.with_blobs(lambda store: store.save(text.contents))
+        except DidaError as problem:
+            if (size := sum(each.size for each in text.contents)) < MAX_LINE - ENVELOPE:
+                with suppress(errors.LineTooLong):
+                    return plain(expanded(text))[0]
+            if isinstance(problem, InvalidValue):
+                raise errors.LineTooLong(f"the input has {size:,} bytes, but {problem}") from None
+            raise
+        return str.__str__(text)
+
+    def loaded(self, output: str) -> Call[str]:
+        """Return an output, packed with its content if it is a reference."""
+        if value_reference(output):
+            return (yield from self.with_blobs(lambda store: store.load(output)))
+        if f'"{PREFIX}' in output:
+            with suppress(DidaError):  # so that the driver knows the store when a handle is opened
+                yield from self.with_blobs(lambda store: None)
+        return output
+
     # --- runs -----------------------------------------------------------------------------------
 
     def names(self, operators: Sequence[Operator]) -> list[Any]:
@@ -367,6 +421,7 @@ class Conversation:
         self, input: object, operators: Sequence[Operator], key: str | None, application: str, deadline: float | None
     ) -> Call[Started]:
         """Start a run; the arguments are those of `request`."""
+        input = yield from self.stored(input)
         return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
 
     def start(self, request: Run, hopeless: Callable[[], bool] = lambda: False) -> Call[Started]:
@@ -413,6 +468,13 @@ class Conversation:
             return Started(reply.words[0], again, repeated, warning=warning)
 
     def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
+        """Return the outcome of `ended` with its whole output."""
+        outcome = yield from self.ended(run, timeout)
+        if PREFIX not in outcome.output:
+            return outcome
+        return replace(outcome, output=expanded((yield from self.loaded(outcome.output))))
+
+    def ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
         """Wait for the end of a run. Raises timed-out if it has not ended after `timeout` seconds, unavailable if no
         scheduler has replied by then. With None it waits as long as the run takes.
 
@@ -471,7 +533,7 @@ class Conversation:
     def progress(self, run: str, wait: float) -> Call[Mapping[str, Any]]:
         """Return the state of a run, with its steps so far and its outcome; wait so long for its end."""
         try:
-            return (yield from self.result(Started(run), wait)).shown
+            return (yield from self.ended(Started(run), wait)).shown
         except DidaError as problem:
             if problem.code != errors.TIMED_OUT:
                 raise
@@ -499,6 +561,7 @@ class Conversation:
     ) -> Call[Outcome]:
         """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""
         try:
+            input = yield from self.stored(input)
             run = yield from self.start(self.request(input, operators, key, application, LOOK, deadline))
         except DidaError as problem:
             if problem.code != errors.LINE_TOO_LONG:

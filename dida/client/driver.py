@@ -8,14 +8,19 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection
 from functools import wraps
 from types import GenericAlias
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
 from dida.addresses import Address, ProxiedAddress
-from dida.client.conversation import Ask, Call
+from dida.blobs.handle import StoreAccess, accesses
+from dida.client.conversation import Ask, Call, UseBlobs
 from dida.client.forks import PerProcess
 from dida.client.operations import Pause
 from dida.errors import DidaError, SpeaksHttp
+from dida.functions.large import in_thread, store_at
 from dida.wire.messages import Reply
+
+if TYPE_CHECKING:
+    from dida.blobs.store import BlobStore
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -78,6 +83,8 @@ class Driver(ABC):
         self._token = token
         self._gateway: Address | None = None
         self._lock = PerProcess(threading.Lock)
+        self.blob_access = StoreAccess()
+        accesses.add(self.blob_access)
 
     async def result(self, call: Call[T]) -> T:
         """Return the result of a call."""
@@ -92,11 +99,27 @@ class Driver(ABC):
                     result: T = end.value
                     return result
                 try:
-                    given = await (self.pause(step.seconds) if isinstance(step, Pause) else self._reply(step))
+                    if isinstance(step, UseBlobs):
+                        given = await self._use_blobs(step)
+                    else:
+                        given = await (self.pause(step.seconds) if isinstance(step, Pause) else self._reply(step))
                 except DidaError as problem:
                     given = problem
         finally:
             call.close()
+
+    def blob_store(self, location: str) -> BlobStore:
+        """Return the store at a location, as this client can reach it."""
+        return store_at(location)
+
+    async def _use_blobs(self, step: UseBlobs) -> Any:
+        store = self.blob_store(step.location)
+        self.blob_access.find = lambda: store
+        return await self.blocking(lambda: step.work(store))
+
+    async def blocking(self, work: Callable[[], T]) -> T:
+        """Call a function that blocks."""
+        return await in_thread(work)
 
     async def _reply(self, step: Ask) -> Reply:
         if self._gateway is None and not isinstance(step.address, ProxiedAddress):

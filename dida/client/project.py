@@ -35,6 +35,7 @@ class Project(Struct, frozen=True, rename="kebab"):
     """The settings in `dida.toml`: the flags of `dida up`, and a table of node options per role."""
 
     data: NonEmpty | None = None
+    blobs: NonEmpty | None = None
     storage_nodes: Count = 3
     worker_nodes: Count = 2
     scheduler_nodes: Annotated[int, Meta(ge=1, le=9)] = 1

@@ -101,7 +101,7 @@ class QueuesAndSchedules:
             ChangeSchedule,
             "set",
             name,
-            input=encode(input, "the input"),
+            input=(yield from self._talk.stored(encode(input, "the input"))),
             operators=self._talk.names([operators] if isinstance(operators, str) or callable(operators) else operators),
             cron=cron,
             timezone=timezone,

@@ -18,11 +18,15 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from contextvars import copy_context
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
+from weakref import ref
 
 from dida.addresses import Address
+from dida.blobs.handle import NO_CLIENT
 from dida.client import calls, driver
+from dida.client.blobs import ClientBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
 from dida.client.live import StreamItem, StreamReader
@@ -32,7 +36,7 @@ from dida.client.membership import renewing
 from dida.client.outcomes import Outcome, Started
 from dida.client.sockets import CONNECT, Connection, Connections
 from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
-from dida.errors import DidaError
+from dida.errors import DidaError, InvalidValue
 from dida.functions.state import AsyncState, State, awaitable, finish
 from dida.functions.storage import ListableStorage
 from dida.protocols.clock import monotonic, sleep
@@ -45,6 +49,7 @@ from dida.wire.settings import Duration
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from dida.blobs.store import BlobStore
     from dida.flows.api import Flow
     from dida.functions.context import AsyncContext, Context
 
@@ -72,6 +77,15 @@ class Driver(driver.Driver):
 
     async def pause(self, seconds: float) -> None:
         sleep(seconds)
+
+    async def blocking(self, work: Callable[[], T]) -> T:
+        return work()
+
+
+def _find_store(talk: Conversation, drive: ref[Driver]) -> BlobStore:
+    if (alive := drive()) is None:
+        raise InvalidValue(NO_CLIENT)
+    return alive(talk.with_blobs(lambda store: store))
 
 
 class Storage(ListableStorage):
@@ -135,6 +149,9 @@ class Client(BaseClient, driver.Blocking):
         self._drive = drive or Driver(talk.nodes.urls, access or Access())
         self.storage = Storage(talk, self._drive)
         self.state = State(AsyncState(awaitable(self.storage.call)))
+        self.blobs = ClientBlobs(talk, self._drive)
+        if self._drive.blob_access.find is None:
+            self._drive.blob_access.find = partial(_find_store, talk, ref(self._drive))
 
     @overload
     def call(

@@ -9,6 +9,7 @@ from typing import Any, cast
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
+from dida.blobs.references import Reference, expanded, pack
 from dida.chains.texts import output_of
 from dida.django import api
 from dida.django.arguments import Parameters, TaskCall, enqueued_call
@@ -20,6 +21,7 @@ from dida.flows.definition import FlowDefinition
 from dida.functions.context import BaseContext
 from dida.functions.definition import Definition, Stop
 from dida.functions.encoding import codec
+from dida.functions.large import has_store
 from dida.functions.signature import Bound, Signature, signature_of
 
 
@@ -53,7 +55,11 @@ class _TaskSignature:
         self._parameters = Parameters(task, name)
         self.text, self.schema, self.result = self._parameters.text, self._parameters.schema, codec(Any)
 
+    def references(self, text: str) -> list[Reference]:
+        return []
+
     def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
+        text = expanded(text)
         call = None if form else enqueued_call(text)
         if call and call.django_task != self._task.module_path and not given_name(self._task):
             meant, path = shown(call.django_task), self._task.module_path
@@ -96,7 +102,8 @@ class _TaskSignature:
         except TypeError as problem:
             raise TypeError(f"the result is not a JSON value ({problem}): convert it, or return an id") from None
         try:
-            output_of(self.result.encode(value, "result"))
+            text = self.result.encode(value, "result")
+            output_of(pack(text, "the result") if has_store() else text)
         except InvalidValue as problem:
             raise ValueError(str(problem)) from None
         return value

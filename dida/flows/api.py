@@ -14,7 +14,7 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 
 import msgspec
 
-from dida.chains.records import MAX_OUTPUT
+from dida.blobs.references import expanded
 from dida.errors import BadRequest, InvalidValue
 from dida.flows.errors import Restart, StepFailed, is_foreign
 from dida.flows.outputs import Request
@@ -112,13 +112,15 @@ class Flow:
             raise InvalidValue(f"flow.run takes a list of 1 to {MAX_OPERATORS} operators")
         text = encode(input, "the input", self._replay.legacy)
         _, event = await self._call(operators, Input(text), (input,), {})
-        return event.value
+        return expanded(event.value)
 
     async def _call(
         self, chain: Sequence[Target], input: Input, args: Sequence[Any], kwargs: Mapping[str, Any], since: float = inf
     ) -> tuple[int, Event]:
         name = " ".join(map(self._name, chain))
-        command = Command("call", name, _fitting(input).text, options=self._options, call=call_info(chain, input.form))
+        command = Command(
+            "call", name, self._replay.fitting(input).text, options=self._options, call=call_info(chain, input.form)
+        )
         if self._undo:
             undo = self._compensation(self._undo, args, kwargs)
             command = msgspec.structs.replace(command, undo=(undo.name, undo.value), undo_call=undo.call)
@@ -131,7 +133,7 @@ class Flow:
         return number, event
 
     def _compensation(self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Command:
-        text, form = _fitting(encode_call(function, args, kwargs, self._replay.legacy)[0])
+        text, form = self._replay.fitting(encode_call(function, args, kwargs, self._replay.legacy)[0])
         return Command("owe", self._name(function), text, options=self._options, call=call_info([function], form))
 
     def _name(self, target: Target) -> str:
@@ -242,7 +244,7 @@ class Flow:
 
     def restart(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue as the same run with new arguments and an empty history. Unread signals and compensations stay."""
-        raise Restart(_fitting(self._definition.signature.encode(args, kwargs)))
+        raise Restart(self._replay.fitting(self._definition.signature.encode(args, kwargs)))
 
     def now(self) -> datetime:
         """Return the time, in UTC, of the event that last woke the flow."""
@@ -279,12 +281,6 @@ def _within(items: Iterable[Any], room: int) -> list[Any]:
             " give each call a batch of items, or divide them among child flows"
         )
     return found
-
-
-def _fitting(input: Input) -> Input:
-    if (size := len(input.text.encode())) > MAX_OUTPUT:
-        raise InvalidValue(f"the arguments have {size} bytes, more than {MAX_OUTPUT}: store them and pass their key")
-    return input
 
 
 def _number(given: Duration, name: str) -> float:

@@ -68,16 +68,19 @@ class FlowDefinition(Definition):
             for text in self._warnings:
                 warn(text)
             signature = self.legacy_signature if replay.legacy else self.signature
-            values, defaults = signature.bind(input, start.form, start.defaults)
+            values, defaults = signature.bind(replay.input, start.form, start.defaults)
+            replay.input = ""
             replay.keep_defaults(replay.events - 1, start, defaults)
             try:
                 value = await signature.call(values, Flow(replay, self))
             except Stop as end:
-                output_of(end.output)
+                end.output = output_of(replay.pack(end.output, "the result"))
                 raise
-            return output_of(signature.result.encode(value, "result"))
+            return output_of(replay.pack(signature.result.encode_large(value, "result"), "the result"))
 
-        return Replay(run, inspect.unwrap(self.function).__code__.co_filename, main, scheduled)
+        made = Replay(run, inspect.unwrap(self.function).__code__.co_filename, main, scheduled)
+        made.input, made.references = input, lambda text: self.signature.references(text)
+        return made
 
 
 class _NotAStep(FunctionOperator):

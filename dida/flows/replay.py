@@ -18,6 +18,8 @@ from traceback import walk_stack
 from types import coroutine
 from typing import Any, NoReturn, TypeVar
 
+from dida.blobs.handle import IN_FLOW, current_store
+from dida.blobs.references import MAX_INLINE, Reference, contents_of, expanded, opened, pack
 from dida.errors import InvalidValue
 from dida.flows.errors import Cancelled, Restart, awaiting, causes, failure, foreign, place
 from dida.flows.mistakes import Mistakes
@@ -28,7 +30,9 @@ from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.definition import Stop, is_atomic, runs_inline
 from dida.functions.encoding import Codec
+from dida.functions.large import Members, no_members
 from dida.functions.link import separate_decimal_context
+from dida.functions.signature import Input
 from dida.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Turn, Turned, page
 from dida.wire.live import NEEDS_UPGRADE
 from dida.wire.runs import CallInfo
@@ -75,6 +79,12 @@ class Replay:
         self.history_bytes = 0
         """At most the size of its history so far."""
         self.closed = False
+        self.input = ""
+        """The flow's input. Like the values of events, it is packed with what its references stand for."""
+        self.references: Members = no_members
+        """Finds those inside the input."""
+        self.unsaved: dict[Reference, bytes] = {}
+        """The blobs that must be stored before its commands are sent."""
         self.targets: dict[Any, None] = {}
         """The functions that it has called: tests run these, wherever they are defined."""
         self.runs_inline: Callable[[object], bool] = runs_inline
@@ -101,6 +111,7 @@ class Replay:
         self._defaults: list[tuple[int, str]] = []
         self._context = _new_context()
         self._context.run(self.mistakes.watch)
+        self._context.run(current_store.set, _no_store)
 
     @cached_property
     def random(self) -> Random:
@@ -268,9 +279,25 @@ class Replay:
     def decode(self, number: int, event: Event, codec: Codec, what: str) -> Any:
         """Return the value of an event, which is the same in every replay. Raises InvalidValue."""
         recorded = read_defaults(event.defaults) if event.defaults else None
-        value, generated = codec.stabilize(codec.decode(event.value, what), event.value, recorded)
+        text = opened(event.value)
+        value, generated = codec.stabilize(codec.decode(text, what), text, recorded)
         self.keep_defaults(number, event, defaults_text(generated))
         return value
+
+    def pack(self, text: str, what: str) -> str:
+        """Return an input or output as a command has it: if it is large, a reference. Raises InvalidValue."""
+        text = expanded(text) if self.legacy else pack(text, what)
+        self.unsaved.update(contents_of(text))
+        return str.__str__(text)
+
+    def fitting(self, input: Input) -> Input:
+        """Do the same for the arguments of a call."""
+        text = self.pack(input.text, "the input")
+        if self.legacy and (size := len(text.encode())) > MAX_INLINE:
+            raise InvalidValue(
+                f"the arguments have {size} bytes, more than {MAX_INLINE}: store them and pass their key"
+            )
+        return Input(text, input.form)
 
     def emit(self, command: Command) -> int:
         """Issue a command, and return its number."""
@@ -370,6 +397,10 @@ class Replay:
             for task in tasks:
                 while task.code is not None and not self.closed:  # it is cleaning up
                     await _suspend()
+
+
+def _no_store() -> NoReturn:
+    raise InvalidValue(IN_FLOW)
 
 
 def _new_context() -> Context:

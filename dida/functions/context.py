@@ -10,7 +10,9 @@ from random import Random
 from typing import Any, ParamSpec, TypeVar, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
 
+from dida.blobs.references import Packed, expanded
 from dida.errors import InvalidValue, NonRetryable
+from dida.functions.large import AsyncBlobs, Blobs, loaded
 from dida.functions.link import StepLink
 from dida.functions.live import Emitted, LiveStep
 from dida.functions.state import AsyncState, State, awaitable, finish
@@ -47,12 +49,16 @@ class BaseContext:
         """The number of this execution of the step, from 1."""
         self.caller = link.caller or None
         """The id of the flow that has called this step, or None."""
-        self.input = input
-        """The run's input, as text."""
+        self._input = input
         self.storage = storage
         """The records as text, with their versions."""
         self._link = link
         self._uuids = 0
+
+    @cached_property
+    def input(self) -> str:
+        """The run's input, as text."""
+        return expanded(self._input if type(self._input) is Packed else loaded(self._link.blobs, self._input))
 
     @property
     def idempotency_key(self) -> str:
@@ -110,6 +116,11 @@ class Context(BaseContext):
         """The records as typed values."""
         return State(self._state or AsyncState(awaitable(self.storage.call)))
 
+    @cached_property
+    def blobs(self) -> Blobs:
+        """Stores files of any size: `put(source, keep=False)` returns a `Blob`, and `delete(blob)` ends `keep`."""
+        return Blobs(self._link.blobs, self.idempotency_key)
+
     def emit(self, value: object) -> None:
         """Add an item to the stream of the outermost run, without waiting. It needs a durable run.
 
@@ -145,6 +156,11 @@ class AsyncContext(BaseContext):
     def state(self) -> AsyncState:
         """The records as typed values."""
         return self._state or AsyncState(self.storage.call)
+
+    @cached_property
+    def blobs(self) -> AsyncBlobs:
+        """See `Context.blobs`. Its calls are awaited."""
+        return AsyncBlobs(self._link.blobs, self.idempotency_key)
 
     def emit(self, value: object) -> Emitted:
         """See `Context.emit`. It need not be awaited."""

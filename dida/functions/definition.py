@@ -13,11 +13,13 @@ from itertools import chain, count
 from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
+from dida.blobs.references import SETTING
 from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.context import AsyncContext, Context
 from dida.functions.defaults import KeepDefaults
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
+from dida.functions.large import at_once, in_thread, is_small, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.live import AwaitChange, GuardedAsyncStorage, GuardedStorage, LiveStep, Wait, check_durable
 from dida.functions.needs import STANDARD, Needs
@@ -216,6 +218,7 @@ class FunctionOperator:
     max_backoff: float
     atomic = inline = False
     _guard: Callable[[Any], object] = GuardedStorage
+    _blocking = staticmethod(at_once)
 
     def configure_storage(self, storage: Any) -> None:
         self._storage = storage
@@ -226,7 +229,7 @@ class FunctionOperator:
         if self.atomic:
             return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
         try:
-            return self.signature.result.encode(call(None), "result")
+            return self.signature.result.encode_large(call(None), "result")
         except Wait as wait:
             raise InvalidValue(NOT_ATOMIC) from wait
 
@@ -249,7 +252,7 @@ class FunctionOperator:
         if not self.signature.has_context:
             return self.signature.call(values)
         call = self._storage.call if context is AsyncContext else awaitable(self._storage.call)
-        live = LiveStep(self.link, call, self.atomic)
+        live = LiveStep(self.link, call, self.atomic, self._blocking)
         ctx = context(meta.run, meta.position, input, self._own_storage, self.link, state, live)
         return self.signature.call(values, ctx)
 
@@ -268,12 +271,14 @@ class FunctionOperator:
             nonlocal read
             read = tx.checks
             try:
-                output, stop = self.signature.result.encode(await call(tx), "result"), False
+                output, stop = self.signature.result.encode_large(await call(tx), "result", MAX_ATOMIC_OUTPUT), False
             except Stop as end:
                 output, stop = end.output, True
+            if not is_small(self.link, output, MAX_ATOMIC_OUTPUT):
+                output = await self._blocking(partial(stored, self.link, output, MAX_ATOMIC_OUTPUT))
             if len(output.encode()) > MAX_ATOMIC_OUTPUT:
                 raise InvalidValue(
-                    f"the result is longer than the {MAX_ATOMIC_OUTPUT} bytes of an atomic step: store it"
+                    f"the result is longer than the {MAX_ATOMIC_OUTPUT} bytes of an atomic step: store it, or {SETTING}"
                 )
             return output, stop
 
@@ -294,6 +299,7 @@ class FunctionOperator:
 
 class _AsyncOperator(FunctionOperator):
     _guard = GuardedAsyncStorage
+    _blocking = staticmethod(in_thread)
 
     async def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
         arguments = await self._arguments(self._storage.call, previous_output if meta.position else input)
@@ -317,7 +323,7 @@ class _AsyncOperator(FunctionOperator):
         except Wait as wait:
             raise InvalidValue(NOT_ATOMIC) from wait
         state.check_awaited()
-        return self.signature.result.encode(result, "result")
+        return self.signature.result.encode_large(result, "result")
 
 
 class _NoStorage(Storage):
@@ -328,21 +334,6 @@ class _NoStorage(Storage):
 
     def call(self, request: object) -> Any:
         raise InvalidValue(self._why)
-
-
-def instantiate(kind: type[Any], storage: object, link: StepLink) -> Any:
-    """Return an operator, of a class or a function, that is ready for `process_record`.
-
-    Call it in a `contextvars.Context` that belongs to this attempt alone.
-    """
-    link.enter(kind.__name__)
-    made = kind()
-    if isinstance(made, FunctionOperator):
-        made.link = link
-    if hasattr(kind, "_dida_link"):  # it has middleware
-        made._dida_link = link
-    made.configure_storage(storage)
-    return made
 
 
 def is_final(kind: type[Any], problem: BaseException) -> bool:

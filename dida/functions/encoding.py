@@ -14,6 +14,7 @@ from typing import Any, get_origin
 
 import msgspec
 
+from dida.blobs.references import MAX_INLINE, Packed, expanded, pack_bytes, raw_bytes
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_pydantic_dataclass, reachable, type_name, unwrap
 from dida.functions.comparison import Difference, differences, records_in
@@ -48,6 +49,7 @@ class Codec:
         self._legacy = legacy
         self._to_data: Callable[[Any], Any] | None = None
         self.is_text = self.is_untyped = self.by_pydantic = False
+        self.is_bytes = not legacy and annotation in (bytes, bytes | None)
         try:
             self._inspect(list(reachable(self._type)))
         except RecursionError:
@@ -99,6 +101,10 @@ class Codec:
 
     def decode(self, text: str, what: str) -> Any:
         """Return the value of a text. Raises InvalidValue, which names `what` and the field."""
+        if type(text) is Packed:
+            if self.is_bytes and (content := raw_bytes(text)) is not None:
+                return content
+            text = expanded(text)
         if self._type is str:
             return text
         if self.is_text:
@@ -169,6 +175,10 @@ class Codec:
                 if self.decode(value, what) == value:
                     return value
         return self.encode_json(value, what)
+
+    def encode_large(self, value: Any, what: str, limit: int = MAX_INLINE) -> str:
+        """Do the same for an argument or a result. Bytes over the limit become a packed reference."""
+        return (self.is_bytes and pack_bytes(value, what, limit)) or self.encode(value, what)
 
     def encode_json(self, value: Any, what: str) -> str:
         """Return JSON that decodes to the value. Raises InvalidValue."""

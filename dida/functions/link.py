@@ -7,6 +7,7 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from dida.functions.warnings import add_warning, collector
+from dida.wire.grammar import MAX_LINE
 
 
 def separate_decimal_context() -> None:
@@ -34,7 +35,13 @@ class StepLink:
         form: str = "",
         durability: int = 0,
         caller: str = "",
+        blobs: str = "",
+        room: int = MAX_LINE,
     ) -> None:
+        self.room = room
+        """The bytes that are left for the step's output on the line that carries its run."""
+        self.blobs = blobs
+        """The location of the blob store; empty if there is none."""
         self.durability = durability
         self.caller = caller
         """The id of the flow that has called the step's run, if one has."""
@@ -53,9 +60,18 @@ class StepLink:
         self.progress: tuple[float, float | None] | None = None
 
     @property
-    def arguments(self) -> tuple[int, float, float, str, int, str]:
+    def arguments(self) -> tuple[int, float, float, str, int, str, str, int]:
         """Those for the same link in another process."""
-        return self.attempt, self.started, self.scheduled, self.form, int(self.durability), self.caller
+        return (
+            self.attempt,
+            self.started,
+            self.scheduled,
+            self.form,
+            int(self.durability),
+            self.caller,
+            self.blobs,
+            self.room,
+        )
 
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""

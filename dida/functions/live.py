@@ -7,12 +7,16 @@ from collections.abc import Awaitable, Callable, Generator
 from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any, get_type_hints
 from uuid import UUID
 
+from dida.blobs import references
+from dida.blobs.references import PREFIX, expanded
 from dida.errors import BadRequest, InvalidValue, Unavailable
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.json_text import dump
+from dida.functions.large import at_once, is_small, loaded, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.storage import AsyncStorage, Storage
 from dida.versions import Version
@@ -87,9 +91,16 @@ class Emitted:
 
 
 class LiveStep:
-    """The `emit` and `once` of one attempt. `call` makes a storage call."""
+    """The `emit` and `once` of one attempt. `call` makes a storage call, and `blocking` one that blocks."""
 
-    def __init__(self, link: StepLink, call: Callable[[Request], Awaitable[Any]], atomic: bool) -> None:
+    def __init__(
+        self,
+        link: StepLink,
+        call: Callable[[Request], Awaitable[Any]],
+        atomic: bool,
+        blocking: Callable[[Callable[[], str]], Awaitable[str]] = at_once,
+    ) -> None:
+        self._blocking = blocking
         self._link = link
         self._call = call
         self._atomic = atomic
@@ -115,7 +126,7 @@ class LiveStep:
         if name in self._names:
             raise InvalidValue(f"ctx.once({name!r}, …) was called twice in one attempt: give each call its own name")
         self._names.add(name := str.__str__(name))
-        what, annotated = f"result of ctx.once({name!r})", _result_codec(function)
+        what, annotated, blobs = f"result of ctx.once({name!r})", _result_codec(function), self._link.blobs
         if (record := await self._record(RecordOnce(name))) is None:
             token = _inside.set((*_inside.get(), name))
             try:
@@ -127,8 +138,13 @@ class LiveStep:
                 raise
             finally:
                 _inside.reset(token)
-            record = await self._record(RecordOnce(name, _record_of(value, annotated, what)))
+            kind, text = _record_of(value, annotated, what, references.MAX_VALUE if blobs else MAX_ONCE)
+            if not is_small(self._link, text, MAX_ONCE):
+                text = await self._blocking(partial(stored, self._link, text, MAX_ONCE))
+            record = await self._record(RecordOnce(name, f"{kind} {text}"))
         kind, _, text = (record or "").partition(" ")
+        if text.startswith(PREFIX):
+            text = expanded(await self._blocking(partial(loaded, blobs, text)))
         return (annotated or codec(_KNOWN_TYPES.get(kind, Any))).decode_json(text, what)
 
     async def _record(self, request: RecordOnce) -> str | None:
@@ -154,18 +170,14 @@ def _result_codec(function: Callable[..., Any]) -> Codec | None:
         return None
 
 
-def _record_of(value: object, annotated: Codec | None, what: str) -> str:
-    """Return the name of a value's type, if that is needed to read it, then a space and its JSON."""
+def _record_of(value: object, annotated: Codec | None, what: str, limit: int) -> tuple[str, str]:
+    """Return the name of a value's type, if that is needed to read it, and its JSON."""
     kind = type(value).__name__ if annotated is None and type(value) in _KNOWN_TYPES.values() else ""
-    text = (
-        _within(annotated.encode_json(value, what), what, MAX_ONCE)
-        if annotated
-        else to_json_text(value, what, MAX_ONCE)
-    )
+    text = _within(annotated.encode_json(value, what), what, limit) if annotated else to_json_text(value, what, limit)
     is_checked = annotated is not None and not isinstance(value, dict | list | tuple)  # the codec has compared it
     if not is_checked and (annotated or codec(_KNOWN_TYPES.get(kind, Any))).decode_json(text, what) != value:
         raise InvalidValue(f"the {what} would change when it is recorded: annotate the function's return type in full")
-    return f"{kind} {text}"
+    return kind, text
 
 
 def _check_outside_once() -> None:

@@ -24,6 +24,16 @@ from typing import Annotated, Any, NamedTuple, get_type_hints
 
 import msgspec
 
+from dida.blobs.references import (
+    PREFIX,
+    Packed,
+    Reference,
+    contents_of,
+    opened,
+    pack_bytes,
+    packed,
+    value_reference,
+)
 from dida.errors import InvalidValue, UserError
 from dida.functions.annotations import type_name
 from dida.functions.comparison import identical
@@ -71,7 +81,8 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool = False) -> Input:
     """Return the input for a call by name, which has either positional or keyword arguments."""
     if len(args) == 1:
-        text, form = encode(args[0], "the argument", legacy), "text" if type(args[0]) is str else "json"
+        text = (not legacy and pack_bytes(args[0], "the argument")) or encode(args[0], "the argument", legacy)
+        form = "text" if type(args[0]) is str else "json"
     else:
         text, form = (
             encode(args or kwargs, "the arguments", legacy) if args or kwargs else "",
@@ -183,18 +194,40 @@ class Signature:
         if len(self._parameters) > 1:
             if self._legacy and self._legacy_input is not None:
                 return Input(self._legacy_input.encode(given, f"arguments of {self.name}"), "named")
-            texts = {name: self._codecs[name].encode_json(each, self._what(name)) for name, each in given.items()}
-            return Input(dump({name: msgspec.Raw(text) for name, text in texts.items()}).decode(), "named")
+            texts = {name: self._member(name, each) for name, each in given.items()}
+            text = dump({name: msgspec.Raw(str.__str__(text)) for name, text in texts.items()}).decode()
+            contents = {key: content for each in texts.values() for key, content in contents_of(each).items()}
+            return Input(packed(text, contents), "named")
         if not self._parameters or (not given and self._fields):
             return Input("", "named")
         name, value = self._first, given.get(self._first, self._parameters[self._first].default)
         try:
-            text = self._codecs[name].encode(value, self._what(name))
+            text = self._codecs[name].encode_large(value, self._what(name))
         except InvalidValue:
             if given:
                 raise
             return Input("", "named")  # a default need not fit its annotation
         return Input(text, f"{'text' if text is value or self._codecs[name].is_text else 'json'}:{name}")
+
+    def _member(self, name: str, value: Any) -> str:
+        if self._codecs[name].is_bytes and (large := pack_bytes(value, self._what(name))):
+            return packed(f'"{large}"', contents_of(large))
+        return self._codecs[name].encode_json(value, self._what(name))
+
+    def references(self, text: str) -> list[Reference]:
+        """Return the references that stand for arguments inside an input."""
+        if PREFIX not in text or len(self._codecs) < 2:
+            return []
+        try:
+            members = [
+                raw
+                for name, raw in _read_object(str.__str__(text)).items()
+                if name in self._codecs and self._codecs[name].is_bytes
+            ]
+        except (msgspec.DecodeError, RecursionError):
+            return []
+        found = (value_reference(str(raw, "utf-8").strip('"')) for raw in members)
+        return [each for each in found if each and each.kind == "bytes"]
 
     def _what(self, name: str) -> str:
         return f"argument {name} of {self.name}"
@@ -212,7 +245,7 @@ class Signature:
 
     def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
         """Decode an input, with the `defaults` that were recorded for it. Raises InvalidValue if it does not fit."""
-        arguments, values = self._decode(text, "" if self._legacy else form)
+        arguments, values = self._decode(opened(text), "" if self._legacy else form)
         recorded = read_defaults(defaults) if defaults else {}
         generated: dict[str, object] = {}
         found: object
@@ -242,13 +275,22 @@ class Signature:
     def _decode(self, text: str, form: str) -> tuple[dict[str, _Argument], dict[str, Any]]:
         """Return the first reading of an input that fits, and its values. If none does, raise the first one's error."""
         strict, problems = ":" in form or form == "named", []
-        for reading in self._readings(text, form):
+        for reading in self._readings(str.__str__(text), form):
             try:
                 self._require(arguments := reading())
+                if type(text) is Packed:
+                    arguments = {name: self._unpacked(name, each, text) for name, each in arguments.items()}
                 return arguments, {name: self._value(name, each, strict) for name, each in arguments.items()}
             except InvalidValue as problem:
                 problems.append(problem)
         raise problems[0]
+
+    def _unpacked(self, name: str, argument: _Argument, input: Packed) -> _Argument:
+        """Return an argument that is a reference to bytes with their content."""
+        if argument.text == input:
+            return _Argument(input, "")
+        reference = value_reference(argument.text.strip('"')) if self._codecs[name].is_bytes else None
+        return _Argument(packed(str(reference), input.contents), "") if reference in input.contents else argument
 
     def _readings(self, text: str, form: str) -> list[Callable[[], dict[str, _Argument]]]:
         """Return the ways to read an input, best first. All but a known signature's may be read as without a form."""

@@ -7,6 +7,7 @@ from copy import deepcopy
 from functools import wraps
 from typing import Any, TypeVar, cast, overload
 
+from dida.blobs.handle import for_record
 from dida.errors import NO_SUCH_RECORD, DidaError, InvalidValue, Unavailable
 from dida.functions.encoding import codec, encode
 from dida.records import Record
@@ -84,7 +85,7 @@ class AsyncState:
     @must_await
     async def set(self, key: str, value: object) -> None:
         """See `State.set`."""
-        text = encode(value, f"the value for {key!r}")
+        text = for_record(encode(value, f"the value for {key!r}"), key)
         await self._change(key, None, lambda old: (text, None))
 
     @must_await
@@ -100,7 +101,7 @@ class AsyncState:
 
         def change(old: str | None) -> tuple[str, T]:
             new = fn(deepcopy(default) if old is None else values.decode(old, what))
-            return values.encode(new, f"new {what}"), new
+            return for_record(values.encode(new, f"new {what}"), key), new
 
         return await self._change(key, default, change)
 

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from random import SystemRandom
 from typing import Any, ClassVar, TypeVar
 
+from dida.blobs.handle import for_record
 from dida.errors import NO_SUCH_RECORD, NO_SUCH_VERSION, TIMED_OUT, DidaError, InvalidValue
 from dida.functions.encoding import encode
 from dida.functions.state import MAX_CONFLICTS, REQUIRED, AsyncState
@@ -56,7 +57,7 @@ class AsyncTransaction(AsyncState):
 
     @AsyncState.must_await
     async def set(self, key: str, value: object) -> None:
-        self._write(key, encode(value, f"the value for {key!r}"))
+        self._write(key, for_record(encode(value, f"the value for {key!r}"), key))
 
     @AsyncState.must_await
     async def delete(self, key: str) -> bool:

@@ -135,7 +135,7 @@ def start_run(request: Exchange) -> Call[Response]:
         trace = ""  # as the standard wants it: who is served does not depend on it
     options = {name: value for name, value in options_of(body).items() if value}
     talk = with_options(request.talk, options) if options else request.talk
-    new = talk.request(encode(body.input, "the input"), operators, key, application)
+    new = talk.request((yield from talk.stored(encode(body.input, "the input"))), operators, key, application)
     new = msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     unique = "unique" in options  # then the scheduler also says `repeated` of an open run that holds the unique key
     may_be_replay = not unique or (key is not None and bool((yield from talk.runs(build(ListRuns, key=key)))["runs"]))

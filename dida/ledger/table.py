@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from dida.blobs.references import PREFIX, digests_in
 from dida.errors import BadRequest
 from dida.ledger.effects import LedgerEffect
 from dida.ledger.rows import TAGS, Row
@@ -40,6 +41,8 @@ class Table:
 
     def __init__(self, records: Mapping[str, str]) -> None:
         self.effects: list[LedgerEffect] = []
+        self.blobs: dict[tuple[type[Row], str], set[str]] = {}
+        """The hashes of the blobs that each stored row names, if it names any."""
         self._rows: dict[type[Row], dict[str, Any]] = {kind: {} for kind in TAGS}
         self._dirty: dict[tuple[type[Row], str], None] = {}
         self._held: dict[Row, Row] = {}
@@ -55,8 +58,10 @@ class Table:
                 while len(pieces[-1]) == PART and (more := records.get(f"+{len(pieces)}/{key}")):
                     pieces.append(more)
                     self._long[key] = len(pieces)
-                row = decoder.decode("".join(pieces))
+                row = decoder.decode(whole := "".join(pieces))
                 self._rows[type(row)][row.id] = row
+                if PREFIX in whole:
+                    self.blobs[type(row), row.id] = digests_in(whole)
             elif key != LEADER and not key.startswith((STAGED, "+")):
                 raise BadRequest(f"the ledger has a row of the unknown kind {tag!r}: upgrade this scheduler")
 
@@ -99,6 +104,10 @@ class Table:
         for kind, id in self._dirty:
             key, row = f"{TAGS[kind]}/{id}", self._rows[kind].get(id)
             text = writes[key] = None if row is None else _encode(row).decode()
+            if text and PREFIX in text:
+                self.blobs[kind, id] = digests_in(text)
+            elif self.blobs:
+                self.blobs.pop((kind, id), None)
             if key in self._long or len(text or "") > PART:
                 writes.update(dict.fromkeys(_names(key, self._long.pop(key, 0))))
                 pieces = parts(text or "")

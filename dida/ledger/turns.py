@@ -109,6 +109,7 @@ class Turns:
             ahead,
             progress,
             jobs.families.root(job) if job.parent else "",
+            jobs.environment.catalog.usable_blobs,
             deadline=DEADLINE,
         )
 

@@ -36,6 +36,7 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
 from dida.scheduler.admission import Admission
+from dida.scheduler.blobs import GRACE, Sweeper
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import SHUTTING_DOWN, Driver
 from dida.scheduler.metrics import ledger_metrics
@@ -87,6 +88,7 @@ class SchedulerNode(ClientVerbs):
         on_end: Callable[[RunView], None] | None = None,
         max_backlog: int = 1_000_000,
         failover: bool = False,
+        blob_grace: float = GRACE,
     ) -> None:
         """`keeping` saves the runs on disk; without it they are gone with the process. `on_end` gets each run that has
         ended."""
@@ -121,6 +123,7 @@ class SchedulerNode(ClientVerbs):
         self._router = Router(reactor, deadlines, self.election, self.workers, self.driver.schedulers)
         self._admission = Admission(reactor, deadlines, self.machine, self.workers, max_line, self._submit)
         self._deploying = Deploying(reactor, self.machine, self.driver, self.workers, self.storage_client)
+        self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._ticking = LoopingCall(self._tick)
@@ -263,7 +266,8 @@ class SchedulerNode(ClientVerbs):
     @property
     def _notes(self) -> list[str]:
         """The problems of this scheduler, and what to do."""
-        return [NO_STORAGE] * self.storage_client.replicas.unknown + [self._unsaveable()] * bool(self._unsaveable())
+        notes = self.storage_client.replicas.unknown and NO_STORAGE, self._unsaveable(), self._sweeper.problem
+        return [note for note in notes if note]
 
     def _unsaveable(self) -> str:
         """Why no new run is accepted, if the disk takes none for now."""
@@ -311,6 +315,7 @@ class SchedulerNode(ClientVerbs):
             self.machine.tick()
             self._deploying.tick(now)
             self._watching.look()
+            self._sweeper.tick(now)
             self.driver.journals.tick(self.runs.open, now)
         except Exception:  # noqa: BLE001 - a LoopingCall whose call raised never calls again
             _log.failure("the periodic work of the scheduler ended in a bug")

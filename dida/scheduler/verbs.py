@@ -30,7 +30,7 @@ from dida.wire.deployments import LOOPBACK_ONLY
 from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.live import AboutLiveRun, ListOutdated
 from dida.wire.messages import Ok, Reply, Request
-from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
+from dida.wire.runs import GOING_ON, Cancel, Changes, FindBlobs, ListRuns, ListWorkers, Result, Run, Stats
 
 if TYPE_CHECKING:
     from dida.scheduler.keeping import Keeping
@@ -186,6 +186,9 @@ class ClientVerbs(NodeCommands, ABC):
 
     def cmd_stats(self, request: Stats) -> Answer:
         return self._router.route(request, lambda request: Ok((), self.machine.context.activity.report(self._now())))
+
+    def cmd_blobs(self, request: FindBlobs) -> Answer:
+        return ok(location=self.runs.catalog.usable_blobs)
 
     def cmd_workers(self, request: ListWorkers) -> Answer:
         loads = self.runs.policy.loads

@@ -357,6 +357,9 @@ class Workers:
             if isinstance(operators, dict):
                 found = cast(Ok, result).object
                 others, unable = found.get("classes"), found.get("unable")
+                (self._catalog.without_blobs.discard if "blobs" in found else self._catalog.without_blobs.add)(
+                    worker.id
+                )
                 if "threads" in found:
                     self._catalog.threads[worker.id] = found["threads"]
                     self._catalog.semantics[worker.id] = found.get("semantics", 0)
@@ -405,6 +408,7 @@ class Workers:
         del self._all[worker.id]
         self._policy.on_gone(worker.id)
         self._catalog.semantics.pop(worker.id, None)
+        self._catalog.without_blobs.discard(worker.id)
         self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)

@@ -128,6 +128,11 @@ class Election:
             run.code for run in self._context.runs.newest_first()
         )
 
+    @property
+    def has_no_ledger(self) -> bool:
+        """True if the storage has said that it holds none, or there is no storage."""
+        return not self.active and (self._exists is False or self._context.storage.unknown)
+
     def check_code(self) -> None:
         """Raise NotLeading unless the catalog has the current deployment. Only another leader could change that."""
         if self.unsure:

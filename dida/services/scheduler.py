@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import string
 from typing import TYPE_CHECKING, Any
@@ -11,11 +12,13 @@ from twisted.python import usage
 from dida.addresses import NodeAddress, StorageAddress
 from dida.chains.runs import Runs
 from dida.chains.scheduling import POLICIES
-from dida.errors import UserError
+from dida.errors import DidaError, UserError, plain
+from dida.scheduler.blobs import GRACE
 from dida.scheduler.node import SchedulerNode
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
 from dida.services.ports import fail
 from dida.services.traces import tracing
+from dida.wire.settings import parse_duration
 
 if TYPE_CHECKING:
     from dida.scheduler.keeping import Keeping
@@ -31,6 +34,15 @@ def _policy_name(name: str) -> str:
     if name not in POLICIES:
         raise ValueError(f"invalid policy {name!r}: choose {_CHOICE}")
     return name
+
+
+def _grace(text: str) -> float:
+    try:
+        if (seconds := parse_duration(text, "duration")) >= 1:
+            return seconds
+    except DidaError:
+        pass
+    raise ValueError(f"invalid duration {text!r}: give at least one second, as in 90, 10m or 2d")
 
 
 class Options(NodeOptions):
@@ -51,6 +63,8 @@ class Options(NodeOptions):
         ["keep-runs", None, 10_000, "number of runs whose outcomes are kept", number(1, 10_000_000, "runs")],
         ["max-backlog", None, 1_000_000, "number of unfinished durable runs", number(1, 100_000_000, "runs")],
         ["data", None, None, "directory for persistent runs; default: memory only"],
+        ["blobs", None, None, "where large values go: a directory that all workers see, or s3://BUCKET/PREFIX"],
+        ["blob-grace", None, GRACE, "how long a blob outlasts its last use, in s or as in 2d", _grace],
         ["start-deadline", None, 30.0, "timeout for a worker to start, in s", number(0, 86_400, "seconds", float)],
     ]
 
@@ -88,6 +102,8 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         deadline=float(options["run-deadline"]),
         keep=int(options["keep-runs"]),
     )
+    if options["blobs"]:
+        runs.catalog.blobs = _blob_store(options)
     node = SchedulerNode(
         reactor,
         NodeAddress(options["id"], options.address),
@@ -101,8 +117,19 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         on_end=tracing(options["id"], reactor),
         max_backlog=int(options["max-backlog"]),
         failover=bool(options["failover"]),
+        blob_grace=options["blob-grace"],
     )
     return NodeService(node, options, reactor)
+
+
+def _blob_store(options: Options) -> str:
+    from dida.blobs.store import prepare
+
+    place = options["blobs"]
+    try:
+        return prepare(place if "://" in place else os.path.abspath(place))
+    except DidaError as problem:
+        fail(options.command, f"--blobs: {plain(problem)}")
 
 
 def _keeping(options: Options, runs: Runs, reactor: Any) -> Keeping:

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from dida.blobs.references import expanded
 from dida.chains.journal import History, Kept, resume
 from dida.chains.messages import Execute
 from dida.chains.records import NO_MARK, Assignment, Meta, Step, steps
@@ -37,13 +38,16 @@ from dida.chains.worker.attempts import committed
 from dida.chains.worker.budget import link_of
 from dida.chains.worker.effects import Outcome
 from dida.errors import NOT_DETERMINISTIC, DidaError
-from dida.functions.definition import Stop, definition_in, definition_of, instantiate, is_final
+from dida.functions.attempt import call_operator
+from dida.functions.definition import Stop, definition_in, definition_of, is_final
 from dida.functions.encoding import encode
+from dida.functions.large import loaded
 from dida.functions.link import Durability, StepLink
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
 from dida.testing.app import app_for
+from dida.testing.blobs import local_blobs
 from dida.testing.live import MemoryLive
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.versions import Version
@@ -139,12 +143,20 @@ async def execute_chain(
     chain = tuple(Assignment(kind.__name__, at, f"w{at % 2 + 1}", "memory", 1) for at, kind in enumerate(kinds))
     meta = kept.new_run()
     request = Execute(
-        meta=meta, input=encode(input, "the input"), next=0, size=len(chain), chain=chain, left=120.0, start=START
+        meta=meta,
+        input=encode(input, "the input"),
+        next=0,
+        size=len(chain),
+        chain=chain,
+        left=120.0,
+        start=START,
+        blobs=local_blobs(),
     )
     records: dict[tuple[int, str], str] = {}
     run = LocalRun(kinds, kept, crash, meanwhile, zombie, live=lambda attempt: MemoryLive(records, attempt.next))
     done, calls = await run.execute(request)
-    return Execution(done.assignment.output, tuple(steps(done.chain)), done.meta, kept, crash, calls)
+    output = expanded(loaded(request.blobs, done.assignment.output))
+    return Execution(output, tuple(steps(done.chain)), done.meta, kept, crash, calls)
 
 
 def every_crash(
@@ -372,9 +384,9 @@ def _text(request: Execute, first: str, what: str) -> str:
 
 async def _output(request: Execute, kind: type[Any], storage: _Mortal, link: StepLink) -> str | Stop:
     asynchronous = inspect.iscoroutinefunction(kind.process_record)
-    operator = instantiate(kind, _Awaited(storage) if asynchronous else storage, link)
+    shown = _Awaited(storage) if asynchronous else storage
     try:
-        output = operator.process_record(request.step_meta(), request.input, request.previous_output)
+        output = call_operator(kind, shown, link, request.step_meta(), request.input, request.previous_output)
         if hasattr(kind, "_dida_run") and asyncio._get_running_loop() is None:  # a framework has its own way
             output = kind._dida_run(_closing_resources(output))
         elif asynchronous and getattr(kind, "loop", "") == "asyncio":

@@ -29,7 +29,7 @@ from dida.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.wire.live import AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
-from dida.wire.runs import GOING_ON, Cancel, ListOperators, ListRuns, ListWorkers, Result, Run
+from dida.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
 from dida.worker.code.loading import OperatorFolder
 
@@ -81,14 +81,14 @@ class _Conversation(Conversation):
         return super().names(operators)
 
     def await_news(self, run: str) -> Call[None]:
-        yield from self.result(Started(run), None)  # time passes only on request
+        yield from self.ended(Started(run), None)  # time passes only on request
 
-    def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
+    def ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
         if timeout != 0:
             with self._system.lock:
                 self._system.durable.wait(run.id)
         try:
-            return (yield from super().result(run, 0))
+            return (yield from super().ended(run, 0))
         except TimedOut as late:
             text = f"run {run.id} is waiting for {late.object.get('waiting_for', 'a step')}"
             raise TimedOut(text, object=late.object) from None
@@ -150,6 +150,8 @@ class LocalSystem(Driver):
                 return Ok((), {"operators": (found := folder.operators()), "details": folder.details(found)})
             case ListWorkers():
                 return Ok((), {"workers": [{"id": "w1", "url": str(ADDRESS.address), "reachable": True}]})
+            case FindBlobs():
+                return Ok((), {"location": self.catalog.blobs})
             case System():
                 return whole([ADDRESS], [NodeAddress("sc1", ADDRESS.address)])
             case Status():

@@ -23,6 +23,7 @@ from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.run_logs import RunLogs
 from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
 from dida.flows.definition import FlowDefinition
+from dida.flows.large import fetch, save
 from dida.flows.sessions import Sessions
 from dida.functions.definition import file_of, name_of
 from dida.ledger.ledger import Ledger
@@ -35,6 +36,7 @@ from dida.scheduling.machine import Answer, SchedulerMachine
 from dida.scheduling.record_watch import GAP_INTERVAL, WATCH_INTERVAL
 from dida.scheduling.tasks import Tasks
 from dida.testing.app import app_for
+from dida.testing.blobs import local_blobs
 from dida.testing.chains import START, LocalRun, NotDeterministic, Operator, driven, kind_of
 from dida.testing.live import LeaderLive, capturing
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
@@ -62,6 +64,7 @@ class LocalCatalog(Catalog):
         self.given: dict[str, Operator] = {}
         self._by_file: dict[str, dict[str, Operator]] = {}
         self.threads["w1"] = THREADS
+        self.blobs = local_blobs()
         self.is_app = app_for(folder) is not None
         self._folder = folder
 
@@ -282,7 +285,8 @@ class LocalScheduler:
             replay.mistakes.strict = self._catalog.is_app
             outputs = replay.outputs
             with capturing(partial(self._log, turn.root, turn.run, turn.flow, 0), lambda: not outputs.is_replaying):
-                self._sessions.keep(turn, replay, reply := replay.take(turn))
+                reply = replay.take(fetch(replay, turn))
+                self._sessions.keep(turn, replay, reply := save(replay, turn, reply) if replay.unsaved else reply)
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)
         self._close_evicted()

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dida.blobs.references import value_reference
 from dida.permissions import Permission
 from dida.versions import Version
 from dida.wire.messages import Counter, Name, Request, Timestamp
@@ -24,6 +25,8 @@ SEMANTICS = 1
 context, and signals are read in the order of their arrival.
 """
 PAGE_ITEMS, PAGE_BYTES = 1000, 200_000
+PAGE_BLOB_BYTES = 2**26
+"""About the most bytes of blobs that a worker must fetch for one page."""
 MAX_BYTES = 2**26
 """The most bytes of a history."""
 ENTRY_BYTES = 200
@@ -168,6 +171,8 @@ class Turn(Request, frozen=True):
     """In the first turn of a session, if all schedulers understand outputs."""
     root: ClientId = ""
     """The outermost run, if that is another one."""
+    blobs: str = ""
+    """The location of the blob store; empty: there is none."""
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
@@ -222,6 +227,8 @@ def page(items: Sequence[T], first: int = 0, used: int = 0) -> Sequence[T]:
     found = items[first : first + PAGE_ITEMS]
     for count, item in enumerate(found if len(found) > 1 or used else ()):
         size = len(msgspec.json.encode(item))
+        if isinstance(item, Event) and (large := value_reference(item.value)):
+            size += large.size * PAGE_BYTES // PAGE_BLOB_BYTES
         if used and used + size > PAGE_BYTES:
             return found[:count]
         used += size

@@ -167,6 +167,12 @@ class ListWorkers(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.VIEWER
 
 
+class FindBlobs(Request, frozen=True):
+    usage: ClassVar[str] = "blobs"
+    about: ClassVar[str] = "where the blob store is"
+    permission: ClassVar[Permission] = Permission.VIEWER
+
+
 class Drain(Request, frozen=True):
     usage: ClassVar[str] = "drain"
     about: ClassVar[str] = "finish the accepted steps, accept no more, then shut down; {within: seconds}"

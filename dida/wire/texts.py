@@ -9,6 +9,7 @@ from dida.wire import grammar
 
 ENVELOPE = 4096
 """Bytes of a line that are reserved for everything but key and value."""
+TOO_LONG = "put the content in a dida.Blob with keep=True, and store that"
 
 
 def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
@@ -26,7 +27,7 @@ def plain(*values: object, max_line: int = grammar.MAX_LINE) -> tuple[str, ...]:
     if size > max_line:
         size = ENVELOPE + sum(len(grammar.quote(text).encode()) for text in texts)
     if size > max_line:
-        raise DidaError(errors.LINE_TOO_LONG, f"{size} bytes exceed the line length limit ({max_line})")
+        raise DidaError(errors.LINE_TOO_LONG, f"{size} bytes exceed the line length limit ({max_line}): {TOO_LONG}")
     return tuple(texts)
 
 

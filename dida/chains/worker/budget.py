@@ -8,8 +8,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from dida.blobs.references import size_on_line
 from dida.chains.messages import Execute
 from dida.functions.link import Durability, StepLink
+from dida.wire.grammar import MAX_LINE
+
+SHORT = 1024
+"""Outputs of up to so many bytes always travel in lines."""
+SPARE = 65_536
+"""The bytes of a line that are left for all but input and outputs."""
 
 
 class Budget:
@@ -66,7 +73,14 @@ class Budget:
 def link_of(request: Execute) -> StepLink:
     """Return the link for an attempt at a request's step."""
     form = request.call.form if request.call and not request.place[1] else ""
-    if (parent := request.parent) is None:
-        return StepLink(request.assignment.attempt, request.start, 0.0, form)
-    durability = Durability.LIVE if parent.live else Durability.DURABLE
-    return StepLink(request.assignment.attempt, request.start, parent.scheduled, form, durability, parent.caller)
+    link = StepLink(request.assignment.attempt, request.start, 0.0, form, blobs=request.blobs, room=_room(request))
+    if (parent := request.parent) is not None:
+        link.scheduled, link.caller = parent.scheduled, parent.caller
+        link.durability = Durability.LIVE if parent.live else Durability.DURABLE
+    return link
+
+
+def _room(request: Execute) -> int:
+    """Return the bytes that a step's output may take, so that the run and its result still fit on a line."""
+    outputs = request.chain_bytes or sum(size_on_line(step.output) for step in request.chain[: request.next])
+    return max(SHORT, MAX_LINE - SPARE - size_on_line(request.input) - outputs)

@@ -113,6 +113,7 @@ def _request(
         ),
         code=turn.code,
         call=call.call,
+        blobs=turn.blobs,
     )
 
 

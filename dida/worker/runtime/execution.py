@@ -28,7 +28,8 @@ from dida.client.blocking import BlockingStorage
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError, plain
-from dida.functions.definition import Stop, instantiate
+from dida.functions.attempt import call_operator
+from dida.functions.definition import Stop
 from dida.functions.warnings import add_warning
 from dida.protocols.shortage import lack_of, lack_of_descriptors
 from dida.protocols.tracing import activate, step_traceparent
@@ -275,8 +276,7 @@ class Operators:
         def call() -> Any:
             if request.meta.traceparent:
                 activate(request.meta.traceparent, lambda: self._tracer_provider)
-            operator = instantiate(kind, shown, it.link)
-            return operator.process_record(request.step_meta(), request.input, request.previous_output)
+            return call_operator(kind, shown, it.link, request.step_meta(), request.input, request.previous_output)
 
         def call_in_thread() -> Any:
             it.printed.enter()

@@ -26,7 +26,8 @@ from dida.chains.texts import MAX_REASON, NotAnOutput, bounded, output_of, raise
 from dida.client.verbs import decode_result, encode_call
 from dida.errors import DidaError
 from dida.functions import storage
-from dida.functions.definition import Stop, instantiate, is_final
+from dida.functions.attempt import call_operator
+from dida.functions.definition import Stop, is_final
 from dida.functions.link import StepLink
 from dida.functions.live import EmitItem
 from dida.functions.resources import close_resources
@@ -156,8 +157,8 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
     def call() -> Any:
         tracing.activate(meta.traceparent)
         try:
-            operator = instantiate(kind, Storage(worker, task["deadline"]), link)
-            return operator.process_record(meta, task["input"], task["previous_output"])
+            storage = Storage(worker, task["deadline"])
+            return call_operator(kind, storage, link, meta, task["input"], task["previous_output"])
         finally:
             if meta.traceparent:  # the process is killed once it has reported
                 tracing.flush()

@@ -66,7 +66,7 @@ class Start(Message):
     previous_output: str
     deadline: float
     """For a storage call, in seconds."""
-    link: tuple[int, float, float, str, int, str]
+    link: tuple[int, float, float, str, int, str, str, int]
     """The arguments of `StepLink`."""
 
 

@@ -18,7 +18,8 @@ from zope.interface import implementer
 from dida.chains.worker.effects import StepFailed
 from dida.client.verbs import decode_result, encode_call
 from dida.errors import TIMED_OUT, DidaError, Unavailable
-from dida.functions.definition import Stop, instantiate
+from dida.functions.attempt import call_operator
+from dida.functions.definition import Stop
 from dida.functions.link import StepLink
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
@@ -163,7 +164,7 @@ class RunnerStep:
     def _call(self, kind: type[Any], storage: object) -> Any:
         start = self._start
         tracing.activate(start.meta.traceparent)
-        return instantiate(kind, storage, self.link).process_record(start.meta, start.input, start.previous_output)
+        return call_operator(kind, storage, self.link, start.meta, start.input, start.previous_output)
 
     async def _on_loop(self, kind: type[Any], storage: object) -> Any:
         try:

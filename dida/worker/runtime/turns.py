@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable
 from functools import partial
 from threading import Lock, get_ident
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import asdict
@@ -18,6 +18,7 @@ from dida.chains.worker.effects import StepFailed
 from dida.errors import Unavailable
 from dida.flows.definition import FlowDefinition
 from dida.flows.errors import place
+from dida.flows.large import fetch, needs_fetching, save
 from dida.flows.replay import Replay
 from dida.flows.sessions import Sessions
 from dida.protocols.links import ignored
@@ -28,6 +29,8 @@ from dida.worker.runtime.in_process import InProcess, check_origin
 from dida.worker.runtime.interrupts import Blocked
 from dida.worker.runtime.printing import FlowPrinted
 from dida.worker.runtime.threads import Threads, TimedOut
+
+T = TypeVar("T")
 
 THREADS = 8
 STALL = 1.0
@@ -42,6 +45,7 @@ class Turns:
         self._here = here
         self._limit = limit
         self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
+        self._transfers = Threads(reactor, THREADS, spare=THREADS)
         self._sessions = Sessions()
         self._running: dict[Replay, tuple[int, float]] = {}
         """With the thread and the start of each."""
@@ -56,6 +60,7 @@ class Turns:
     def stop(self) -> None:
         """Let the threads end."""
         self._threads.stop()
+        self._transfers.stop()
 
     async def take(self, turn: Turn, code: Code) -> dict[str, Any] | None:
         """Run a turn, and return the members of its reply; None if its session is not here. Raises Unavailable."""
@@ -71,10 +76,25 @@ class Turns:
             if problem.lack:
                 raise Unavailable(str(problem)) from None
             return {"problem": str(problem)}
-        turned = await self._bounded(replay, partial(replay.take, turn), turn.deadline)
+        try:
+            if needs_fetching(replay, turn):
+                turn = await self._with_blobs(partial(fetch, replay, turn), turn.deadline)
+            turned = await self._bounded(replay, partial(replay.take, turn), turn.deadline)
+            if replay.unsaved and not (turned.fatal or turned.problem):
+                turned = await self._with_blobs(partial(save, replay, turn, turned), turn.deadline)
+        except Unavailable:
+            if not replay.closed:
+                Deferred.fromCoroutine(self._bounded(replay, replay.close, turn.deadline)).addErrback(ignored)
+            raise
         self._sessions.keep(turn, replay, turned)
         members = {**asdict(turned), "printed": self._printed[replay].take_lines()}
         return {name: value for name, value in members.items() if value}
+
+    async def _with_blobs(self, work: Callable[[], T], seconds: float) -> T:
+        result: T | TimedOut = await self._transfers.run(work, seconds, seconds)
+        if isinstance(result, TimedOut):
+            raise Unavailable(f"the blob store has not answered within {seconds:g} s")
+        return result
 
     async def _begin(self, turn: Turn, code: Code) -> Replay:
         kind = code.known(turn.flow) or await self._here.find(turn.flow, turn.deadline, code, turn.code)

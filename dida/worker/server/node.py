@@ -331,7 +331,7 @@ class WorkerNode(NodeCommands):
         }
         edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
-        more["semantics"] = min(request.semantics, SEMANTICS)
+        more |= {"semantics": min(request.semantics, SEMANTICS), "blobs": bool(request.semantics)}
         return ok(
             operators=names.operators,
             threads=self.operators.threads.size,

@@ -1,0 +1,1 @@
+"""Large values and files, kept outside the replicas under the hashes of their contents."""

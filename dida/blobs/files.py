@@ -1,0 +1,178 @@
+"""What a blob store needs of the place that holds it, and a directory as such a place. All calls block."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import BinaryIO, Protocol
+
+from dida.blobs.references import SETTING
+from dida.errors import StorageFull, Unavailable
+from dida.fsync import sync_file
+
+PARTIAL = "partial-"
+"""The prefix of files that are being written."""
+MARKER = "dida-blobs"
+"""The file with a directory's random id, by which a process knows that it sees the same one as the scheduler."""
+
+
+class Draft(Protocol):
+    """A file that has no name yet."""
+
+    def write(self, data: bytes, /) -> object:
+        """Append."""
+
+    def commit(self, name: str) -> None:
+        """Give it a name, in one step and durably."""
+
+
+class Files(Protocol):
+    """Files by name, without folders. A write is visible to all once it returns. Methods raise DidaError."""
+
+    where: str
+    """The place, as users have named it."""
+
+    def draft(self) -> AbstractContextManager[Draft]:
+        """Begin a file, which is discarded unless it is committed."""
+
+    def write(self, name: str, data: bytes) -> None:
+        """Create or replace a file, in one step and durably."""
+
+    def touch(self, name: str) -> None:
+        """Create an empty file, or set its time to now. That need not survive a power loss."""
+
+    def sync(self) -> None:
+        """Make the files durable that others have just committed."""
+
+    def open(self, name: str) -> BinaryIO | None:
+        """Return a seekable stream, whose reads may raise OSError; None if there is no such file."""
+
+    def modified(self, name: str) -> float | None:
+        """Return a file's time, in seconds since 1970; None if there is no such file."""
+
+    def listing(self) -> dict[str, float]:
+        """Return the time of each file."""
+
+    def delete(self, name: str) -> None:
+        """Remove a file if it exists."""
+
+
+def prepare_directory(path: str) -> str:
+    """Make a directory a blob store unless it is one, and return its id. Raises DidaError."""
+    directory = Directory(path, "")
+    with directory.errors():
+        os.makedirs(path, exist_ok=True)
+        if not os.path.exists(marker := os.path.join(path, MARKER)):
+            directory.write(name := PARTIAL + os.urandom(8).hex(), os.urandom(8).hex().encode())
+            try:
+                os.link(os.path.join(path, name), marker)  # of several schedulers, the first one wins
+            except FileExistsError:
+                pass
+            except OSError:  # not every file system has links
+                os.replace(os.path.join(path, name), marker)
+            directory.delete(name)
+            directory.sync()
+        return directory.found_id()
+
+
+class Directory:
+    """The files in a directory whose marker has that id."""
+
+    def __init__(self, path: str, id: str) -> None:
+        self.where = path
+        self._id = id
+
+    def found_id(self) -> str:
+        """Return the id in the marker; empty if there is none."""
+        with suppress(FileNotFoundError, NotADirectoryError), open(self._path(MARKER), errors="replace") as marker:
+            return marker.read(100).strip()
+        return ""
+
+    @contextmanager
+    def errors(self) -> Iterator[None]:
+        """Check that it is the right directory, and turn an OSError into a DidaError."""
+        try:
+            if self._id and self.found_id() != self._id:
+                raise Unavailable(
+                    f"this machine does not see the blob store {self.where}: mount that directory here, connect"
+                    f" through the gateway, or {SETTING} to an object store"
+                )
+            yield
+        except OSError as problem:
+            if problem.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                raise StorageFull(f"the disk of the blob store {self.where} is full: free some space") from None
+            why = (problem.strerror or str(problem)).lower()
+            raise Unavailable(f"cannot use the blob store {self.where}: {why}") from None
+
+    def _path(self, name: str) -> str:
+        return os.path.join(self.where, name)
+
+    @contextmanager
+    def draft(self) -> Iterator[Draft]:
+        with self.errors():
+            file = open(self._path(PARTIAL + os.urandom(8).hex()), "xb")  # noqa: SIM115 - closing it may fail too
+        try:
+            yield _Draft(self, file)
+        finally:
+            with suppress(OSError):
+                file.close()
+            with suppress(OSError):
+                os.unlink(file.name)
+
+    def write(self, name: str, data: bytes) -> None:
+        with self.draft() as draft:
+            draft.write(data)
+            draft.commit(name)
+
+    def touch(self, name: str) -> None:
+        with self.errors():
+            os.close(os.open(self._path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
+
+    def sync(self) -> None:
+        with self.errors():
+            descriptor = os.open(self.where, os.O_RDONLY)
+            try:
+                sync_file(descriptor)
+            finally:
+                os.close(descriptor)
+
+    def open(self, name: str) -> BinaryIO | None:
+        with self.errors(), suppress(FileNotFoundError):
+            return open(self._path(name), "rb")
+        return None
+
+    def modified(self, name: str) -> float | None:
+        with self.errors(), suppress(FileNotFoundError):
+            return os.stat(self._path(name)).st_mtime
+        return None
+
+    def listing(self) -> dict[str, float]:
+        times = {}
+        with self.errors(), os.scandir(self.where) as entries:
+            for entry in entries:
+                with suppress(FileNotFoundError):
+                    times[entry.name] = entry.stat().st_mtime
+        return times
+
+    def delete(self, name: str) -> None:
+        with self.errors(), suppress(FileNotFoundError):
+            os.unlink(self._path(name))
+
+
+class _Draft:
+    def __init__(self, directory: Directory, file: BinaryIO) -> None:
+        self._directory = directory
+        self._file = file
+
+    def write(self, data: bytes, /) -> None:
+        with self._directory.errors():
+            self._file.write(data)
+
+    def commit(self, name: str) -> None:
+        with self._directory.errors():
+            self._file.flush()
+            sync_file(self._file.fileno())
+            os.replace(self._file.name, os.path.join(self._directory.where, name))
+        self._directory.sync()

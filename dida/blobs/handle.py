@@ -1,0 +1,88 @@
+"""`dida.Blob`: the handle of a file in the blob store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, BinaryIO
+from weakref import WeakSet
+
+from dida.blobs.references import PREFIX, Reference, parse
+from dida.errors import DidaError, InvalidValue
+
+if TYPE_CHECKING:
+    from dida.blobs.store import BlobStore
+
+IN_FLOW = "a flow cannot read a blob, because its code is replayed: pass the blob to a step"
+NO_CLIENT = "no client knows this blob's system: keep the client open, and call its blobs.open(blob)"
+_EXPIRING = f'"reference":"{PREFIX}file:'
+
+current_store: ContextVar[Callable[[], BlobStore] | None] = ContextVar("current_store", default=None)
+"""Set while a step or a flow runs."""
+
+
+class StoreAccess:
+    """How a client gets at its system's store, for the handles that are opened outside steps."""
+
+    find: Callable[[], BlobStore] | None = None
+
+
+accesses: WeakSet[StoreAccess] = WeakSet()
+
+
+@dataclass(frozen=True)
+class Blob:
+    """A file of any size in the blob store, as `ctx.blobs.put` and `Client.blobs.put` return it.
+
+    Pass it as an argument or result, also inside other values. Only the reference travels.
+    """
+
+    reference: str
+    """Names the content by its SHA-256 hash."""
+
+    def __post_init__(self) -> None:
+        found = parse(self.reference) if isinstance(self.reference, str) else None
+        if found is None or found.kind not in ("file", "kept"):
+            raise ValueError("that is not the reference of a blob: make one with blobs.put")
+
+    @property
+    def size(self) -> int:
+        """The number of bytes."""
+        return reference_of(self).size
+
+    def open(self) -> BinaryIO:
+        """Return a seekable binary stream of the content. Its reads block, and check the hash.
+
+        :raises DidaError: if the blob is missing or damaged, or the store cannot be reached.
+        """
+        if (store := current_store.get()) is not None:
+            return store().open(reference_of(self))
+        problem: DidaError = InvalidValue(NO_CLIENT)
+        for find in [each.find for each in accesses if each.find]:
+            try:
+                return find().open(reference_of(self))
+            except DidaError as caught:
+                problem = caught
+        raise problem
+
+
+def reference_of(blob: Blob) -> Reference:
+    """Return the parts of a handle. Raises InvalidValue if it is none."""
+    if not (isinstance(blob, Blob) and (found := parse(blob.reference))):
+        raise InvalidValue(f"expected a dida.Blob, got {type(blob).__name__}")
+    return found
+
+
+def kept_reference(blob: Blob) -> Reference:
+    """Do the same for a blob that was stored with `keep=True`."""
+    if (found := reference_of(blob)).kind != "kept":
+        raise InvalidValue("only a blob that was stored with keep=True can be deleted: others expire by themselves")
+    return found
+
+
+def for_record(text: str, key: str) -> str:
+    """Return the text of a record's value. Raises InvalidValue if it has a blob that would expire."""
+    if _EXPIRING in text:
+        raise InvalidValue(f"the value for {key!r} has a blob that would expire: store it with keep=True")
+    return text

@@ -1,0 +1,149 @@
+"""The short texts that stand for blobs in lines, in the ledger and in histories. Nothing here does I/O.
+
+A reference is `dida-blob:KIND:SHA256:SIZE`. The kind `text` stands for the content as UTF-8, and `bytes` for the JSON
+of the content, which is a base64 string. `file` is a `dida.Blob`, and `kept` one that lasts until it is deleted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from dida.errors import InvalidValue
+
+PREFIX = "dida-blob:"
+MAX_INLINE = 512 * 1024
+"""The most bytes of an input or output that travels in lines."""
+MAX_VALUE = 256 * 2**20
+"""The most bytes of an input or output. It is held in memory, unlike a `dida.Blob`."""
+ESCAPED = 6
+"""The most bytes that a character takes on a line."""
+SETTING = "set blobs in dida.toml (--blobs of a scheduler)"
+NO_STORE = f"this system has no blob store: {SETTING}, and upgrade any older node"
+
+_REFERENCE = re.compile(PREFIX + r"(text|bytes|file|kept):([0-9a-f]{64}):(0|[1-9][0-9]{0,17})(?::([0-9a-f]{16}))?")
+
+
+class Reference(NamedTuple):
+    """Names a blob. `token` tells apart the holders of one kept content."""
+
+    kind: str
+    digest: str
+    size: int
+    token: str = ""
+
+    def __str__(self) -> str:
+        return f"{PREFIX}{self.kind}:{self.digest}:{self.size}" + (f":{self.token}" if self.token else "")
+
+
+def parse(text: str) -> Reference | None:
+    """Return the reference that a whole text is, if it is one."""
+    found = _REFERENCE.fullmatch(text) if text.startswith(PREFIX) else None
+    if found is None or (found[1] == "kept") != bool(found[4]):
+        return None
+    return Reference(found[1], found[2], int(found[3]), found[4] or "")
+
+
+def value_reference(text: str) -> Reference | None:
+    """Return the reference that a text is, if it stands for an input or output."""
+    found = parse(text) if text.startswith(PREFIX) else None
+    return found if found and found.kind in ("text", "bytes") else None
+
+
+def digests_in(text: str) -> set[str]:
+    """Return the hashes of all blobs that a text names."""
+    return {found[2] for found in _REFERENCE.finditer(text)} if PREFIX in text else set()
+
+
+class Packed(str):
+    """A text that is or has references, with the contents that they stand for."""
+
+    contents: Mapping[Reference, bytes]
+
+
+def packed(text: str, contents: Mapping[Reference, bytes]) -> str:
+    """Return a text with those contents, if there are any."""
+    if not contents:
+        return text
+    made = Packed(text)
+    made.contents = contents
+    return made
+
+
+def contents_of(text: str) -> Mapping[Reference, bytes]:
+    """Return the contents that a text carries."""
+    return text.contents if isinstance(text, Packed) else {}
+
+
+def _pack(kind: str, content: bytes, what: str, inner: Mapping[Reference, bytes]) -> str:
+    from hashlib import sha256  # slow to import
+
+    if len(content) > MAX_VALUE:
+        raise InvalidValue(
+            f"{what} has {len(content):,} bytes, more than the {MAX_VALUE >> 20} MiB of a value: pass a dida.Blob"
+        )
+    reference = Reference(kind, sha256(content).hexdigest(), len(content))
+    return packed(str(reference), {**inner, reference: content})
+
+
+def pack_bytes(value: object, what: str, limit: int = MAX_INLINE) -> str | None:
+    """Return a reference to a value if it is bytes whose JSON would exceed the limit. Raises InvalidValue."""
+    if type(value) is bytes and (len(value) + 2) // 3 * 4 + 2 > limit:
+        return _pack("bytes", value, what, {})
+    return None
+
+
+def pack(text: str, what: str, limit: int = MAX_INLINE, room: int | None = None) -> str:
+    """Return a text as it is, or a reference if it is too long or could be taken for one. Raises InvalidValue.
+
+    It may have `limit` bytes, and take `room` bytes on a line, where it is escaped; by default the same number.
+    """
+    room = limit if room is None else room
+    if len(text) <= min(limit, room) // ESCAPED and not text.startswith(PREFIX):
+        return text
+    if isinstance(text, Packed) and value_reference(text):
+        return text
+    try:
+        content = str.encode(text)
+    except UnicodeEncodeError:
+        return text  # its receiver has the words for that
+    fits = len(content) <= limit and size_on_line(text) <= room and not value_reference(text)
+    return text if fits else _pack("text", content, what, contents_of(text))
+
+
+def size_on_line(text: str) -> int:
+    """Return the bytes of a text once it is escaped."""
+    return len(msgspec.json.encode(str.__str__(text))) - 2
+
+
+def raw_bytes(text: str) -> bytes | None:
+    """Return the bytes that a packed reference stands for, if it is of that kind."""
+    if isinstance(text, Packed) and (found := value_reference(text)) and found.kind == "bytes":
+        return text.contents.get(found)
+    return None
+
+
+def opened(text: str) -> str:
+    """Return the text that a packed reference stands for. Bytes stay packed, so that they need not be encoded."""
+    if not (isinstance(text, Packed) and (found := value_reference(text)) and found.kind == "text"):
+        return text
+    inner = {reference: content for reference, content in text.contents.items() if reference != found}
+    try:
+        return packed(text.contents[found].decode(), inner)
+    except UnicodeDecodeError:
+        raise InvalidValue(f"{text} does not name a text: pass the reference as it was made") from None
+
+
+def expanded(text: str) -> str:
+    """Return a text as it would be without blobs."""
+    if not isinstance(text, Packed):
+        return text
+    if (content := raw_bytes(text := opened(text))) is not None:
+        return msgspec.json.encode(content).decode()
+    whole = str.__str__(text)
+    for reference, content in contents_of(text).items():
+        whole = whole.replace(f'"{reference}"', msgspec.json.encode(content).decode())
+    return whole

@@ -1,0 +1,183 @@
+"""Puts blobs into a place and gets them out. All calls block, and raise DidaError.
+
+A blob is the file named by its hash. Beside it may be these, each after the hash and a dot:
+
+    lease         its time says when the blob was last stored, or last named by a run (`dida.blobs.sweep`)
+    parts         the hashes of the blobs that its content names
+    kept.TOKEN    it was stored with `keep=True`
+    doomed        the sweep is about to delete it
+
+A writer renews the lease and then looks for `doomed`; the sweep does the reverse. So one of them sees the other.
+"""
+
+from __future__ import annotations
+
+import io
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from hashlib import sha256
+from threading import Event
+from typing import BinaryIO
+
+from dida.blobs.files import Directory, Files, prepare_directory
+from dida.blobs.reader import CHUNK, VerifyingReader
+from dida.blobs.references import (
+    MAX_VALUE,
+    NO_STORE,
+    PREFIX,
+    Reference,
+    contents_of,
+    digests_in,
+    opened,
+    packed,
+    value_reference,
+)
+from dida.errors import Damaged, InvalidValue, UserError
+
+LEASE, PARTS, KEPT, DOOMED = ".lease", ".parts", ".kept.", ".doomed"
+DOOMED_SECONDS = 60.0
+"""The longest that a writer waits for the sweep to finish with a blob."""
+POLL = 0.1
+
+Source = bytes | bytearray | memoryview | BinaryIO
+
+
+class MissingBlob(Damaged):
+    """The store does not have a blob."""
+
+
+class BlobStore(ABC):
+    """A system's blobs. `where` names the place in errors."""
+
+    where: str
+
+    @abstractmethod
+    def put_value(self, reference: Reference, content: bytes) -> None:
+        """Store an input or output."""
+
+    @abstractmethod
+    def put_file(self, chunks: Iterable[bytes], token: str) -> Reference:
+        """Store a file; with a `token`, until it is released."""
+
+    @abstractmethod
+    def release(self, reference: Reference) -> None:
+        """Stop keeping a kept blob."""
+
+    @abstractmethod
+    def stream(self, reference: Reference) -> BinaryIO | None:
+        """Return a blob's content, unchecked; None if it is missing."""
+
+    def open(self, reference: Reference) -> BinaryIO:
+        """Return a seekable stream that checks the content."""
+        if (source := self.stream(reference)) is None:
+            raise MissingBlob(
+                f"the blob {reference.digest} is not in {self.where}: if it has expired, raise --blob-grace"
+                " or store it with keep=True"
+            )
+        return io.BufferedReader(VerifyingReader(source, reference, self.where), CHUNK // 16)
+
+    def save(self, contents: Mapping[Reference, bytes]) -> None:
+        """Store the contents of a packed text."""
+        for reference, content in contents.items():
+            self.put_value(reference, content)
+
+    def load(self, text: str, members: Callable[[str], Iterable[Reference]] = lambda text: ()) -> str:
+        """Return a text, packed with what it stands for. `members` finds further references in the text itself."""
+        whole = value_reference(text)
+        contents = {whole: self._read(whole)} if whole else {}
+        if not whole or whole.kind == "text" and PREFIX.encode() in contents[whole]:
+            contents |= {each: self._read(each) for each in members(opened(packed(text, contents)))}
+        return packed(text, contents)
+
+    def _read(self, reference: Reference) -> bytes:
+        if reference.size > MAX_VALUE:
+            raise InvalidValue(f"{reference} is larger than the {MAX_VALUE >> 20} MiB of a value: pass a dida.Blob")
+        with self.open(reference) as stream:
+            return stream.read()
+
+
+class FileStore(BlobStore):
+    """The blobs in a directory or an object store."""
+
+    def __init__(self, files: Files) -> None:
+        self.files = files
+        self.where = files.where
+
+    def _claim(self, digest: str) -> None:
+        self.files.touch(digest + LEASE)
+        for _ in range(round(DOOMED_SECONDS / POLL)):
+            if self.files.modified(digest + DOOMED) is None:
+                return
+            Event().wait(POLL)
+            self.files.touch(digest + LEASE)  # the sweep may have deleted it too
+
+    def _has(self, digest: str, content: bytes) -> bool:
+        if (stream := self.files.open(digest)) is None:
+            return False
+        with suppress(OSError), stream:
+            pieces = range(0, len(content) + 1, CHUNK)
+            return all(stream.read(CHUNK) == content[start : start + CHUNK] for start in pieces)
+        return False
+
+    def put_value(self, reference: Reference, content: bytes) -> None:
+        self._claim(reference.digest)
+        if reference.kind == "text" and PREFIX.encode() in content:
+            self.files.write(reference.digest + PARTS, "\n".join(digests_in(content.decode())).encode())
+        if self._has(reference.digest, content):
+            self.files.sync()
+        else:
+            self.files.write(reference.digest, content)
+
+    def put_file(self, chunks: Iterable[bytes], token: str) -> Reference:
+        hash, size = sha256(), 0
+        with self.files.draft() as draft:
+            for chunk in chunks:
+                hash.update(chunk)
+                draft.write(chunk)
+                size += len(chunk)
+            self._claim(digest := hash.hexdigest())
+            draft.commit(digest)
+        self.files.touch(digest + LEASE)  # the upload may have taken long
+        if token:
+            self.files.write(digest + KEPT + token, b"")
+        return Reference("kept" if token else "file", digest, size, token)
+
+    def release(self, reference: Reference) -> None:
+        self.files.delete(reference.digest + KEPT + reference.token)
+
+    def stream(self, reference: Reference) -> BinaryIO | None:
+        return self.files.open(reference.digest)
+
+
+def chunks_of(source: Source) -> Iterator[bytes]:
+    """Return the pieces of bytes, or of the rest of a binary file. Raises InvalidValue for anything else."""
+    if isinstance(source, bytes | bytearray | memoryview):
+        source = io.BytesIO(source)
+    if not hasattr(source, "read") or not isinstance(source.read(0), bytes):
+        raise InvalidValue(f'a blob is made of bytes or a binary file, not {type(source).__name__}: open(path, "rb")')
+    return iter(lambda: source.read(CHUNK), b"")
+
+
+def prepare(place: str) -> str:
+    """Return the location by which nodes and clients find the store in a directory or at a URL. Raises DidaError."""
+    if "://" in place:
+        raise UserError(f"{place} is not supported: give a directory")
+    return f"{prepare_directory(place)}@{place}"
+
+
+@lru_cache(maxsize=16)
+def store_at(location: str) -> FileStore:
+    """Return the store at a location that `prepare` has returned. Raises InvalidValue if that is empty."""
+    if not location:
+        raise InvalidValue(NO_STORE)
+    id, _, place = location.partition("@")
+    return FileStore(Directory(place, id))
+
+
+def save(location: str, text: str) -> str:
+    """Store what a text carries, and return it as a plain text."""
+    if contents := contents_of(text):
+        store_at(location).save(contents)
+    return str.__str__(text)

@@ -1,0 +1,77 @@
+"""Deletes the blobs that nothing names, and what crashes have left behind.
+
+Every scheduler renews the leases of the blobs that its runs name. So a blob outlasts its last use by the grace period,
+whichever scheduler deletes it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+
+from dida.blobs.files import PARTIAL, Files
+from dida.blobs.store import DOOMED, DOOMED_SECONDS, KEPT, LEASE, PARTS
+
+RENEWAL = 0.25
+"""The part of the grace period after which a lease is renewed."""
+MIN_PARTIAL_AGE = 60.0
+"""Seconds without progress for which an upload is left alone, however short the grace period is."""
+
+_OF_BLOB = re.compile(r"[0-9a-f]{64}(?=$|\.lease$|\.parts$|\.doomed$|\.kept\.)")
+
+
+def sweep(files: Files, named: Collection[str], now: float, grace: float, delete: bool = True) -> int:
+    """Renew the leases of the `named` blobs, delete the expired ones, and return their number. Raises DidaError."""
+    times = files.listing()
+    for digest in (live := _with_parts(files, named, times)):
+        if digest in times and times.get(digest + LEASE, 0.0) < now - RENEWAL * grace:
+            files.touch(digest + LEASE)
+    if not delete:
+        return 0
+    for name, when in times.items():
+        abandoned = name.startswith(PARTIAL) and when < now - max(grace, MIN_PARTIAL_AGE)
+        if abandoned or (name.endswith(DOOMED) and _OF_BLOB.match(name) and when < now - DOOMED_SECONDS):
+            files.delete(name)
+    expiry = now - (1 + RENEWAL) * grace
+    return _delete(files, times, live, dict.fromkeys((name[:64] for name in times if _OF_BLOB.match(name)), expiry))
+
+
+def erase(files: Files, used: Mapping[str, float], named: Collection[str]) -> int:
+    """Delete blobs at once, unless they are kept, `named`, or were stored again after the time of their last use."""
+    times = files.listing()
+    unwanted = {part: when for digest, when in used.items() for part in _with_parts(files, [digest], times)}
+    return _delete(files, times, _with_parts(files, named, times), unwanted | dict(used))
+
+
+def _delete(files: Files, times: Mapping[str, float], live: set[str], expiries: Mapping[str, float]) -> int:
+    def is_fresh(digest: str) -> bool:
+        return digest not in expiries or max(times.get(digest + end, 0.0) for end in ("", LEASE)) > expiries[digest]
+
+    wholes = (name.removesuffix(PARTS) for name in times if name.endswith(PARTS))
+    spared = live | _with_parts(files, filter(is_fresh, wholes), times)
+    spared |= {name[:64] for name in times if name[64:].startswith(KEPT)}
+    return sum(_delete_blob(files, each, expiries[each]) for each in expiries if not (each in spared or is_fresh(each)))
+
+
+def _delete_blob(files: Files, digest: str, expiry: float) -> bool:
+    files.touch(digest + DOOMED)
+    try:
+        if (files.modified(digest + LEASE) or 0.0) > expiry:
+            return False
+        for end in ("", PARTS, LEASE):
+            files.delete(digest + end)
+        return True
+    finally:
+        files.delete(digest + DOOMED)
+
+
+def _with_parts(files: Files, digests: Iterable[str], times: Mapping[str, float]) -> set[str]:
+    found: set[str] = set()
+    waiting = list(digests)
+    while waiting:
+        if (digest := waiting.pop()) not in found:
+            found.add(digest)
+            if digest + PARTS in times and (parts := files.open(digest + PARTS)):
+                with parts:
+                    waiting += parts.read().decode(errors="replace").split()
+    return found

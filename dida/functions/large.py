@@ -1,0 +1,127 @@
+"""A step's use of the blob store: large inputs and outputs, and `ctx.blobs`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from dida.blobs.handle import Blob, current_store, kept_reference
+from dida.blobs.references import ESCAPED, MAX_INLINE, PREFIX, Packed, Reference, expanded, pack, value_reference
+from dida.errors import InvalidValue
+from dida.functions.link import StepLink
+
+if TYPE_CHECKING:
+    from dida.blobs.store import BlobStore, Source
+
+T = TypeVar("T")
+Members = Callable[[str], Iterable[Reference]]
+
+
+def store_at(location: str) -> BlobStore:
+    """Return the store at a location. Raises InvalidValue if there is none."""
+    from dida.blobs import store  # slow to import, and few steps need it
+
+    return store.store_at(location)
+
+
+def has_store() -> bool:
+    """Return True if the step that calls this has a blob store."""
+    with suppress(InvalidValue):
+        return bool((find := current_store.get()) and find())
+    return False
+
+
+async def in_thread(work: Callable[[], T]) -> T:
+    """Call a blocking function off the event loop that runs the caller, which may be asyncio's or Twisted's."""
+    asyncio, reactor = sys.modules.get("asyncio"), sys.modules.get("twisted.internet.reactor")
+    result: T
+    if asyncio and asyncio._get_running_loop() and asyncio.current_task():
+        result = await asyncio.to_thread(work)
+    elif reactor and reactor.running and sys.modules["twisted.python.threadable"].isInIOThread():
+        from twisted.internet.threads import deferToThread
+
+        result = await deferToThread(copy_context().run, work)
+    else:
+        result = work()
+    return result
+
+
+async def at_once(work: Callable[[], T]) -> T:
+    """Call a blocking function in this thread, as a `def` operator may."""
+    return work()
+
+
+def no_members(text: str) -> Iterable[Reference]:
+    """For a text that has no arguments inside."""
+    return ()
+
+
+def loaded(location: str, text: str, members: Members = no_members) -> str:
+    """Return a text, packed with the contents of its references. It blocks, and raises DidaError."""
+    if PREFIX in text and (value_reference(text) or any(members(text))):
+        return store_at(location).load(text, members)
+    return text
+
+
+def is_small(link: StepLink, output: object, limit: int = MAX_INLINE) -> bool:
+    """Return True if `stored` has nothing to do with an output."""
+    return not isinstance(output, str) or (
+        len(output) <= min(limit, link.room) // ESCAPED and not output.startswith(PREFIX)
+    )
+
+
+def stored(link: StepLink, output: Any, limit: int = MAX_INLINE) -> Any:
+    """Return an output, or the reference to it once it is durable. Without a store it stays whole. It blocks."""
+    if is_small(link, output, limit):
+        return output
+    if not link.blobs:
+        return expanded(output)
+    if isinstance(text := pack(output, "the result", limit, link.room), Packed):
+        store_at(link.blobs).save(text.contents)
+    return str.__str__(text)
+
+
+class _StepBlobs:
+    def __init__(self, location: str, step: str) -> None:
+        self._location = location
+        self._tokens = (f"{step}/{number}" for number in count())
+
+    def _put(self, source: Source, keep: bool) -> Callable[[], Blob]:
+        from hashlib import sha256
+
+        from dida.blobs.store import chunks_of
+
+        token = sha256(next(self._tokens).encode()).hexdigest()[:16] if keep else ""  # the same in every attempt
+        return lambda: Blob(str(store_at(self._location).put_file(chunks_of(source), token)))
+
+    def _delete(self, blob: Blob) -> Callable[[], None]:
+        return partial(store_at(self._location).release, kept_reference(blob))
+
+
+class Blobs(_StepBlobs):
+    """`ctx.blobs` of a `def` operator."""
+
+    def put(self, source: Source, *, keep: bool = False) -> Blob:
+        """Store bytes, or the rest of a binary file. With `keep`, it stays until it is deleted, as a record needs."""
+        return self._put(source, keep)()
+
+    def delete(self, blob: Blob) -> None:
+        """Stop keeping a blob. Its content goes once no run names it and the grace period is over."""
+        self._delete(blob)()
+
+
+class AsyncBlobs(_StepBlobs):
+    """`ctx.blobs` of an `async def` operator."""
+
+    def put(self, source: Source, *, keep: bool = False) -> Awaitable[Blob]:
+        """See `Blobs.put`."""
+        return in_thread(self._put(source, keep))
+
+    def delete(self, blob: Blob) -> Awaitable[None]:
+        """See `Blobs.delete`."""
+        return in_thread(self._delete(blob))

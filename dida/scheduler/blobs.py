@@ -1,0 +1,61 @@
+"""Has the blob store swept now and then, in a thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from threading import Thread
+from typing import Any
+
+from twisted.logger import Logger
+
+from dida.errors import DidaError, plain
+from dida.scheduling.blobs import may_delete, named_blobs
+from dida.scheduling.machine import SchedulerMachine
+
+GRACE = 86_400.0
+"""The default for how long a blob outlasts its last use, in seconds."""
+MAX_INTERVAL = 600.0
+"""The most seconds between two sweeps."""
+
+_log = Logger()
+
+
+class Sweeper:
+    """`wall` returns the seconds since 1970."""
+
+    def __init__(self, reactor: Any, machine: SchedulerMachine, grace: float, wall: Callable[[], float]) -> None:
+        self.problem = ""
+        """Why the last sweep has failed."""
+        self._reactor = reactor
+        self._machine = machine
+        self._grace = grace
+        self._wall = wall
+        self._interval = min(grace / 8, MAX_INTERVAL)
+        self._due = reactor.seconds() + min(self._interval, 60.0)
+        self._swept = False
+        """The first sweep deletes nothing, so that after a long stop all schedulers can renew their leases."""
+
+    def tick(self, now: float) -> None:
+        """Begin a sweep if one is due."""
+        if now >= self._due and (location := self._machine.runs.catalog.blobs):
+            self._due = float("inf")
+            arguments = location, named_blobs(self._machine), self._swept and may_delete(self._machine)
+            Thread(target=self._sweep, args=arguments, daemon=True).start()
+
+    def _sweep(self, location: str, named: set[str], delete: bool) -> None:
+        from dida.blobs.store import store_at
+        from dida.blobs.sweep import sweep
+
+        problem = "it has met a bug"
+        try:
+            sweep(store_at(location).files, named, self._wall(), self._grace, delete)
+            problem = ""
+        except (DidaError, OSError) as caught:
+            problem = plain(caught) if isinstance(caught, DidaError) else str(caught)
+        finally:
+            self._reactor.callFromThread(self._on_swept, problem and f"the blob store was not swept: {problem}")
+
+    def _on_swept(self, problem: str) -> None:
+        if problem and problem != self.problem:
+            _log.warn("{problem}", problem=problem)
+        self.problem, self._swept, self._due = problem, not problem, self._reactor.seconds() + self._interval
