@@ -100,8 +100,15 @@ class Streams:
     def supersede(self, run: str, source: Job, after: int, is_void: Callable[[Chunk], bool]) -> None:
         """Tell the readers that some chunks after an offset no longer count."""
         ranges: list[tuple[int, int]] = []
-        for chunk in self._after(run, after):
-            if chunk.items.values and is_void(chunk):
+        chunks = list(self._after(run, after))
+        told = {
+            offset
+            for each in chunks
+            for first, last in each.items.superseded
+            for offset in range(max(first, chunks[0].items.offset), last + 1)
+        }
+        for chunk in chunks:
+            if chunk.items.values and chunk.items.offset not in told and is_void(chunk):
                 follows = ranges and ranges[-1][1] + 1 == chunk.items.offset
                 ranges.append((ranges.pop()[0] if follows else chunk.items.offset, _last(chunk.items)))
         for first in range(0, len(ranges), MAX_RANGES):
