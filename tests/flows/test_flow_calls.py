@@ -185,8 +185,12 @@ def test_a_foreign_awaitable_is_not_returned_as_a_failure(dida_client):
     assert f"line {wrong.__code__.co_firstlineno + 2}: use flow.sleep" in reason(dida_client.submit(wrong))
 
 
-@pytest.mark.parametrize(("value", "why"), [("x" * 600_000, "600000 bytes"), ("\udc80", "UTF-8")], ids=["long", "text"])
+@pytest.mark.parametrize(
+    ("value", "why"), [("x" * 600_000, "600,000 bytes"), ("\udc80", "UTF-8")], ids=["long", "text"]
+)
 def test_the_value_of_stop_is_checked_like_a_result(dida_client, value, why):
+    dida_client.system.catalog.blobs = ""
+
     @dida.flow
     async def early(flow):
         raise dida.Stop(value)

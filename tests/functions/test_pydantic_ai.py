@@ -241,7 +241,8 @@ def test_tools_that_would_not_be_recorded_are_refused(scripted, twice):
     [(object(), "cannot record a result of the agent"), ("x" * 300_000, "more than 262,144")],
     ids=["object", "large"],
 )
-def test_a_result_that_cannot_be_recorded_fails_the_step(scripted, twice, value, error):
+def test_a_result_that_cannot_be_recorded_fails_the_step(dida_client, scripted, twice, value, error):
+    dida_client.system.catalog.blobs = ""
     agent = Agent(scripted([("get", {}, "a")], ["Done."]))
     agent.tool_plain(name="get")(lambda: value)
     assert error in twice(running(agent))[0].outcome().reason

@@ -96,6 +96,8 @@ def test_limits(d, at):
             d.storage.commit({}, {f"{at}{n}": value for n in range(count)})
     assert d.state.get(f"{at}0", default=None) is None
     assert d.call(bank.long_output, 100_000) == '"' * 100_000
+    if hasattr(d, "system"):
+        d.system.catalog.blobs = ""  # like the real one, it then has no blob store
     assert "atomic step" in d.submit(bank.long_output, 200_000).outcome().reason
 
 

@@ -63,6 +63,12 @@ def test_two_of_one_name_are_refused(loaded, second):
         loaded({"mall/a.py": OPERATOR.format("a"), "mall/b.py": second.format("a")}, "mall")
 
 
+def test_a_call_from_a_project_near_the_root_means_its_own_file(loaded, tmp_path):
+    """In /app/tasks.py, the end of the path that a caller sends is the whole path."""
+    code = loaded({"mall/tasks.py": OPERATOR.format("a")}, "mall")
+    code.check_origin("a", str(tmp_path / "mall/tasks.py"))
+
+
 def test_a_call_that_means_a_module_which_is_not_listed_is_refused(loaded):
     code = loaded({"mall/a/tasks.py": OPERATOR.format("a"), "mall/b/tasks.py": OPERATOR.format("a")}, "mall.a")
     for meant in ("srv/mall/a/tasks.py", "somewhere/stubs.py", ""):

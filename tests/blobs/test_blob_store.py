@@ -1,0 +1,155 @@
+"""The blob store in a directory, and its sweep."""
+
+import errno
+import io
+import os
+import zipfile
+from hashlib import sha256
+from threading import Thread
+
+import pytest
+
+from dida.blobs import files
+from dida.blobs.references import MAX_INLINE, digests_in, expanded, pack, pack_bytes, parse
+from dida.blobs.store import MissingBlob, chunks_of, prepare, store_at
+from dida.blobs.sweep import erase, sweep
+from dida.errors import Damaged, InvalidValue, StorageFull, Unavailable
+from dida.protocols.clock import time_of_day
+
+GRACE = 100.0
+CONTENT = os.urandom(3 * 2**20 + 5)
+
+
+@pytest.fixture
+def store(tmp_path):
+    return store_at(prepare(str(tmp_path)))
+
+
+def put(store, content, token=""):
+    return store.put_file(chunks_of(content), token)
+
+
+def held(store):
+    return {name for name in store.files.listing() if len(name) == 64}
+
+
+def age(store, seconds):
+    for name, when in store.files.listing().items():
+        os.utime(os.path.join(store.where, name), (when - seconds, when - seconds))
+
+
+def test_bytes_are_stored_raw_under_their_hash(store, tmp_path):
+    store.save((text := pack_bytes(CONTENT, "it")).contents)
+    assert (tmp_path / sha256(CONTENT).hexdigest()).read_bytes() == CONTENT
+    assert expanded(store.load(str(text))) == expanded(text)
+
+
+@pytest.mark.parametrize("text", ["x" * (MAX_INLINE + 1), "\x01" * 100_000, f"dida-blob:text:{'0' * 64}:1"], ids=len)
+def test_a_text_that_cannot_travel_comes_back_equal(store, text):
+    store.save((reference := pack(text, "it")).contents)
+    assert len(reference) < 100
+    assert expanded(store.load(str(reference))) == text
+
+
+@pytest.mark.parametrize("digest", ["../" + "0" * 61, "/etc/passwd", "A" * 64, "0" * 64 + ".lease"])
+def test_a_reference_names_nothing_but_a_hash(digest):
+    assert parse(f"dida-blob:text:{digest}:1") is None
+
+
+@pytest.mark.parametrize("damage", [lambda it: it[:-1] + bytes([it[-1] ^ 1]), lambda it: it[:-1], lambda it: b""])
+def test_damage_is_found_and_storing_again_repairs_it(store, tmp_path, damage):
+    store.save((text := pack_bytes(CONTENT, "it")).contents)
+    (tmp_path / (reference := parse(text)).digest).write_bytes(damage(CONTENT))
+    for position in (0, 100):
+        with store.open(reference) as stream:
+            stream.seek(position)
+            with pytest.raises(Damaged, match="is damaged"):
+                stream.read(1 if position else -1)
+    store.save(text.contents)
+    assert store.open(reference).read() == CONTENT
+
+
+def test_a_stream_can_be_read_in_any_order(store):
+    with zipfile.ZipFile(archive := io.BytesIO(), "w") as made:
+        made.writestr("a", CONTENT)
+    assert zipfile.ZipFile(store.open(put(store, archive.getvalue()))).read("a") == CONTENT
+    assert store.open(put(store, b"")).read() == b""
+
+
+def test_a_missing_blob_says_why_it_may_be(store):
+    with pytest.raises(MissingBlob, match="keep=True"):
+        store.load(f"dida-blob:text:{'0' * 64}:1")
+
+
+def test_another_directory_at_the_same_path_is_refused(tmp_path):
+    prepare(str(tmp_path))
+    with pytest.raises(Unavailable, match="does not see the blob store"):
+        put(store_at(f"0123456789abcdef@{tmp_path}"), b"x")
+
+
+def test_a_full_disk_leaves_nothing_behind(store, monkeypatch):
+    def full(descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(files, "sync_file", full)
+    with pytest.raises(StorageFull, match="is full"):
+        put(store, CONTENT)
+    assert not any(len(name) == 64 or name.startswith(files.PARTIAL) for name in store.files.listing())
+
+
+@pytest.mark.parametrize("source", ["a path", io.StringIO("text"), None])
+def test_only_binary_sources_are_taken(source):
+    with pytest.raises(InvalidValue, match="bytes or a binary file"):
+        chunks_of(source)
+
+
+def test_the_sweep_leaves_what_is_named_kept_or_new(store, tmp_path):
+    named, kept, inner = put(store, b"named"), put(store, b"kept", "0" * 16), put(store, b"inner")
+    put(store, b"unused")
+    store.save((outer := pack(str(inner) + "x" * MAX_INLINE, "it")).contents)
+    (tmp_path / "partial-of-a-crash").touch()
+    (tmp_path / "notes.txt").touch()
+    age(store, 2 * GRACE)
+    new = put(store, b"new")
+    assert sweep(store.files, {named.digest, *digests_in(outer)}, time_of_day(), GRACE) == 1
+    assert held(store) == {named.digest, kept.digest, inner.digest, new.digest, *digests_in(outer)}
+    assert sweep(store.files, (), time_of_day(), GRACE) == 0  # they outlast their use
+    age(store, 2 * GRACE)
+    sweep(store.files, (), time_of_day(), GRACE)
+    assert held(store) == {kept.digest}
+    store.release(kept)
+    sweep(store.files, (), time_of_day(), GRACE)
+    assert store.files.listing().keys() == {"dida-blobs", "notes.txt"}
+
+
+def test_each_holder_of_the_same_content_keeps_it(store):
+    first, second = put(store, b"x", "0" * 16), put(store, b"x", "1" * 16)
+    store.release(first)
+    sweep(store.files, (), time_of_day() + 2 * GRACE, GRACE)
+    assert store.open(second).read() == b"x"
+
+
+@pytest.mark.parametrize("moment", ["touch", "modified", "delete"])
+def test_a_blob_that_is_stored_again_during_its_deletion_survives(store, moment):
+    store.save((text := pack_bytes(CONTENT, "it")).contents)
+    age(store, 2 * GRACE)
+    writer = Thread(target=store.save, args=[text.contents])
+
+    class Interrupted:
+        def __getattr__(self, name):
+            if name == moment and writer.ident is None:
+                writer.start()
+                writer.join(0.3)
+            return getattr(store.files, name)
+
+    sweep(Interrupted(), (), time_of_day(), GRACE)
+    writer.join()
+    assert store.open(parse(text)).read() == CONTENT
+
+
+def test_erasing_spares_what_others_use(store):
+    erased, named, again = put(store, b"erased"), put(store, b"named"), put(store, b"again")
+    age(store, 10)
+    put(store, b"again")
+    erase(store.files, {each.digest: time_of_day() - 5 for each in (erased, named, again)}, {named.digest})
+    assert held(store) == {named.digest, again.digest}

@@ -1,0 +1,186 @@
+"""Large inputs and outputs, and `dida.Blob`, as users see them."""
+
+import os
+from dataclasses import dataclass
+
+import pytest
+
+import dida
+from dida.blobs import references
+from dida.scheduling.blobs import named_blobs
+
+BYTES = os.urandom(2**20)
+TEXT = "é" * 600_000
+
+
+@pytest.fixture(params=["calm", "crashing"])
+def d(request, dida_client):
+    dida_client.system.durable.crashes = lambda turn: request.param == "crashing"
+    return dida_client
+
+
+@dataclass
+class Film:
+    title: str
+    content: dida.Blob
+    poster: bytes = b""
+
+
+@dida.operator
+def reverse(data: bytes) -> bytes:
+    return data[::-1]
+
+
+@dida.operator
+async def append(data: bytes | None, more: bytes, note: str = "") -> bytes:
+    return (data or b"") + more + note.encode()
+
+
+@dida.operator
+def same(text: str) -> str:
+    return text
+
+
+@dida.operator
+def length(film: Film) -> int:
+    with film.content.open() as stream:
+        return len(stream.read()) + len(film.poster)
+
+
+class Length:
+    def configure_storage(self, storage):
+        pass
+
+    def process_record(self, meta, input, previous_output):
+        return str(len(previous_output or input)) * 100_000
+
+
+def test_values_of_any_size_arrive_equal(d):
+    assert d.call(reverse, BYTES) == BYTES[::-1]
+    assert d.call(reverse, BYTES[:400_000]) == BYTES[:400_000][::-1]
+    assert d.call(append, BYTES, BYTES[:9], TEXT) == BYTES + BYTES[:9] + TEXT.encode()
+    assert d.call(append, None, BYTES) == BYTES
+    assert d.call(same, TEXT) == d.call("same", TEXT) == TEXT
+
+
+def test_chains_and_classes_see_the_text_that_they_would_see_without_blobs(d):
+    assert d.run(TEXT, [same, Length]).result().output == "600000" * 100_000
+    assert d.run(BYTES, [reverse, reverse, Length]).result().output == "1398106" * 100_000
+
+
+def test_a_text_that_looks_like_a_reference_stays_text(d):
+    text = str(references.pack_bytes(BYTES, "it"))
+    assert d.call(reverse, BYTES) and d.call(same, text) == text
+    assert d.call(append, b"", b"", text) == text.encode()
+
+
+def test_a_flow_passes_large_values_and_replays_the_same(d):
+    @dida.flow
+    async def spread(flow, data: bytes, rounds: int) -> list[bytes]:
+        if rounds:
+            flow.restart(await flow.call(reverse, data), rounds - 1)
+        assert await flow.run(TEXT, [same]) == TEXT
+        return await flow.gather(*(flow.call(append, data, bytes([n])) for n in range(2)))
+
+    assert d.call(spread, BYTES, 1) == [BYTES[::-1] + b"\0", BYTES[::-1] + b"\1"]
+
+
+def test_atomic_steps_stop_and_once_take_large_values(d):
+    calls = []
+
+    @dida.operator(atomic=True)
+    def atomic(ctx) -> bytes:
+        ctx.state.set("seen", True)
+        return BYTES[:200_000]
+
+    @dida.operator
+    def stops(text: str) -> str:
+        raise dida.Stop(TEXT)
+
+    @dida.operator(retries=1)
+    def asks(ctx) -> str:
+        answer = ctx.once("model", lambda: calls.append(1) or TEXT)
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return answer
+
+    assert d.call(atomic) == BYTES[:200_000]
+    assert d.run("", [stops, Length]).result().output == TEXT
+    assert (d.options(durable=True).call(asks), calls) == (TEXT, [1])
+
+
+def test_a_blob_travels_inside_other_values(d):
+    @dida.operator
+    async def shoot(ctx, title: str) -> Film:
+        return Film(title, await ctx.blobs.put(title.encode()), BYTES)
+
+    film = d.call(shoot, "Up")
+    assert (film.content.size, film.content.open().read(), d.call(length, film)) == (2, b"Up", 2 + len(BYTES))
+    assert d.call(length, Film("Down", d.blobs.put(BYTES))) == len(BYTES)
+
+
+def test_a_record_takes_only_a_blob_that_is_kept(d):
+    with pytest.raises(dida.InvalidValue, match="keep=True"):
+        d.state.set("film", Film("Up", d.blobs.put(b"x")))
+    d.state.set("film", film := Film("Up", d.blobs.put(b"x", keep=True)))
+    assert d.state.get("film", Film) == film
+    with pytest.raises(dida.DidaError, match=r"dida\.Blob"):
+        d.state.set("film", BYTES)
+
+
+def test_a_flow_cannot_read_a_blob(d):
+    @dida.flow
+    async def reads(flow, blob: dida.Blob) -> None:
+        blob.open()
+
+    assert "pass the blob to a step" in d.submit(reads, d.blobs.put(b"x")).outcome().reason
+
+
+def test_without_a_store_the_error_names_the_setting(dida_client):
+    @dida.operator
+    def large() -> bytes:
+        return BYTES
+
+    @dida.operator
+    def size(data: bytes) -> int:
+        return len(data)
+
+    @dida.flow
+    async def passes(flow) -> None:
+        await flow.call(reverse, BYTES)
+
+    dida_client.system.catalog.blobs = ""
+    for function in (large, passes):
+        assert "set blobs in dida.toml" in dida_client.submit(function).outcome().reason
+    with pytest.raises(dida.DidaError, match=r"set blobs in dida\.toml"):
+        dida_client.call(reverse, BYTES)
+    assert dida_client.call(size, BYTES[:600_000]) == 600_000  # it fits a line
+
+
+def test_a_value_over_the_limit_points_to_blobs(d, monkeypatch):
+    monkeypatch.setattr(references, "MAX_VALUE", len(BYTES))
+    with pytest.raises(dida.InvalidValue, match=r"pass a dida\.Blob"):
+        d.call(reverse, BYTES + b"x")
+    assert "pass a dida.Blob" in d.submit(append, BYTES, b"x").outcome().reason
+
+
+def test_blobs_are_named_until_their_run_can_no_longer_need_them(d):
+    @dida.flow
+    async def waits(flow, blob: dida.Blob) -> None:
+        await flow.call(reverse, BYTES)
+        if await flow.signal("fail", bool):
+            raise ValueError
+
+    def named():
+        return named_blobs(d.system.durable.machine)
+
+    blob, scheduled = d.blobs.put(b"input"), d.blobs.put(b"scheduled")
+    of_run = references.digests_in(f"{blob} {references.pack_bytes(BYTES[::-1], 'it')}")
+    d.set_schedule("nightly", Film("Up", scheduled), length, every="1d")
+    (run := d.submit(waits, blob)).signal("fail", False)
+    run.value()
+    assert named() == references.digests_in(scheduled.reference)
+    run = d.submit(waits, blob)
+    assert named() >= of_run
+    run.signal("fail", True)
+    assert run.outcome().state == "failed" and named() >= of_run

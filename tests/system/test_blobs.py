@@ -1,0 +1,77 @@
+"""Large values on real processes, across failovers and faults of the store."""
+
+import os
+from hashlib import sha256
+
+import pytest
+
+from tests.support.apps import write
+from tools.harness.nodes import until
+from tools.harness.systems import DurableSystem, despite_outages
+
+pytestmark = pytest.mark.system
+TASKS = """
+import dida
+
+@dida.operator
+def make(letter: str) -> bytes:
+    return letter.encode() * 2_000_000
+
+@dida.operator(isolation="process")
+def isolated(data: bytes) -> int:
+    return len(data)
+
+@dida.operator
+def same(text: str) -> str:
+    return text
+
+@dida.flow
+async def holds(flow, letter: str) -> int:
+    data = await flow.call(make, letter)
+    flow.publish("made", True)
+    await flow.signal("go")
+    return await flow.call(isolated, data)
+"""
+
+
+@pytest.fixture(scope="module")
+def system(tmp_path_factory):
+    folder = write(tmp_path_factory.mktemp("blobs"), {"tasks.py": TASKS})
+    options = {"worker": "--modules tasks", "scheduler": "--blobs blobs --blob-grace 3"}
+    with DurableSystem(folder, "s1 w1 w2 sc1 sc2", **options) as made:
+        yield made
+
+
+@pytest.fixture
+def d(system):
+    with system.connect() as client:
+        until("the workers have their operators", lambda: despite_outages(client.operators))
+        yield client
+
+
+def held(system):
+    return {name for name in os.listdir(system.folder / "blobs") if len(name) == 64}
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("text", ["x" * 400_000, '"' * 500_000], ids=["plain", "escaped"])
+def test_outputs_that_fit_a_line_only_singly_go_to_the_store(d, durable, text):
+    assert d.options(durable=durable).run(text, ["same"] * 4).result().output == text
+
+
+def test_a_waiting_flow_keeps_its_blobs_and_waits_for_a_damaged_one(system, d):
+    run, digest = d.submit("holds", "a"), sha256(b"a" * 2_000_000).hexdigest()
+    until("it has the value", lambda: run.published("made"))
+    kept = d.blobs.put(b"kept", keep=True)
+    d.blobs.put(b"unused")
+    system.crash("leader")
+    until("the others are swept", lambda: held(system) == {digest, sha256(b"kept").hexdigest()}, 60)
+    (system.folder / "blobs" / digest).write_bytes(b"b" * 2_000_000)
+    for worker in ("w1", "w2"):
+        system.crash(worker)
+    despite_outages(lambda: run.signal("go", key="go"))
+    until("its status says why it waits", lambda: "is damaged" in str(run.status()), 60)
+    assert d.blobs.put(b"a" * 2_000_000).size == 2_000_000
+    assert run.value(60) == 2_000_000
+    until("only the kept one is left", lambda: held(system) == {sha256(b"kept").hexdigest()}, 60)
+    assert kept.open().read() == b"kept"
