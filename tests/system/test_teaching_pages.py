@@ -54,6 +54,19 @@ def test_the_flow_patterns():
     assert [name for name in vars(dida.Flow) if name[0] != "_" and f"flow.{name}" not in "".join(code)] == []
 
 
+def test_the_large_values(tmp_path):
+    (film := tmp_path / "film").write_bytes(b"")
+    with local_client() as d:
+        names = {"__name__": __name__}
+        for block in all_blocks(DOCS / "howto" / "large-values.md"):
+            exec(block.text if block.language == "python" else "", names)
+        assert d.call(names["book"], 2) == 40_000_000
+        assert names["upload"](d, str(film)).startswith("e3b0c442")
+        for image in (b"old", b"new"):
+            d.call(names["set_avatar"], "ada", image)
+        assert d.state.get("avatar/ada", dida.Blob).open().read() == b"new"
+
+
 def test_the_concepts():
     with local_client() as d:
         names = {"d": d, "__name__": __name__}
