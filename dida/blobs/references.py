@@ -17,6 +17,8 @@ from dida.errors import InvalidValue
 PREFIX = "dida-blob:"
 MAX_INLINE = 512 * 1024
 """The most bytes of an input or output that travels in lines."""
+MAX_ON_LINE = 960 * 1024
+"""The most bytes that inputs and outputs may take on one line, where they are escaped."""
 MAX_VALUE = 256 * 2**20
 """The most bytes of an input or output. It is held in memory, unlike a `dida.Blob`."""
 ESCAPED = 6
@@ -96,12 +98,11 @@ def pack_bytes(value: object, what: str, limit: int = MAX_INLINE) -> str | None:
     return None
 
 
-def pack(text: str, what: str, limit: int = MAX_INLINE, room: int | None = None) -> str:
+def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE) -> str:
     """Return a text as it is, or a reference if it is too long or could be taken for one. Raises InvalidValue.
 
-    It may have `limit` bytes, and take `room` bytes on a line, where it is escaped; by default the same number.
+    It may have `limit` bytes, and take `room` bytes on a line, where it is escaped.
     """
-    room = limit if room is None else room
     if len(text) <= min(limit, room) // ESCAPED and not text.startswith(PREFIX):
         return text
     if isinstance(text, Packed) and value_reference(text):

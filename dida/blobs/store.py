@@ -2,7 +2,7 @@
 
 A blob is the file named by its hash. Beside it may be these, each after the hash and a dot:
 
-    lease         its time says when the blob was last stored, or last named by a run (`dida.blobs.sweep`)
+    lease         its time says when the blob was last stored or opened, or named by a run (`dida.blobs.sweep`)
     parts         the hashes of the blobs that its content names
     kept.TOKEN    it was stored with `keep=True`
     doomed        the sweep is about to delete it
@@ -34,7 +34,7 @@ from dida.blobs.references import (
     packed,
     value_reference,
 )
-from dida.errors import Damaged, InvalidValue, UserError
+from dida.errors import Damaged, DidaError, InvalidValue, UserError
 
 LEASE, PARTS, KEPT, DOOMED = ".lease", ".parts", ".kept.", ".doomed"
 DOOMED_SECONDS = 60.0
@@ -145,10 +145,14 @@ class FileStore(BlobStore):
         return Reference("kept" if token else "file", digest, size, token)
 
     def release(self, reference: Reference) -> None:
+        self.files.touch(reference.digest + LEASE)
         self.files.delete(reference.digest + KEPT + reference.token)
 
     def stream(self, reference: Reference) -> BinaryIO | None:
-        return self.files.open(reference.digest)
+        if (found := self.files.open(reference.digest)) is not None and reference.kind == "file":
+            with suppress(DidaError):  # a reader need not be allowed to write
+                self.files.touch(reference.digest + LEASE)
+        return found
 
 
 def chunks_of(source: Source) -> Iterator[bytes]:

@@ -165,7 +165,7 @@ class Catalog:
 
     @property
     def usable_blobs(self) -> str:
-        """The location of the blob store, unless a worker would take a reference for the value itself."""
+        """The location for new blobs. There is none while a worker would take a reference for the value itself."""
         return "" if self.without_blobs else self.blobs
 
     def common_semantics(self) -> int:

@@ -132,6 +132,8 @@ class Execute(Request, frozen=True, kw_only=True):
     """How many attempts at this step have failed before, on any worker. They count against its retries."""
     blobs: str = ""
     """The location of the blob store; empty: there is none."""
+    blobs_paused: bool = False
+    """True while an older worker is there, so that no new value may go to the store."""
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size

@@ -234,5 +234,6 @@ def next_request(
         code=run.code,
         call=run.call,
         failures=failures,
-        blobs=runs.catalog.usable_blobs,
+        blobs=runs.catalog.blobs,
+        blobs_paused=bool(runs.catalog.without_blobs),
     )

@@ -113,9 +113,12 @@ class BaseRun(Generic[R]):
         return self._started.id
 
     @driven
-    def outcome(self, timeout: float | None = 60.0) -> Call[Outcome]:
-        """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit)."""
-        return self._talk.result(self._started, timeout)
+    def outcome(self, timeout: float | None = 60.0, *, fetch: bool = True) -> Call[Outcome]:
+        """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit).
+
+        Without `fetch`, a large output is not read from the blob store, and the outcome has its reference.
+        """
+        return (self._talk.result if fetch else self._talk.ended)(self._started, timeout)
 
     @driven
     def result(self, timeout: float | None = 60.0) -> Call[Outcome]:
@@ -131,7 +134,7 @@ class BaseRun(Generic[R]):
     def status(self) -> Call[RunStatus]:
         """Return the run's status without waiting for its end."""
         outcome = self._started.outcome
-        return RunStatus(outcome.shown if outcome else (yield from self._talk.progress(self.id, 0.0)))
+        return RunStatus((yield from self._talk.shown(outcome) if outcome else self._talk.progress(self.id, 0.0)))
 
     @driven
     def cancel(self) -> Call[bool]:

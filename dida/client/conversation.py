@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.addresses import Address, StorageAddress, entry_address
-from dida.blobs.references import NO_STORE, PREFIX, Packed, expanded, pack, value_reference
+from dida.blobs.references import MAX_ON_LINE, NO_STORE, PREFIX, Packed, expanded, pack, size_on_line, value_reference
 from dida.client.health import Health, health_of, with_the_dead
 from dida.client.operations import (
     ClientOperation,
@@ -88,7 +88,7 @@ from dida.wire.runs import (
     Run,
 )
 from dida.wire.settings import build
-from dida.wire.texts import ENVELOPE, plain
+from dida.wire.texts import plain
 from dida.wire.whole import KnownNodes
 
 if TYPE_CHECKING:
@@ -344,15 +344,18 @@ class Conversation:
             isinstance(input, list | tuple) and any(map(callable, input[:1]))
         ):
             return input  # `request` has the words for that
-        text = pack(input if isinstance(input, str) else encode(input, "the input"), "the input")
+        text = pack(input if isinstance(input, str) else encode(input, "the input"), "the input", MAX_ON_LINE)
         if not isinstance(text, Packed):
             return text
+        whole = expanded(text) if (size := sum(each.size for each in text.contents)) < MAX_LINE else None
+        if whole is not None and size_on_line(whole) <= MAX_ON_LINE and not value_reference(whole):
+            return whole
         try:
             yield from self.with_blobs(lambda store: store.save(text.contents))
         except DidaError as problem:
-            if (size := sum(each.size for each in text.contents)) < MAX_LINE - ENVELOPE:
+            if whole is not None and not value_reference(whole):
                 with suppress(errors.LineTooLong):
-                    return plain(expanded(text))[0]
+                    return plain(whole)[0]
             if isinstance(problem, InvalidValue):
                 raise errors.LineTooLong(f"the input has {size:,} bytes, but {problem}") from None
             raise
@@ -530,10 +533,22 @@ class Conversation:
                     return f"waiting for a flow that is parked ({why}): see dida show {child['run']}"
         return ""
 
-    def progress(self, run: str, wait: float) -> Call[Mapping[str, Any]]:
+    def shown(self, outcome: Outcome, fetch: bool = True) -> Call[dict[str, Any]]:
+        """Return an outcome's members. A large output that is not fetched, or cannot be, is named as `output_blob`."""
+        members = outcome.shown
+        if value_reference(outcome.output):
+            members["output_blob"] = members.pop("output")
+            try:
+                if fetch:
+                    members["output"] = expanded((yield from self.loaded(outcome.output)))
+            except DidaError as problem:
+                members["output_problem"] = errors.plain(problem)
+        return members
+
+    def progress(self, run: str, wait: float, fetch: bool = True) -> Call[Mapping[str, Any]]:
         """Return the state of a run, with its steps so far and its outcome; wait so long for its end."""
         try:
-            return (yield from self.ended(Started(run), wait)).shown
+            return (yield from self.shown((yield from self.ended(Started(run), wait)), fetch))
         except DidaError as problem:
             if problem.code != errors.TIMED_OUT:
                 raise

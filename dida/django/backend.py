@@ -13,6 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from msgspec.structs import replace
 
+from dida.blobs.references import expanded
 from dida.client.results import RunStatus
 from dida.client.sync import Client
 from dida.django import api
@@ -114,6 +115,8 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             raise api.TaskResultDoesNotExist(id)
         with connected(options, began + options.timeout, f"get the result of {shown(id)}") as client:
             run = _status(client, id)
+            if run is not None and run.run == id:
+                run = _with_large_values(client, run)
         if run is None or run.run != id:  # DIDA also takes abbreviations, which anybody could guess
             raise api.TaskResultDoesNotExist(id)
         operators = [step["operator"] for step in run.steps] + run.get("remaining", [])
@@ -126,6 +129,13 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             with suppress(InvalidValue):  # then the run has failed, and its error says so
                 call = Parameters(task, operators[0]).read(run.input)
         return result_of(task, replace(call, backend=self.alias), run)
+
+
+def _with_large_values(client: Client, run: RunStatus) -> RunStatus:
+    """Return a status with its whole input. Raises DidaError if that or its output is no longer in the blob store."""
+    if "output_problem" in run:
+        raise UserError(run["output_problem"])
+    return RunStatus(run, input=expanded(client._drive(client._talk.loaded(run.input))))
 
 
 def _submit(client: Client, text: str, operator: str, queue: str) -> str:

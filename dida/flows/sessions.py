@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
+from dida.blobs.references import value_reference
 from dida.flows.replay import Replay
 from dida.wire.flows import Turn, Turned
 
@@ -35,7 +36,7 @@ class Sessions:
         if turn.run in self._kept:
             self.evicted.append(self._pop(turn.run)[1])
         if reply.more or not replay.closed:
-            replay.bytes += len(turn.input) + sum(200 + len(event.value) for event in turn.events)
+            replay.bytes += _size(turn.input) + sum(200 + _size(event.value) for event in turn.events)
             self._kept[turn.run] = (turn.session, turn.number + 1), replay
             self._bytes += replay.bytes
         self.evict(self._max_flows)
@@ -49,3 +50,8 @@ class Sessions:
         kept = self._kept.pop(run)
         self._bytes -= kept[1].bytes
         return kept
+
+
+def _size(text: str) -> int:
+    """A large value counts in part: a flow that holds just one should not be replayed for every turn."""
+    return len(text) + (min(large.size, MAX_BYTES) // 16 if (large := value_reference(text)) else 0)

@@ -71,7 +71,7 @@ def loaded(location: str, text: str, members: Members = no_members) -> str:
 def is_small(link: StepLink, output: object, limit: int = MAX_INLINE) -> bool:
     """Return True if `stored` has nothing to do with an output."""
     return not isinstance(output, str) or (
-        len(output) <= min(limit, link.room) // ESCAPED and not output.startswith(PREFIX)
+        len(output) <= min(limit, link.room or limit) // ESCAPED and not output.startswith(PREFIX)
     )
 
 
@@ -79,7 +79,7 @@ def stored(link: StepLink, output: Any, limit: int = MAX_INLINE) -> Any:
     """Return an output, or the reference to it once it is durable. Without a store it stays whole. It blocks."""
     if is_small(link, output, limit):
         return output
-    if not link.blobs:
+    if not link.room:
         return expanded(output)
     if isinstance(text := pack(output, "the result", limit, link.room), Packed):
         store_at(link.blobs).save(text.contents)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from dida.functions.warnings import add_warning, collector
-from dida.wire.grammar import MAX_LINE
 
 
 def separate_decimal_context() -> None:
@@ -36,10 +35,10 @@ class StepLink:
         durability: int = 0,
         caller: str = "",
         blobs: str = "",
-        room: int = MAX_LINE,
+        room: int = 0,
     ) -> None:
         self.room = room
-        """The bytes that are left for the step's output on the line that carries its run."""
+        """The bytes that are left for the step's output on its run's line; 0 if no output may go to the store."""
         self.blobs = blobs
         """The location of the blob store; empty if there is none."""
         self.durability = durability

@@ -138,7 +138,7 @@ class LiveStep:
                 raise
             finally:
                 _inside.reset(token)
-            kind, text = _record_of(value, annotated, what, references.MAX_VALUE if blobs else MAX_ONCE)
+            kind, text = _record_of(value, annotated, what, references.MAX_VALUE if self._link.room else MAX_ONCE)
             if not is_small(self._link, text, MAX_ONCE):
                 text = await self._blocking(partial(stored, self._link, text, MAX_ONCE))
             record = await self._record(RecordOnce(name, f"{kind} {text}"))

@@ -109,7 +109,8 @@ class Turns:
             ahead,
             progress,
             jobs.families.root(job) if job.parent else "",
-            jobs.environment.catalog.usable_blobs,
+            jobs.environment.catalog.blobs,
+            bool(jobs.environment.catalog.without_blobs),
             deadline=DEADLINE,
         )
 

@@ -16,6 +16,8 @@ GRACE = 86_400.0
 """The default for how long a blob outlasts its last use, in seconds."""
 MAX_INTERVAL = 600.0
 """The most seconds between two sweeps."""
+PATIENCE = 1800.0
+"""Seconds after which a sweep that has not ended is reported."""
 
 _log = Logger()
 
@@ -32,13 +34,16 @@ class Sweeper:
         self._wall = wall
         self._interval = min(grace / 8, MAX_INTERVAL)
         self._due = reactor.seconds() + min(self._interval, 60.0)
+        self._late = float("inf")
         self._swept = False
         """The first sweep deletes nothing, so that after a long stop all schedulers can renew their leases."""
 
     def tick(self, now: float) -> None:
         """Begin a sweep if one is due."""
+        if now >= self._late:
+            self.problem = "the blob store does not answer, so nothing in it expires or is renewed: check its mount"
         if now >= self._due and (location := self._machine.runs.catalog.blobs):
-            self._due = float("inf")
+            self._due, self._late = float("inf"), now + PATIENCE
             arguments = location, named_blobs(self._machine), self._swept and may_delete(self._machine)
             Thread(target=self._sweep, args=arguments, daemon=True).start()
 
@@ -58,4 +63,5 @@ class Sweeper:
     def _on_swept(self, problem: str) -> None:
         if problem and problem != self.problem:
             _log.warn("{problem}", problem=problem)
+        self._late = float("inf")
         self.problem, self._swept, self._due = problem, not problem, self._reactor.seconds() + self._interval

@@ -18,7 +18,7 @@ def named_blobs(machine: SchedulerMachine) -> set[str]:
         for (_, id), digests in ledger.table.blobs.items():
             job: Job | None = jobs.all.get(id.partition("/")[0])
             root = job and job.ended and jobs.all.get(jobs.families.root(job))
-            if not (root and root.phase == DONE):
+            if not (root and root.phase == DONE) or root.id in jobs.compensations.failed:
                 named |= digests
     return named
 

@@ -172,7 +172,8 @@ class Turn(Request, frozen=True):
     root: ClientId = ""
     """The outermost run, if that is another one."""
     blobs: str = ""
-    """The location of the blob store; empty: there is none."""
+    blobs_paused: bool = False
+    """Both as in `Execute`."""
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):

@@ -44,7 +44,7 @@ def test_bytes_are_stored_raw_under_their_hash(store, tmp_path):
     assert expanded(store.load(str(text))) == expanded(text)
 
 
-@pytest.mark.parametrize("text", ["x" * (MAX_INLINE + 1), "\x01" * 100_000, f"dida-blob:text:{'0' * 64}:1"], ids=len)
+@pytest.mark.parametrize("text", ["x" * (MAX_INLINE + 1), "\x01" * 200_000, f"dida-blob:text:{'0' * 64}:1"], ids=len)
 def test_a_text_that_cannot_travel_comes_back_equal(store, text):
     store.save((reference := pack(text, "it")).contents)
     assert len(reference) < 100
@@ -153,3 +153,11 @@ def test_erasing_spares_what_others_use(store):
     put(store, b"again")
     erase(store.files, {each.digest: time_of_day() - 5 for each in (erased, named, again)}, {named.digest})
     assert held(store) == {named.digest, again.digest}
+
+
+def test_the_grace_period_begins_at_the_last_read_or_the_release(store):
+    read, released = put(store, b"read"), put(store, b"released", "0" * 16)
+    age(store, 2 * GRACE)
+    store.open(read).close()
+    store.release(released)
+    assert sweep(store.files, (), time_of_day(), GRACE) == 0

@@ -184,3 +184,41 @@ def test_blobs_are_named_until_their_run_can_no_longer_need_them(d):
     assert named() >= of_run
     run.signal("fail", True)
     assert run.outcome().state == "failed" and named() >= of_run
+
+
+def test_a_failed_compensation_keeps_its_blobs_although_its_flow_has_succeeded(d):
+    @dida.operator
+    def undo(blob: dida.Blob) -> None:
+        raise dida.NonRetryable
+
+    @dida.operator
+    def do(blob: dida.Blob) -> None:
+        pass
+
+    @dida.flow
+    async def races(flow, blob: dida.Blob) -> None:
+        async def slow():
+            await flow.options(undo=undo).call(do, blob)
+            await flow.sleep(10)
+
+        await flow.first(slow(), flow.sleep(1))
+        await flow.sleep(5)
+
+    d.call(races, blob := d.blobs.put(b"x"))
+    assert named_blobs(d.system.durable.machine) == references.digests_in(blob.reference)
+
+
+def test_an_older_worker_delays_large_values_but_stored_ones_stay_readable(d):
+    run = d.options(delay=5).submit(length, Film("Up", d.blobs.put(b"x"), BYTES))
+    d.system.catalog.without_blobs.add("w2")
+    assert run.value() == 1 + len(BYTES)
+    with pytest.raises(dida.DidaError, match="upgrade any older node"):
+        d.call(reverse, BYTES)
+
+
+def test_a_status_never_has_a_reference_as_its_output(d):
+    run = d.submit(same, text := TEXT + "status")
+    assert run.status().output == text
+    digest = references.parse(run.outcome(fetch=False).output).digest
+    os.unlink(os.path.join(d.system.catalog.blobs.partition("@")[2], digest))
+    assert "output" not in run.status() and digest in run.status()["output_problem"]

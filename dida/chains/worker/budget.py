@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dida.blobs.references import size_on_line
+from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.chains.messages import Execute
 from dida.functions.link import Durability, StepLink
-from dida.wire.grammar import MAX_LINE
 
 SHORT = 1024
 """Outputs of up to so many bytes always travel in lines."""
-SPARE = 65_536
-"""The bytes of a line that are left for all but input and outputs."""
 
 
 class Budget:
@@ -81,6 +78,9 @@ def link_of(request: Execute) -> StepLink:
 
 
 def _room(request: Execute) -> int:
-    """Return the bytes that a step's output may take, so that the run and its result still fit on a line."""
+    """Return the bytes that a step's output may take on its run's line; 0 if it cannot go to the blob store instead."""
+    if request.blobs_paused or not request.blobs:
+        return 0
     outputs = request.chain_bytes or sum(size_on_line(step.output) for step in request.chain[: request.next])
-    return max(SHORT, MAX_LINE - SPARE - size_on_line(request.input) - outputs)
+    input = size_on_line(request.input) if request.next + 1 < request.size else 0
+    return max(SHORT, MAX_ON_LINE - input - outputs)

@@ -114,6 +114,7 @@ def _request(
         code=turn.code,
         call=call.call,
         blobs=turn.blobs,
+        blobs_paused=turn.blobs_paused,
     )
 
 
