@@ -151,7 +151,7 @@ class LocalSystem(Driver):
             case ListWorkers():
                 return Ok((), {"workers": [{"id": "w1", "url": str(ADDRESS.address), "reachable": True}]})
             case FindBlobs():
-                return Ok((), {"location": self.catalog.blobs})
+                return Ok((), {"location": self.catalog.usable_blobs})
             case System():
                 return whole([ADDRESS], [NodeAddress("sc1", ADDRESS.address)])
             case Status():

@@ -118,6 +118,7 @@ def test_the_sweep_leaves_what_is_named_kept_or_new(store, tmp_path):
     sweep(store.files, (), time_of_day(), GRACE)
     assert held(store) == {kept.digest}
     store.release(kept)
+    age(store, 2 * GRACE)
     sweep(store.files, (), time_of_day(), GRACE)
     assert store.files.listing().keys() == {"dida-blobs", "notes.txt"}
 

@@ -29,3 +29,8 @@ def test_tasks_are_enqueued_on_the_fixture(dida_client):
     failed = tasks.flaky.get_result(tasks.flaky.enqueue(9).id)
     assert (failed.attempts, failed.errors[0].exception_class) == (3, tasks.OutOfStockError)
     assert "await same.aenqueue()" in dida_client.submit("nested_blocking", 1).outcome().reason
+
+
+def test_large_arguments_and_results(dida_client):
+    result = tasks.same.get_result(tasks.same.enqueue(text := "x" * 2_000_000).id)
+    assert (result.args, result.return_value) == ([text], text)
