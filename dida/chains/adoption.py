@@ -59,6 +59,7 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
         parent=kept.parent if kept is not None else None,
         code=request.code,
         call=request.call,
+        tags=kept.tags if kept is not None else request.tags,
         defaults=kept.defaults if kept is not None else {},
         adopted=True,
         start=kept.start if kept is not None else request.start,

@@ -52,6 +52,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     defaults: tuple[tuple[int, str], ...] = ()
     retried: tuple[int, int, str] | None = None
     failures: int = 0
+    tags: dict[str, str] = {}
 
 
 def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
@@ -64,6 +65,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         life=run.incarnation,
         code=run.code,
         call=run.call,
+        tags=dict(run.tags),
         defaults=tuple(run.defaults.items()),
         since=run.since,
         client_id=run.client_id,
@@ -133,6 +135,7 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         cancelled=final_phase(kept.state, kept.reason) == "cancelled",  # the stored format has only the reason
         code=kept.code,
         call=kept.call,
+        tags=kept.tags,
         defaults=dict(kept.defaults),
         retried=kept.retried,
         failures=kept.failures,

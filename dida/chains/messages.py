@@ -15,6 +15,7 @@ from dida.wire import messages
 from dida.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
+from dida.wire.history import HISTORY
 from dida.wire.live import LIVE, Emit, Once
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
@@ -129,6 +130,7 @@ class Execute(Request, frozen=True, kw_only=True):
     call: CallInfo | None = None
     failures: Counter = 0
     """How many attempts at this step have failed before, on any worker. They count against its retries."""
+    tags: dict[str, str] = {}
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size
@@ -423,6 +425,7 @@ SCHEDULER = (
     Stats,
     Cancel,
     *DURABLE,
+    *HISTORY,
     *LIVE,
     *DEPLOYMENT,
     ListWorkers,

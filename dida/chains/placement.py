@@ -31,6 +31,7 @@ def start_run(
     traceparent: str = "",
     deadline: float | None = None,
     call: CallInfo | None = None,
+    tags: Mapping[str, str] | None = None,
 ) -> RunRecord:
     """Start a run and assign its whole route. `workers` are the reachable ones.
 
@@ -62,6 +63,7 @@ def start_run(
         incarnation=runs.incarnation,
         code=code,
         call=call,
+        tags=tags or {},
     )
     if again:
         epochs.start_new_epoch(runs, run)
@@ -234,4 +236,5 @@ def next_request(
         code=run.code,
         call=run.call,
         failures=failures,
+        tags=dict(run.tags),
     )

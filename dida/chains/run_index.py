@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from heapq import merge
 from itertools import dropwhile
 from typing import Protocol
@@ -23,6 +23,26 @@ MAX_LOOKED = 10_000
 """The most runs that are looked at for one page of a list."""
 MAX_CURSORS = 1000
 """The most listings that can continue after the run at their cursor was dropped."""
+
+
+def matches(run: RunView, request: ListRuns) -> bool:
+    """Return True if a run passes the filters of a listing, other than its key."""
+    return (
+        request.state in (None, run.state)
+        and request.phase in (None, run.phase)
+        and request.queue in (None, run.durable and run.durable.queue)
+        and request.application in (None, run.application)
+        and (request.since is None or run.start >= request.since)
+        and (request.until is None or run.start < request.until)
+        and request.tags.items() <= run.tags.items()
+        and (request.record is None or bool(run.wrote(request.record)))
+        and (request.operator is None or any(step.operator == request.operator for step in run.chain))
+    )
+
+
+def listed(run: RunView, request: ListRuns) -> dict[str, object]:
+    """Return a run as that listing shows it."""
+    return summary(run) | ({"wrote": run.wrote(request.record)} if request.record is not None else {})
 
 
 class DurableRuns(Protocol):
@@ -121,10 +141,15 @@ class RunIndex:
         """Return the run at which a listing continues. If it was dropped since, that is a stand-in with its start."""
         return self.shown(name) or (RunView("", self._cursors[name]) if name in self._cursors else None)
 
-    def _page(
-        self, wanted: Callable[[RunView], bool], request: ListRuns, first: RunView | None
-    ) -> tuple[list[RunView], RunView | None]:
-        """Return the newest of the `wanted` runs, from `first` on, and the first run of the next page.
+    def note_cursor(self, id: str, start: float) -> None:
+        """Let a listing continue at a run even if that is dropped."""
+        self._cursors[id] = start
+        self._cursors.move_to_end(id)
+        if len(self._cursors) > MAX_CURSORS:
+            self._cursors.popitem(last=False)
+
+    def _page(self, request: ListRuns, first: RunView | None) -> tuple[list[RunView], RunView | None]:
+        """Return the newest of the matching runs, from `first` on, and the first run of the next page.
 
         It looks at no more than `max_looked` runs, so there may be fewer though there are more.
         """
@@ -146,7 +171,7 @@ class RunIndex:
         for looked, run in enumerate(runs):
             if looked == self.max_looked:
                 return found, run
-            if wanted(run):
+            if matches(run, request):
                 if len(found) == request.limit:
                     return found, run
                 found.append(run)
@@ -201,24 +226,8 @@ class RunIndex:
 
     def listing(self, request: ListRuns, first: RunView | None) -> dict[str, object]:
         """Return the object of the reply to `runs`."""
-
-        def wanted(run: RunView) -> bool:
-            return (
-                request.state in (None, run.state)
-                and request.phase in (None, run.phase)
-                and request.queue in (None, run.durable and run.durable.queue)
-                and request.application in (None, run.application)
-                and (request.since is None or run.start >= request.since)
-                and (request.record is None or bool(run.wrote(request.record)))
-                and (request.operator is None or any(step.operator == request.operator for step in run.chain))
-            )
-
-        found, following = self._page(wanted, request, first)
+        found, following = self._page(request, first)
         if following is not None:
-            self._cursors[following.id] = following.start
-            self._cursors.move_to_end(following.id)
-            if len(self._cursors) > MAX_CURSORS:
-                self._cursors.popitem(last=False)
-        key = request.record
-        shown = [summary(run) | ({"wrote": run.wrote(key)} if key is not None else {}) for run in found]
+            self.note_cursor(following.id, following.start)
+        shown = [listed(run, request) for run in found]
         return {"runs": shown, "dropped": self.dropped} | ({"next": following.id} if following is not None else {})

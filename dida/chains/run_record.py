@@ -90,6 +90,7 @@ class RunRecord:
     """The id that its client gave it."""
     application: str = ""
     """The name that its client gave the application."""
+    tags: Mapping[str, str] = field(factory=dict)
     traceparent: str = ""
     """Of the client's trace."""
     start: float = 0.0
@@ -160,7 +161,7 @@ class RunRecord:
             size += len(step.output) + len(step.why) + 300 + 300 * len(step.records)
         for text in self.printed.values():
             size += len(text)
-        return size + 200 * len(self.values) + 1000 + 600 * len(self.chain)
+        return size + 300 * len(self.tags) + 200 * len(self.values) + 1000 + 600 * len(self.chain)
 
     def is_of(self, input: str, operators: Sequence[str], application: str) -> bool:
         """Return True if the run was started for that request."""

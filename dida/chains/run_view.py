@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from msgspec import Struct, to_builtins
 
@@ -89,6 +89,9 @@ class RunView(Struct, frozen=True):
     began: float = 0.0
     """When a durable run last left its queue, in seconds since 1970; 0 if it has not."""
     lineage: Lineage | None = None
+    tags: Mapping[str, str] = {}
+    READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
+    """The accesses that leave a record as it is."""
 
     @classmethod
     def of(cls, run: RunRecord) -> RunView:
@@ -114,6 +117,7 @@ class RunView(Struct, frozen=True):
             run,
             run.current if state == GOING_ON else None,
             failure,
+            tags=run.tags,
         )
 
     @property
@@ -124,7 +128,7 @@ class RunView(Struct, frozen=True):
     def wrote(self, key: str) -> list[Version]:
         """Return the versions of a record that it has made, as far as that is known here."""
         touches = (touch for step in self.steps for touch in step.records if touch.key == key)
-        return [touch.version for touch in touches if touch.how not in ("read", "refused", "stale")]
+        return [touch.version for touch in touches if touch.how not in self.READS]
 
 
 def _step(step: Step) -> dict[str, object]:
@@ -146,7 +150,7 @@ def _optional(run: RunView) -> Mapping[str, object]:
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
     if run.state == GOING_ON and (it := run.execution) and it.retried and it.retried[0] not in it.confirmed:
         names["last_error"] = it.retried[2]
-    members = {member: name for member, name in names.items() if name}
+    members = {member: value for member, value in {**names, "tags": run.tags}.items() if value}
     return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members
 
 

@@ -76,6 +76,8 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
 
     def can_be_retried(run: RunInfo) -> bool:
         """A flow's call is retried through its flow, unless it is parked or a compensation."""
+        if run.archived:
+            return False
         return "parent" not in run or run.phase == "parked" or run.run in compensations(run["parent"])
 
     page = d.runs(request := selection(**filters))

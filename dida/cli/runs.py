@@ -82,7 +82,12 @@ with_filters = _options(
     click.option("--app", help="filter by application or schedule"),
     click.option("--operator", help="filter by operator"),
     click.option("--since", help="maximum age: 90s, 10m, 1h, 2d"),
+    click.option("--until", help="minimum age"),
+    click.option(
+        "--tag", "tags", metavar="KEY=VALUE", multiple=True, callback=_pairs, help="filter by tag; repeatable"
+    ),
 )
+with_key = click.option("--key", "--idempotency-key", "key", help="filter by idempotency key")
 
 
 def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], str]:
@@ -324,25 +329,49 @@ def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
             yield outcome
 
 
-def selection(app: str | None, since: str | None, state: str | None, **filters: Any) -> ListRuns:
+def selection(app: str | None, since: str | None, until: str | None, state: str | None, **filters: Any) -> ListRuns:
     """Return the request for the runs that match the options of `with_filters`."""
     from dida.protocols.clock import time_of_day
     from dida.wire.runs import ListRuns
     from dida.wire.settings import build, parse_duration
 
     begun = None if since is None else max(0.0, time_of_day() - parse_duration(since, "--since"))
-    return build(ListRuns, application=app, since=begun, state=state, **filters)
+    before = None if until is None else max(0.0, time_of_day() - parse_duration(until, "--until"))
+    return build(ListRuns, application=app, since=begun, until=before, state=state, **filters)
 
 
-@click.command()
+@click.group(invoke_without_command=True)
 @with_filters
+@with_key
 @click.option("--limit", type=click.IntRange(1, 10_000), default=20, help="maximum number of runs (default 20)")
 @asks
 def runs(url: str | None, form: str, **filters: Any) -> None:
     """List the runs, newest first (verb: runs)."""
+    if (context := click.get_current_context()).invoked_subcommand:
+        if click.core.ParameterSource.COMMANDLINE in map(context.get_parameter_source, context.params):
+            raise click.UsageError(f"write the options after {context.invoked_subcommand}")
+        return
     request = selection(**filters)
     with system(url) as d:
         emit_runs(form, d.runs(request))
+
+
+@runs.command("delete")
+@with_filters
+@with_key
+@click.option("--all", "all_", is_flag=True, help="delete every ended run; needed if there is no filter")
+@asks
+def delete_runs(all_: bool, url: str | None, form: str, **filters: Any) -> None:
+    """Erase the ended runs that match the filters (verb: delete-runs)."""
+    from dida.console.tables import counted
+
+    if not all_ and all(value in (None, {}) for value in filters.values()):
+        raise click.UsageError("expected a filter, or --all to delete every ended run")
+    request = selection(**filters)
+    names = ("state", "phase", "queue", "application", "operator", "since", "until", "tags", "key")
+    with system(url) as d:
+        deleted = d.delete_runs(all=all_, **{name: getattr(request, name) for name in names})
+    emit(form, {"deleted": deleted}, lambda page: [f"deleted {counted(deleted, 'run')}"], [str(deleted)])
 
 
 def emit_runs(form: str, found: Mapping[str, Any]) -> None:
@@ -382,7 +411,8 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
         except DidaError as problem:
             if "state" not in problem.object:
                 raise
-            outcome = Outcome(problem.object["run"], problem.object["state"], "", "", problem.object)  # it goes on
+            it = problem.object  # it goes on, or it is archived with a part of its output
+            outcome = Outcome(it["run"], it["state"], it.get("output", ""), "", it)
         tree = load_tree(outcome.id, partial(_children, d)) if outcome.members.get("flow") else {}
         published = _published(d, outcome.id) if outcome.members.get("flow") else {}
     members = outcome.shown | tree | ({"published": published} if published else {})

@@ -10,7 +10,7 @@ from dida.client import live
 from dida.client.conversation import LOOK, Call, Conversation
 from dida.client.deployments import CodeDeployment
 from dida.client.driver import driven
-from dida.client.filters import RunFilters, filtered
+from dida.client.filters import RunFilters, deletion, filtered
 from dida.client.health import Health
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import QueuesAndSchedules
@@ -192,12 +192,24 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         - `phase`, `queue`, `operator`: as the options of `dida runs`.
         - `app` or `application`: the name of an application or schedule.
         - `since`: a maximum age, such as "10m" or a timedelta; or a Unix time.
+        - `until`: a minimum age, or a Unix time.
+        - `tags`: tags that the run must all have.
         - `key`: an idempotency key.
         - `record`: the key of a record that the run has changed.
         - `limit`: the size of the page, 1,000 by default.
         - `start`: the `next` of the previous page.
         """
         return self._talk.runs(filtered(self._talk, request, filters))
+
+    @driven
+    def delete_runs(self, *, all: bool = False, **filters: Unpack[RunFilters]) -> Call[int]:
+        """Erase the ended runs that match the filters of `runs`, or `all` ended runs, and return their number.
+
+        The calls of a flow go with it. It needs the admin role.
+        """
+        if filters.keys() & {"limit", "start"}:
+            raise TypeError("delete_runs has no pages: narrow it with since and until, not limit or start")
+        return self._talk.delete_runs(deletion(filtered(self._talk, None, filters), all))
 
     @driven
     def upgrade(self, run: str | None = None, *, all: bool = False, dry_run: bool = False) -> Call[list[UpgradeInfo]]:

@@ -57,6 +57,7 @@ from dida.timestamps import Timestamp
 from dida.wire.deployments import ListDeployments
 from dida.wire.durable import Tree
 from dida.wire.grammar import structure
+from dida.wire.history import DeleteRuns
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
     Error,
@@ -473,7 +474,7 @@ class Conversation:
         try:
             return (yield from self.result(Started(run), wait)).shown
         except DidaError as problem:
-            if problem.code != errors.TIMED_OUT:
+            if problem.code != errors.TIMED_OUT and "archived" not in problem.object:
                 raise
             members = {name: value for name, value in problem.object.items() if name != "after"}
             return {"run": run, **members}
@@ -532,10 +533,25 @@ class Conversation:
             found = (yield from self.ask_leader(part)).object
             if "age" in found.get("ignored", ()):
                 raise BadRequest("the scheduler is too old to filter by age: upgrade it, or give since as a Unix time")
+            if ignored := {"tags", "until"}.intersection(found.get("ignored", ())):
+                raise BadRequest(f"the scheduler is too old to filter by {min(ignored)}: upgrade it")
             runs |= {run["run"]: RunInfo(run) for run in found.get("runs", ())}
             if "next" not in found or len(runs) >= request.limit:
                 return RunPage(found, runs=list(runs.values()))
             part = replace(request, from_=found["next"], limit=request.limit - len(runs))
+
+    def delete_runs(self, request: DeleteRuns) -> Call[int]:
+        """Erase the ended runs that match, page by page, and return their number."""
+        deleted = 0
+        while True:
+            try:
+                reply = (yield from self.ask_leader(request, slow=True)).object
+            except errors.UnknownVerb:
+                raise BadRequest("the scheduler is too old to delete runs: upgrade it") from None
+            deleted += int(reply["deleted"])
+            if "next" not in reply:
+                return deleted
+            request = replace(request, from_=reply["next"])
 
     def with_key(self, key: str) -> Call[Started]:
         """Return the run that has an idempotency key. Raises no-such-run."""

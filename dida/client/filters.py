@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any, Literal, TypedDict
 
 from msgspec.structs import asdict
@@ -9,6 +11,8 @@ from msgspec.structs import asdict
 from dida.client.conversation import Conversation, Operator
 from dida.client.results import Phase
 from dida.errors import BadRequest
+from dida.protocols.clock import time_of_day
+from dida.wire.history import DeleteRuns
 from dida.wire.runs import ListRuns
 from dida.wire.settings import Duration, build, parse_duration
 
@@ -26,6 +30,8 @@ class RunFilters(TypedDict, total=False):
     application: str | None
     operator: Operator | None
     since: Duration | None
+    until: Duration | None
+    tags: Mapping[str, str] | None
     key: str | None
     record: str | None
     limit: int | None
@@ -48,8 +54,18 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
     since = given.get("since", 0)
     if not isinstance(since, int | float):
         given |= {"since": None, "age": parse_duration(since, "since") if isinstance(since, str) else since}
-    elif 0 < since < EARLIEST_TIME:
-        raise BadRequest(f"invalid since {since}: a number is a Unix time; for an age, write '{since:g}s'")
+    for name in ("since", "until"):
+        if isinstance(time := given.get(name), int | float) and 0 < time < EARLIEST_TIME:
+            raise BadRequest(f"invalid {name} {time}: a number is a Unix time; for an age, write '{time:g}s'")
+    if isinstance(until := given.get("until"), str | timedelta):
+        age = parse_duration(until, "until") if isinstance(until, str) else until.total_seconds()
+        given["until"] = max(0.0, time_of_day() - age)
     members = asdict(request or ListRuns()) | given
     members["from"] = members.pop("start", members.pop("from_"))
     return build(ListRuns, **members)
+
+
+def deletion(request: ListRuns, all: bool) -> DeleteRuns:
+    """Return the request that deletes the runs of a listing, on all of its pages. Raises BadRequest."""
+    members = {name: value for name, value in asdict(request).items() if name not in ("from_", "limit")}
+    return build(DeleteRuns, **members, all=all)

@@ -47,6 +47,8 @@ class RunInfo(_Members):
     application: str | None
     queue: str | None
     waiting_for: str | None
+    tags: dict[str, str] | None
+    archived: bool | None
 
 
 class RunStatus(_Members):

@@ -45,6 +45,9 @@ class Outcome:
     reason: str = ""
     flow: bool = False
     warnings: tuple[str, ...] = ()
+    tags: dict[str, str] | None = None
+    archived: bool = False
+    cut: bool = False
 
 
 def run_report(
@@ -69,6 +72,10 @@ def run_report(
         lines += _paragraph("queue", ", ".join([outcome.queue, *details]), width)
     if outcome.unique:
         lines += _paragraph("unique", outcome.unique, width)
+    if outcome.tags:
+        lines += _paragraph("tags", ", ".join(f"{name}={value}" for name, value in outcome.tags.items()), width)
+    if outcome.archived:
+        lines += _paragraph("archived", "long values are cut" if outcome.cut else "yes", width)
     if outcome.parent:
         lines += _paragraph("parent", outcome.parent, width)
     if outcome.reason not in outcome.waiting_for:

@@ -28,7 +28,7 @@ from dida.functions.live import check_name, to_json_text
 from dida.functions.signature import Input
 from dida.records import MAX_OPERATORS, is_class_name
 from dida.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
-from dida.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented
+from dida.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented, to_members
 from dida.wire.settings import Duration, parse_duration
 
 T = TypeVar("T")
@@ -226,6 +226,14 @@ class Flow:
         """Set the value that `Run.published` returns for a name, also while the flow is parked and after its end."""
         check_name(name, "a published value")
         self._replay.outputs.publish(str.__str__(name), to_json_text(value, f"published value {name!r}"))
+
+    def tag(self, tags: Mapping[str, str] | None = None, /, **more: str) -> None:
+        """Add tags to the flow's run, or change them: `flow.tag(customer="7")`. Searches find the run by them."""
+        try:
+            given = to_members({"tags": {**(tags or {}), **more}}, SingleRunOptions)["tags"]
+        except BadRequest as problem:
+            raise InvalidValue(problem.words[0]) from None
+        self._replay.outputs.tag(given)
 
     def emit(self, value: object) -> None:
         """Add an item to the stream of the outermost run. A replay does not add it again."""

@@ -1,4 +1,4 @@
-"""What a flow says while it runs: stream items, published values, replies, and the patches that it has taken.
+"""What a flow says while it runs: stream items, published values, tags, replies, and the patches that it has taken.
 
 None of these is a command, so adding or removing one never makes a replay diverge. A replay leaves out the items
 and replies of the events that the history has already `reached`.
@@ -7,12 +7,14 @@ and replies of the events that the history has already `reached`.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from typing import Generic, TypeVar
 
 from dida.errors import InvalidValue
 from dida.functions.live import to_json_text
 from dida.wire.flows import PAGE_BYTES, Output, Progress
 from dida.wire.live import ITEM_BYTES, MAX_UNSTORED
+from dida.wire.options import MAX_TAGS
 
 T = TypeVar("T")
 
@@ -29,6 +31,7 @@ class Outputs:
         self._progress: Progress | None = Progress()
         self._patches: dict[str, int] = {}
         self._names: set[str] = set()
+        self._tags: set[str] = set()
         self._event = -1
         self._count = 0
         """The number of items that the flow has emitted in reaction to the current event."""
@@ -76,6 +79,14 @@ class Outputs:
         self._names.add(name)
         if self._is_new("flow.publish") or not self._closed:  # a retry may have cut off a later value
             self._others["publish", name] = Output("publish", name, [value])
+
+    def tag(self, tags: Mapping[str, str]) -> None:
+        """Set tags of the run. Raises InvalidValue."""
+        if len(self._tags | tags.keys()) > MAX_TAGS:
+            raise InvalidValue(f"a run can have at most {MAX_TAGS} tags: publish the other values")
+        self._tags |= tags.keys()
+        if self._is_new("flow.tag") or not self._closed:
+            self._others |= {("tag", name): Output("tag", name, [value]) for name, value in tags.items()}
 
     def reply(self, signal: str, value: str) -> None:
         """Answer the request with that id."""

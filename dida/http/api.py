@@ -31,6 +31,7 @@ from dida.http.relay import NodeLine, pass_line
 from dida.protocols import tls
 from dida.records import Record
 from dida.versions import MAX_NUMBER, Version
+from dida.wire.history import DeleteRuns
 from dida.wire.messages import Commit, Create, Delete, ListRecords, Name, Read, Replace, Versions, Write
 from dida.wire.options import Deadline, Option, RunOptions, add_fields, options_of
 from dida.wire.runs import TRACE_PARENT, ListRuns, Operators, Phase
@@ -81,7 +82,7 @@ class WaitQuery(Query):
     """Seconds to wait for the end of the run."""
 
 
-class RunsQuery(Query):
+class RunFilterQuery(Query):
     state: Literal["running", "going on", "done", "failed"] | None = None
     phase: Phase | None = None
     queue: Name | None = None
@@ -89,12 +90,24 @@ class RunsQuery(Query):
     application: Annotated[str, Meta(max_length=200)] | None = None
     since: Annotated[float, Meta(ge=0, le=1e12)] | None = None
     """Runs that began at this Unix time, in seconds, or later."""
-    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
-    cursor: Annotated[str, Meta(max_length=200)] = ""
+    until: Annotated[float, Meta(ge=0, le=1e12)] | None = None
+    """Runs that began before this Unix time."""
+    tag: list[Annotated[str, Meta(pattern="^[A-Za-z0-9_.:-]+=", max_length=301)]] = []
+    """Runs with this tag, as `KEY=VALUE`. It may be repeated."""
     record: Annotated[str, Meta(max_length=2000)] | None = None
     """Runs that have changed this record."""
     key: Name | None = None
     """The run that was started with this `Idempotency-Key`."""
+
+
+class RunsQuery(RunFilterQuery):
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+    cursor: Annotated[str, Meta(max_length=200)] = ""
+
+
+class DeletionQuery(RunFilterQuery):
+    all: bool = False
+    """Must be true if there is no filter."""
 
 
 class RecordQuery(Query):
@@ -187,11 +200,22 @@ def follow_all(request: Exchange) -> Call[Response]:
     return Response(200, None, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-store"}, live=True)
 
 
-def list_runs(request: Exchange) -> Call[Response]:
+def _filters(request: Exchange) -> dict[str, Any]:
     filters = msgspec.structs.asdict(request.query)
-    filters["from"] = filters.pop("cursor")
+    filters["from"] = filters.pop("cursor", "")
     filters["key"] = filters["key"] and scoped_key(request, filters["key"])
-    found = yield from request.talk.runs(build(ListRuns, **filters))
+    filters["tags"] = dict(pair.split("=", 1) for pair in filters.pop("tag"))
+    if len(filters["tags"]) < len(set(request.query.tag)):
+        raise BadRequest("invalid query: a run has one value for each tag: give each key only once")
+    return filters
+
+
+def delete_runs(request: Exchange) -> Call[Response]:
+    return Response(200, {"deleted": (yield from request.talk.delete_runs(build(DeleteRuns, **_filters(request))))})
+
+
+def list_runs(request: Exchange) -> Call[Response]:
+    found = yield from request.talk.runs(build(ListRuns, **_filters(request)))
     return Response(200, {"runs": found["runs"], **_cursor(found.get("next"))})
 
 
@@ -360,6 +384,15 @@ ROUTES = (
         form=EVENT_STREAM,
     ),
     Route("GET", "/v1/runs", "List runs, newest first.", list_runs, query=RunsQuery, statuses={200: "a page of runs"}),
+    Route(
+        "DELETE",
+        "/v1/runs",
+        "Erase the ended runs that match the filters.",
+        delete_runs,
+        query=DeletionQuery,
+        statuses={200: "how many were deleted"},
+        admin=True,
+    ),
     Route(
         "GET",
         "/v1/runs/*",

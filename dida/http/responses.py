@@ -54,6 +54,8 @@ class AwaitedSignal:
 
 
 class _RunLabels:
+    tags: dict[str, str] | None
+    archived: bool | None
     id: str | None
     application: str | None
     traceparent: str | None
@@ -102,6 +104,7 @@ class Run(RunStatus, _RunLabels, _Warned):
     start: float | None
     began: float | None
     existing: bool | None
+    cut: bool | None
     current: CurrentStep | None
     remaining: list[str] | None
     values: list[list[str]] | None  # type: ignore[assignment]
@@ -128,6 +131,10 @@ class RunSummary(RunInfo, _RunLabels):
 
 class RunList(_Paged):
     runs: list[RunSummary]
+
+
+class DeletedRuns:
+    deleted: int
 
 
 class Cancellation:
@@ -348,6 +355,7 @@ class Readiness:
 RESPONSES: dict[str, Any] = {
     "POST /v1/runs": {200: Run, 201: AcceptedRun, 202: AcceptedRun},
     "GET /v1/runs": RunList,
+    "DELETE /v1/runs": DeletedRuns,
     "GET /v1/runs/*": Run,
     "POST /v1/runs/*/cancel": Cancellation,
     "POST /v1/runs/*/retry": AcceptedRun,

@@ -434,16 +434,17 @@ def _text(part: str, what: str) -> str:
         raise BadRequest(f"the {what} is not UTF-8") from None
 
 
-def _query(request: Request) -> dict[str, str]:
+def _query(request: Request) -> dict[str, Any]:
     text = request.uri.partition(b"?")[2].decode("latin-1")
     try:
-        pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=20)
+        pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=40)
     except (ValueError, UnicodeDecodeError) as problem:
         raise BadRequest(f"invalid query: {problem}") from None
-    query = dict(pairs)
-    if len(query) < len(pairs):
+    tags = [value for name, value in pairs if name == "tag"]
+    query = {name: value for name, value in pairs if name != "tag"}
+    if len(query) + len(tags) < len(pairs):
         raise BadRequest("invalid query: a name is given twice")
-    return query
+    return query | ({"tag": tags} if tags else {})
 
 
 def _json(content: bytes) -> Any:

@@ -33,6 +33,7 @@ from dida.ledger.rows import (
 )
 from dida.wire.flows import MAX_BYTES, Command, Event, Output
 from dida.wire.live import Items
+from dida.wire.options import MAX_TAGS
 
 TOO_LONG = (
     f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
@@ -164,6 +165,8 @@ class Flows:
                 self.warn(
                     job, [f"{job.operator} has published more than {MAX_NAMES} names, and the oldest are dropped"]
                 )
+            elif it.kind == "tag":
+                self._tag(job, it.name, it.values[0])
             elif it.kind == "reply":
                 jobs.answers.reply(job.id, it.name, it.values[0])
             elif it.kind == "patch":
@@ -171,6 +174,13 @@ class Flows:
             elif it.kind == "failed":
                 reached = it.number, it.count
         self.histories[job.id].mark_reached(reached, patches)
+
+    def _tag(self, job: Job, name: str, value: str) -> None:
+        if len(tags := job.option("tags") | {name: value}) > MAX_TAGS:
+            self.warn(job, [f"{job.operator} has more than {MAX_TAGS} tags, and the newest are dropped"])
+        elif tags != job.option("tags"):
+            job.options = job.options | {"tags": tags}
+            self._jobs.table.put(job)
 
     def input_of(self, job: Job) -> Input:
         """Return the input of a flow's current history."""

@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import islice
 
-from sortedcontainers import SortedSet
+from sortedcontainers import SortedKeyList, SortedSet
 
+from dida.chains.archived import position
 from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
@@ -67,6 +68,8 @@ class Jobs:
         self.halted = False
         """True while it is so full that no run or turn may start."""
         self.open = 0
+        self.by_start = SortedKeyList(key=lambda job: position(job.start, job.id))
+        """The open runs, in the order of listings."""
         self.number = 0
         self.scheduled: Counter[str] = Counter()
         """The open runs of each schedule."""
@@ -149,6 +152,7 @@ class Jobs:
         self.families.add(job)
         self.unique.add(job)
         self.open += 1
+        self.by_start.add(job)
         self.scheduled[job.schedule] += 1
         backlog = self.backlogs[job.queue]
         if job.phase != QUEUED:
@@ -168,6 +172,7 @@ class Jobs:
         """Stop counting a run that has ended. A `Changed` with its last phase must follow."""
         self.unique.remove(job)
         self.open -= 1
+        self.by_start.remove(job)
         self.scheduled[job.schedule] -= 1
         self.unsaved[job] += 1
         self.timers.discard((job.not_before, job.id))
@@ -204,15 +209,23 @@ class Jobs:
                 self.enter(job, RUNNING)
                 self.launch(job)
         for job in self.retention.expire(wall, self.crowded):
-            self.compensations.forget(job)
-            self.flows.forget(job)
-            self.attempts.forget(job)
-            self.streams.forget(job.id)
-            self.answers.forget(job.id)
-            if job.updates:
-                self.table.effects.append(Release(job.child))
+            self._forget(job)
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
         return min([self.timers[0][0] - wall if self.timers else NEVER, *waits])
+
+    def erase(self, job: Job) -> None:
+        """Delete an ended run before its time."""
+        self.retention.drop(job, self.environment.wall())
+        self._forget(job)
+
+    def _forget(self, job: Job) -> None:
+        self.compensations.forget(job)
+        self.flows.forget(job)
+        self.attempts.forget(job)
+        self.streams.forget(job.id)
+        self.answers.forget(job.id)
+        if job.updates:
+            self.table.effects.append(Release(job.child))
 
     def _continue_started(self, backlog: Backlog) -> None:
         while backlog.resuming and backlog.regain(job := next(iter(backlog.resuming))):

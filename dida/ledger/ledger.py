@@ -232,6 +232,7 @@ class Ledger:
                 steps=tuple(run.steps[: run.failed_at]),
                 retry_id=request.id,
                 call=run.call,
+                options={"tags": dict(run.tags)} if run.tags else {},
                 defaults="" if request.fresh else run.defaults.get(run.failed_at or 0, ""),
             )
         )

@@ -82,10 +82,14 @@ class Retention:
                 break
             elif young:
                 job = self._ended.next_to_drop(too_large)
-            self.remove(job)
-            self._table.remove(job)
-            if job.keyed and now < job.ended + KEY_AGE:
-                self.add_key(Key(job.client_id, job.id, job.ended + KEY_AGE))
-            else:
-                self.runs.pop(job.client_id, None)
+            self.drop(job, now)
             yield job
+
+    def drop(self, job: Job, now: float) -> None:
+        """Delete an ended job. Its idempotency key holds on."""
+        self.remove(job)
+        self._table.remove(job)
+        if job.keyed and now < job.ended + KEY_AGE:
+            self.add_key(Key(job.client_id, job.id, job.ended + KEY_AGE))
+        else:
+            self.runs.pop(job.client_id, None)

@@ -39,12 +39,19 @@ class Views:
         jobs: Iterator[Job] = reversed(self._ledger.jobs.all.values())
         if first is not None:
             jobs = dropwhile(lambda job: job.id != first.id if first.durable else job.start > first.start, jobs)
-        if wanted is not None:  # a snapshot costs far more than this test
-            phases = (wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES)
-            jobs = (job for job in jobs if job.phase in phases and wanted.queue in (None, job.queue))
-        if wanted is None or not (wanted.queue or wanted.operator):
-            jobs = (job for job in jobs if not job.parent or job.phase in (WAITING, PARKED))
-        return map(self.of, jobs)
+        request = wanted or ListRuns()
+        return (self.of(job) for job in jobs if self.may_match(job, request))
+
+    def may_match(self, job: Job, wanted: ListRuns) -> bool:
+        """Return False for most jobs that a listing leaves out. A snapshot costs far more than this test."""
+        phase = RUNNING if job in self._ledger.jobs.unsaved else job.phase
+        return (
+            phase in ((wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES))
+            and wanted.queue in (None, job.queue)
+            and (wanted.operator is None or wanted.operator in job.operators)
+            and (not wanted.tags or wanted.tags.items() <= job.option("tags").items())
+            and (not job.parent or phase in (WAITING, PARKED) or wanted.lists_calls)
+        )
 
     def of(self, job: Job) -> RunView:
         """Return a job as it is now."""
@@ -73,6 +80,7 @@ class Views:
             execution=child,
             current=chain[position] if position < len(chain) and phase not in ENDED else None,
             began=job.began,
+            tags=job.option("tags"),
             durable=Durable(
                 phase=phase,
                 queue=job.queue,

@@ -36,8 +36,10 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
 from dida.scheduler.admission import Admission
+from dida.scheduler.archiving import Archiver
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import SHUTTING_DOWN, Driver
+from dida.scheduler.history import History
 from dida.scheduler.metrics import ledger_metrics
 from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
@@ -48,6 +50,7 @@ from dida.scheduler.workers import Timing, Workers
 from dida.scheduling.context import Context
 from dida.scheduling.effects import NewRole, RunEnded
 from dida.scheduling.election import LEADER_CHANGED, NotLeading
+from dida.scheduling.ended import Ended
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire import grammar
 from dida.wire.messages import NODE, Debug, Ok, Request, Status, System, vocabulary
@@ -55,6 +58,7 @@ from dida.wire.runs import Run
 from dida.wire.whole import whole
 
 if TYPE_CHECKING:
+    from dida.disk.history import Archive
     from dida.scheduler.keeping import Keeping
 
 TICK = 0.25
@@ -87,6 +91,7 @@ class SchedulerNode(ClientVerbs):
         on_end: Callable[[RunView], None] | None = None,
         max_backlog: int = 1_000_000,
         failover: bool = False,
+        archive: Archive | None = None,
     ) -> None:
         """`keeping` saves the runs on disk; without it they are gone with the process. `on_end` gets each run that has
         ended."""
@@ -121,6 +126,10 @@ class SchedulerNode(ClientVerbs):
         self._router = Router(reactor, deadlines, self.election, self.workers, self.driver.schedulers)
         self._admission = Admission(reactor, deadlines, self.machine, self.workers, max_line, self._submit)
         self._deploying = Deploying(reactor, self.machine, self.driver, self.workers, self.storage_client)
+        ended = Ended(self.machine)
+        self._archiver = Archiver(reactor, archive, ended, self._other_schedulers) if archive else None
+        saved = keeping.saved if keeping is not None else lambda id: None
+        self._history = History(self.machine, self.driver, ended, self._archiver, saved)
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._ticking = LoopingCall(self._tick)
@@ -131,6 +140,8 @@ class SchedulerNode(ClientVerbs):
         self.runs.began = self._now()
         if self._keeping is not None:
             self._keeping.start()
+        if self._archiver is not None:
+            self._archiver.start()
         self.storage_client.start()
         self.workers.start()
         self._presence.tick(self._now())
@@ -146,7 +157,12 @@ class SchedulerNode(ClientVerbs):
         self.workers.stop()
         for waiting in (self._router, self.results, self._watching, self._admission):
             waiting.close(Unavailable(SHUTTING_DOWN))
-        return Deferred.fromCoroutine(self._keeping.stop()) if self._keeping is not None else None
+        return Deferred.fromCoroutine(self._close_files(self._keeping)) if self._keeping is not None else None
+
+    async def _close_files(self, keeping: Keeping) -> None:
+        if self._archiver is not None:
+            await self._archiver.stop()
+        await keeping.stop()
 
     # --- verbs for who starts nodes -------------------------------------------------------------
 
@@ -244,8 +260,13 @@ class SchedulerNode(ClientVerbs):
         if isinstance(event, NewRole):
             if event.deposed:
                 self.results.close(NotLeading(LEADER_CHANGED))
+            if self._archiver is not None:
+                self._archiver.catch_up()
             self._router.on_role()
-        elif self._on_end is not None or event.run.id in self.results:
+            return
+        if self._archiver is not None:
+            self._archiver.add(event.run)
+        if self._on_end is not None or event.run.id in self.results:
             self.results.call(event.run.id, view := self.machine.view_of(event.run))
             if self._on_end is not None:
                 self._on_end(view)
@@ -263,7 +284,11 @@ class SchedulerNode(ClientVerbs):
     @property
     def _notes(self) -> list[str]:
         """The problems of this scheduler, and what to do."""
-        return [NO_STORAGE] * self.storage_client.replicas.unknown + [self._unsaveable()] * bool(self._unsaveable())
+        history = self._archiver and self._archiver.problem and f"ended runs are not archived: {self._archiver.problem}"
+        return [it for it in (NO_STORAGE * self.storage_client.replicas.unknown, self._unsaveable(), history) if it]
+
+    def _other_schedulers(self) -> list[Address]:
+        return [each.address for each in self.election.schedulers if each != self.me]
 
     def _unsaveable(self) -> str:
         """Why no new run is accepted, if the disk takes none for now."""
@@ -311,6 +336,8 @@ class SchedulerNode(ClientVerbs):
             self.machine.tick()
             self._deploying.tick(now)
             self._watching.look()
+            if self._archiver is not None:
+                self._archiver.tick(now)
             self.driver.journals.tick(self.runs.open, now)
         except Exception:  # noqa: BLE001 - a LoopingCall whose call raised never calls again
             _log.failure("the periodic work of the scheduler ended in a bug")

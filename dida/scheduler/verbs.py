@@ -17,8 +17,10 @@ from dida.errors import DidaError, NoSuchRun, Unavailable
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.tls import is_private
 from dida.scheduler.admission import Admission
+from dida.scheduler.archiving import Archiver
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import Driver
+from dida.scheduler.history import History
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
 from dida.scheduler.watching import Watching
@@ -28,6 +30,7 @@ from dida.scheduling.machine import Answer as MachineAnswer
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.deployments import LOOPBACK_ONLY
 from dida.wire.durable import Retry, Signal, Tree
+from dida.wire.history import DeleteRuns, PullHistory, PushHistory
 from dida.wire.live import AboutLiveRun, ListOutdated
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.runs import GOING_ON, Cancel, Changes, ListRuns, ListWorkers, Result, Run, Stats
@@ -49,6 +52,7 @@ class ClientVerbs(NodeCommands, ABC):
     driver: Driver
     _admission: Admission
     _deploying: Deploying
+    _history: History
     _keeping: Keeping | None
     _router: Router
     _watching: Watching
@@ -108,7 +112,16 @@ class ClientVerbs(NodeCommands, ABC):
 
         def here(request: _AboutRun) -> Any:
             run = self.runs.shown(request.run)
-            return found(run) if run else Deferred.fromCoroutine(self._find(request.run, ends)).addCallback(found)
+            return found(run) if run else Deferred.fromCoroutine(elsewhere())
+
+        async def elsewhere() -> Any:
+            try:
+                reply = found(await self._find(request.run, ends))
+            except NoSuchRun:
+                if (archived := await self._history.answer(request.run, request)) is None:
+                    raise
+                return archived
+            return await reply if isinstance(reply, Deferred) else reply
 
         own = self.runs.shown(request.run) if self.election.standby and not isinstance(request, Retry) else None
         if own and (run := own.execution) and (run.state != GOING_ON or run.incarnation == self.runs.incarnation):
@@ -169,6 +182,9 @@ class ClientVerbs(NodeCommands, ABC):
     def _list(self, request: ListRuns) -> Answer:
         if self.election.active:
             self.election.ledger()
+        if self._history.archiver is not None:
+            listing = self._history.listing(request.at(self.election.environment.wall()))
+            return Deferred.fromCoroutine(listing).addCallback(lambda members: Ok((), members))
         if not request.from_:
             return self._listed(request, None)
         if first := self.runs.cursor(request.from_):
@@ -180,6 +196,27 @@ class ClientVerbs(NodeCommands, ABC):
 
     def _listed(self, request: ListRuns, first: RunView | None) -> Reply:
         return Ok((), self.runs.listing(request.at(self.election.environment.wall()), first))
+
+    def cmd_delete_runs(self, request: DeleteRuns) -> Answer:
+        async def delete(request: DeleteRuns) -> Reply:
+            if await self.driver.run(self.election.has_ledger()):
+                self.election.ledger()
+            return await self._history.delete(request.at(self.election.environment.wall()))
+
+        return self._router.route(request, lambda request: Deferred.fromCoroutine(delete(request)))
+
+    def cmd_pull_history(self, request: PullHistory) -> Answer:
+        archiver = self._own_archiver()
+        page = archiver.read(archiver.archive.changes, request.archive, request.cursors)
+        return Deferred.fromCoroutine(page).addCallback(lambda members: Ok((), members))
+
+    def cmd_push_history(self, request: PushHistory) -> Answer:
+        return Deferred.fromCoroutine(self._own_archiver().put(request.entries)).addCallback(lambda _: Ok())
+
+    def _own_archiver(self) -> Archiver:
+        if self._history.archiver is None or not self._history.archiver.archive.name:
+            raise Unavailable("this scheduler has no archive: start it with --data")
+        return self._history.archiver
 
     def cmd_changes(self, request: Changes) -> Answer:
         return self._router.route(request, self._watching.watch)

@@ -21,6 +21,7 @@ from dida.scheduling.effects import AskScheduler, DropRun, FenceRun, Log, RunEnd
 from dida.scheduling.tasks import Work, checked
 from dida.timestamps import merged
 from dida.wire.messages import Ok
+from dida.wire.options import options_of
 from dida.wire.runs import DONE, GOING_ON, Run
 
 FENCE_TIMEOUT = 2.0
@@ -61,6 +62,7 @@ class PlainRuns:
             traceparent=request.traceparent,
             deadline=request.run_deadline,
             call=request.call,
+            tags=options_of(request)["tags"],
         )
         run.client, run.start = request.client, round(self._context.wall(), 3)
         self._dispatcher.send(run)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import string
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from twisted.python import usage
@@ -18,6 +19,7 @@ from dida.services.ports import fail
 from dida.services.traces import tracing
 
 if TYPE_CHECKING:
+    from dida.disk.history import Archive
     from dida.scheduler.keeping import Keeping
 
 LIFE = 6
@@ -51,6 +53,14 @@ class Options(NodeOptions):
         ["keep-runs", None, 10_000, "number of runs whose outcomes are kept", number(1, 10_000_000, "runs")],
         ["max-backlog", None, 1_000_000, "number of unfinished durable runs", number(1, 100_000_000, "runs")],
         ["data", None, None, "directory for persistent runs; default: memory only"],
+        [
+            "history-days",
+            None,
+            30.0,
+            "age of the oldest archived run, in days; 0: no archive",
+            number(0, 36_500, "days", float),
+        ],
+        ["history-size", None, 2048, "size of the archive of ended runs, in MiB", number(1, 2**30, "MiB")],
         ["start-deadline", None, 30.0, "timeout for a worker to start, in s", number(0, 86_400, "seconds", float)],
     ]
 
@@ -101,8 +111,15 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         on_end=tracing(options["id"], reactor),
         max_backlog=int(options["max-backlog"]),
         failover=bool(options["failover"]),
+        archive=_archive(options) if options["data"] is not None and options["history-days"] else None,
     )
     return NodeService(node, options, reactor)
+
+
+def _archive(options: Options) -> Archive:
+    from dida.disk.history import Archive
+
+    return Archive(Path(options["data"]).resolve(), options["history-days"] * 86_400, options["history-size"] * 2**20)
 
 
 def _keeping(options: Options, runs: Runs, reactor: Any) -> Keeping:

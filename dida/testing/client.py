@@ -19,6 +19,7 @@ from dida.client.project import Project, project_around
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning
+from dida.scheduling.ended import Ended
 from dida.security.client import Access
 from dida.testing.app import app_for
 from dida.testing.chains import Operator
@@ -26,6 +27,7 @@ from dida.testing.ledger import LocalCatalog, LocalScheduler
 from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.wire import grammar
 from dida.wire.durable import DURABLE, Retry, Signal, Tree
+from dida.wire.history import DeleteRuns
 from dida.wire.live import AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
@@ -140,6 +142,8 @@ class LocalSystem(Driver):
                 return scheduler.answer(lambda: machine.on_request(self._find(request.run), request, request.deadline))
             case _ if isinstance(request, DURABLE):
                 return scheduler.answer(lambda: machine.requests.change(request))
+            case DeleteRuns():
+                return scheduler.answer(lambda: Ended(machine).delete(request.at(scheduler.wall())))
             case ListRuns():
                 first = self._find(request.from_) if request.from_ else None
                 return Ok((), machine.runs.listing(request.at(scheduler.wall()), first))

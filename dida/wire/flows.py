@@ -133,11 +133,12 @@ class Output(Struct, frozen=True, omit_defaults=True, gc=False):
     - gap: `count` items were dropped.
     - publish: the one value is the latest for `name`.
     - reply: the one value answers the signal with the id `name`.
+    - tag: the one value is the run's tag `name`.
     - patch: the patch `name` applies from the event `number` on.
     - failed: the flow has raised at the event `number`, after emitting `count` items in reaction to it.
     """
 
-    kind: Literal["emit", "gap", "publish", "reply", "patch", "failed"]
+    kind: Literal["emit", "gap", "publish", "reply", "patch", "failed", "tag"]
     name: str = ""
     values: list[str] = []
     number: int = 0

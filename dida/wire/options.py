@@ -25,6 +25,11 @@ Delay = Annotated[float, Meta(ge=0, le=MAX_DELAY)]
 Priority = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]
 ClientId = Annotated[str, Meta(max_length=200)]
 """A name that a client gives; empty if it gives none."""
+MAX_TAGS = 20
+Tags = Annotated[
+    dict[Annotated[str, Meta(pattern="^[A-Za-z0-9_.:-]+$", max_length=100)], Annotated[str, Meta(max_length=200)]],
+    Meta(max_length=MAX_TAGS),
+]
 
 
 class Option(Struct, frozen=True):
@@ -60,6 +65,10 @@ class ScheduleOptions(TypedDict, total=False):
     priority: Annotated[int | None, Option("higher priorities start first (default 0)", Priority, 0, inherited=True)]
     deadline: Annotated[
         Duration | None, Option(_DEADLINE, Deadline | None, None, "SECONDS", member="run_deadline", durable=False)
+    ]
+    tags: Annotated[
+        Mapping[str, str] | None,
+        Option("tags by which searches find the run", Tags, {}, "KEY=VALUE", "--tag", durable=False),
     ]
 
 

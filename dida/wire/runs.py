@@ -6,7 +6,7 @@ The verbs between the scheduler and its workers are in `dida.chains.messages`.
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Annotated, ClassVar, Literal, get_args
+from typing import Annotated, ClassVar, Literal, Self, get_args
 
 import msgspec
 from msgspec.structs import force_setattr, replace
@@ -20,7 +20,7 @@ from dida.wire.options import ClientId as ClientId
 from dida.wire.options import Deadline as Deadline
 from dida.wire.options import Delay as Delay
 from dida.wire.options import Priority as Priority
-from dida.wire.options import RunOptions, add_fields, sent
+from dida.wire.options import RunOptions, Tags, add_fields, sent
 
 STATES = GOING_ON, DONE, FAILED = "going on", "done", "failed"
 """The states of a run."""
@@ -104,7 +104,8 @@ class Result(Request, frozen=True):
 class ListRuns(Request, frozen=True):
     usage: ClassVar[str] = "runs"
     about: ClassVar[str] = (
-        "the runs, newest first; {limit, state, phase, queue, operator, application, since, age, key, record, from}"
+        "the runs, newest first; {limit, state, phase, queue, operator, application, since, until, age, key, record,"
+        " tags, from}"
     )
     limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
     state: str | None = None
@@ -124,8 +125,17 @@ class ListRuns(Request, frozen=True):
     """The run that has this idempotency key."""
     age: Annotated[float, msgspec.Meta(ge=0)] | None = None
     """Runs that began at most this many seconds ago."""
+    until: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    """Runs that began before this time."""
+    tags: Tags = {}
+    """Runs that have all of these."""
 
-    def at(self, now: float) -> ListRuns:
+    @property
+    def lists_calls(self) -> bool:
+        """True if it also finds the calls of flows."""
+        return bool(self.queue or self.operator or self.tags)
+
+    def at(self, now: float) -> Self:
         """Return the same request with its `age` as `since`, given the scheduler's time."""
         return self if self.age is None else replace(self, age=None, since=max(self.since or 0.0, now - self.age))
 

@@ -18,10 +18,10 @@ from dida.testing import local_client
 from dida.wire import grammar
 from dida.wire.runs import Run
 
-GIVEN = {"tenant": "u", "expires": "1m", "tags": {"a": "b=c"}}
+GIVEN = {"tenant": "u", "expires": "1m", "notes": {"a": "b=c"}}
 STORED = GIVEN | {"expires": 60.0}
-FLAGS = "--tenant u --expires 1m --tag a=b=c"
-TOML = """s = {input = "toml", operators = "echo", every = 1, tenant = "u", expires = "1m", tags = {a = "b=c"}}"""
+FLAGS = "--tenant u --expires 1m --note a=b=c"
+TOML = """s = {input = "toml", operators = "echo", every = 1, tenant = "u", expires = "1m", notes = {a = "b=c"}}"""
 
 
 @dida.operator
@@ -66,7 +66,7 @@ d.submit(fails, "").outcome()
 d.ask("localhost:2000", grammar.decode(b"run line echo " + grammar.to_json(STORED), {"run": Run})[1])
 Path("inputs").write_text("map\n")
 assert command(runs.run, f"run echo {FLAGS}") == command(runs.map_, f"inputs echo --detach {FLAGS}") == 0
-assert command(runs.run, "run echo --tag a") == 2
+assert command(runs.run, "run echo --note a") == 2
 http("POST", "/v1/runs", input="post", operators=["echo"], **GIVEN)
 d.set_schedule("python", "set_schedule", echo, every=1, **GIVEN)
 assert command(queues.set_schedule, f"cli schedule echo --every 1 {FLAGS}") == 0

@@ -11,7 +11,7 @@ export const path = (texts, ...values) => String.raw(texts, ...values.map(encode
 
 /** Return a query string without the empty parameters. */
 export function search(parameters) {
-  const text = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)));
+  const text = String(new URLSearchParams(Object.entries(parameters).flatMap(([name, given]) => [given].flat().map((value) => [name, value])).filter(([, value]) => value)));
   return text && `?${text}`;
 }
 

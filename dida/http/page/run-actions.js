@@ -11,7 +11,7 @@ const MANY = 10;
 const MAX_REPLY = 1000; // characters that are shown
 
 export const canCancel = (run) => run.state === "going on";
-export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent);
+export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent && !run.archived);
 
 /** Apply a verb to each run. Returns the refusals. */
 async function applyToAll(runs, verb, body) {

@@ -1,6 +1,6 @@
 // One run: where it is, what it is waiting for or why it failed, and what can be done about it.
 import { button, performing } from "./actions.js";
-import { get, path } from "./api.js";
+import { get, path, search } from "./api.js";
 import { h, render } from "./dom.js";
 import { age, awaited, phaseOf, time, took } from "./format.js";
 import { polled } from "./poll.js";
@@ -34,6 +34,7 @@ function explanation(run) {
       run.phase === "parked" && h("p", {}, "The flow is parked. Fix or roll back its code, then retry it."),
       run.state === "failed" && run.parent && h("p", {}, "This is a call of a flow. To run it again, retry ", link(path`runs/${run.parent}`, "the flow"), "."),
       run.failed_compensations && h("p", {}, "Retry runs the failed compensations again: ", run.failed_compensations.map((id) => [runLink(id), " "]))),
+    run.archived && message("archived", "warning", h("p", {}, "This run is archived, so it is too old to retry.", run.cut && " Long values are cut.")),
     run.warnings && message("warnings", "warning", run.warnings.map((text) => h("p", {}, "Warning: ", h("bdi", {}, text)))),
     run.last_error && message("error", "warning", h("p", {}, "Retrying. The last attempt ", h("bdi", {}, run.last_error))),
     run.waiting_for && run.phase !== "parked" && message("wait", "warning", h("p", {}, "Waiting for ", h("bdi", {}, awaited(run))), signalForms(run)),
@@ -52,6 +53,7 @@ function summary(run) {
     queue: run.queue && link("queues", run.queue),
     "queue key": run.queue_key,
     "unique key": run.unique,
+    tags: run.tags && Object.entries(run.tags).map((pair) => [link(`runs${search({ tag: pair.join("=") })}`, pair.join("=")), " "]),
     priority: run.priority,
     schedule: run.schedule && link("schedules", run.schedule),
     application: !run.schedule && run.application,

@@ -1,4 +1,4 @@
-// The retained runs, with filters and bulk actions.
+// The live and archived runs, with filters and bulk actions.
 import { action, button } from "./actions.js";
 import { get, listRuns, now, path } from "./api.js";
 import { h, render } from "./dom.js";
@@ -29,23 +29,31 @@ function filterForm(query, oninput) {
     Operator: text("operator"),
     Queue: text("queue"),
     ...(query.has("application") && { Application: text("application") }),
+    Tags: h("input", { name: "tag", size: 16, type: "search", placeholder: "customer=7", value: query.get("tag") }),
+    Key: text("key"),
     Text: text("text"),
-    Since: choice("since", ["", "any time"], ["300", "5 minutes"], ["3600", "an hour"], ["86400", "a day"]),
+    Since: choice("since", ["", "any time"], ["300", "5 minutes"], ["3600", "an hour"], ["86400", "a day"], ["604800", "a week"], ["2592000", "30 days"]),
     Order: choice("sort", ["", "newest first"], ["oldest", "oldest first"], ["slowest", "slowest first"], ["state", "by state"]),
   }).map((each) => h("label", {}, each)));
 }
 
-function matcher({ state, operator, queue, application, text, since }) {
+/** The complete tags in a text such as "customer=7, city=New York". */
+const tagsIn = (text) => text.trim().split(/[\s,]+(?=[\w.:-]+=)/).filter((each) => /^[\w.:-]+=/.test(each));
+
+function matcher({ state, operator, queue, application, text, since, tag, key }) {
+  const tags = tagsIn(tag);
   const [from, part] = [since ? now() - since : 0, text.toLowerCase()];
   return (run) => (!state || state === (state === "going on" ? run.state : phaseOf(run))) && run.start >= from
     && (!queue || run.queue === queue) && (!application || run.application === application)
+    && tags.every((each) => Object.entries(run.tags ?? {}).some((pair) => pair.join("=") === each))
+    && (!key || run.id === key || run.key === key)
     && (!operator || run.operators.some((name) => name.includes(operator)))
     && (!part || [run.run, run.id, run.input, run.application, run.queue_key, cause(run)].join(" ").toLowerCase().includes(part));
 }
 
 /** The listings to load. The server finds older runs and the calls of flows, but matches whole operator names only. */
-function listings({ state, operator, queue, application }) {
-  const filter = { [state === "going on" ? "state" : "phase"]: state, queue, application };
+function listings({ state, operator, queue, application, since, tag, key }) {
+  const filter = { [state === "going on" ? "state" : "phase"]: state, queue, application, key, tag: tagsIn(tag), since: since && now() - since };
   return /^[A-Za-z_]\w*$/.test(operator) ? [{ ...filter, operator }, filter] : [filter];
 }
 
@@ -57,7 +65,7 @@ export default function runs(main, { query, signal }) {
     remember(settings());
     chosen.clear(); // never act on runs that the filter hides
     arrange();
-    if (!["text", "since", "sort"].includes(target.name)) loadIn(250, arrange);
+    if (!["text", "sort"].includes(target.name)) loadIn(250, arrange);
   });
   const settings = () => Object.fromEntries(new FormData(filter));
   const total = h("p", { className: "quiet", role: "status" });
@@ -125,7 +133,10 @@ export default function runs(main, { query, signal }) {
       loading = new AbortController();
       const [ending, asOf, wanted] = [AbortSignal.any([signal, loading.signal]), performance.now(), settings()];
       try {
-        for (const each of listings(wanted)) for await (const page of listRuns(each, KEPT, ending)) { learn(page, asOf); show(); }
+        for (const each of listings(wanted)) for await (const page of listRuns(each, KEPT, ending)) {
+          learn(page.map((run) => ({ ...run, key: each.key })), asOf); // a gateway with roles stores keys under the caller's name
+          show();
+        }
         const matches = matcher(wanted); // a run that is no longer listed has moved on during a gap in the stream
         for (const run of known.values()) if (run.asOf < asOf && matches(run)) known.delete(run.run);
         show();

@@ -1,0 +1,183 @@
+"""Keeps a scheduler's archive up to date: with the runs that end here, and with the other schedulers' archives.
+
+Runs are written in batches, after their end was announced. What a crash, a failover or a full disk has left out is
+still in the ledger or in the table of plain runs, so the archive catches up with those afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from twisted.internet.defer import Deferred, DeferredList, DeferredLock
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
+from twisted.python.threadpool import ThreadPool
+
+from dida.addresses import Address
+from dida.chains.messages import HOP_TIMEOUT
+from dida.chains.run_record import RunRecord
+from dida.errors import DidaError, Unavailable
+from dida.ledger.rows import Job
+from dida.protocols.link_pool import ConnectionPool
+from dida.scheduler.driver import SHUTTING_DOWN
+from dida.scheduling.ended import Ended
+from dida.wire import grammar
+from dida.wire.history import Entry, PullHistory, PushHistory
+from dida.wire.messages import Ok
+
+if TYPE_CHECKING:
+    from dida.disk.history import Archive
+
+T = TypeVar("T")
+
+BATCH = 500
+MAX_PENDING = 2**26
+"""The most bytes of entries that wait for the disk."""
+MAX_READS = 100
+"""The most queries that run or wait."""
+INTERVAL = 1.0
+"""Seconds between two rounds of copying and trimming."""
+PULL_TIMEOUT = 10.0
+
+_log = Logger()
+
+
+class Archiver:
+    """Uses an archive from the reactor: one thread writes, and two read."""
+
+    def __init__(self, reactor: Any, archive: Archive, ended: Ended, others: Callable[[], list[Address]]) -> None:
+        self.archive = archive
+        self.problem = ""
+        """Why the archive cannot be written, if it cannot."""
+        self._reactor = reactor
+        self._ended = ended
+        self._others = others
+        self._writer = ThreadPool(0, 1, "history writer")
+        self._readers = ThreadPool(0, 2, "history reader")
+        self._links = ConnectionPool(reactor)
+        self._flushing = DeferredLock()
+        self._pending: dict[str, Entry] = {}
+        self._pending_bytes = 0
+        self._behind = True
+        self._reads = 0
+        self._pulling: set[Address] = set()
+        self._next_round = float("-inf")
+        self._stopped = False
+
+    def start(self) -> None:
+        """Start the threads."""
+        self._writer.start()
+        self._readers.start()
+
+    async def stop(self) -> None:
+        """Write what is left, and close the file."""
+        self._links.stop()
+        if self._writer.started:
+            await self.flush()
+        self._stopped = True
+        self._readers.stop()
+        self._writer.stop()
+        self.archive.close()
+
+    def add(self, run: RunRecord | Job) -> None:
+        """Archive a run that has just ended."""
+        if self._pending_bytes > MAX_PENDING:
+            self._behind = True
+        elif entry := self._ended.entry(run):
+            self._pending[entry.id] = entry
+            self._pending_bytes += 500 + len(entry.detail)
+
+    def catch_up(self) -> None:
+        """Note that runs in memory may be missing from the archive, as in a new leader's ledger."""
+        self._behind = True
+
+    def tick(self, now: float) -> None:
+        """Write a batch, and now and then trim the archive and copy from the others."""
+        due = now >= self._next_round
+        if not self._flushing.locked and (due or (self._pending and not self.problem)):
+            self._spawn(self.flush(trim=due))
+            self._next_round = now + INTERVAL if due else self._next_round
+        for other in set(self._others()) - self._pulling if due and self.archive.name else ():
+            self._spawn(self._pull(other))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        Deferred.fromCoroutine(work).addErrback(lambda bug: _log.failure("keeping the history ended in a bug", bug))
+
+    async def _in(self, pool: ThreadPool, method: Callable[..., T], *arguments: Any) -> T:
+        if self._stopped:
+            raise Unavailable(SHUTTING_DOWN)
+        result: T = await deferToThreadPool(self._reactor, pool, method, *arguments)
+        return result
+
+    async def read(self, method: Callable[..., T], *arguments: Any) -> T:
+        """Call a method of the archive that only reads. Raises Unavailable."""
+        if self._reads >= MAX_READS:
+            raise Unavailable("too many requests are waiting for the history: try again")
+        self._reads += 1
+        try:
+            return await self._in(self._readers, method, *arguments)
+        finally:
+            self._reads -= 1
+
+    async def put(self, entries: Sequence[Entry], source: str = "", cursor: int = 0) -> None:
+        """Store entries, and erase from memory the runs that turn out to be deleted. Raises Unavailable."""
+        self._ended.erase(await self._in(self._writer, self.archive.put, entries, source, cursor))
+
+    async def flush(self, trim: bool = False) -> None:
+        """Return when all runs that have ended so far are in the archive, or there is a `problem`."""
+        async with self._flushing:
+            try:
+                entries, self._pending, self._pending_bytes = list(self._pending.values()), {}, 0
+                for at in range(0, len(entries), BATCH):
+                    await self.put(entries[at : at + BATCH])
+                if self._behind and (trim or not self.problem):
+                    await self._catch_up()
+                if trim:
+                    await self._in(self._writer, self.archive.trim, self._ended.wall())
+            except DidaError as problem:
+                if not (self.problem or self._stopped):
+                    _log.error("ended runs are not archived: {problem}", problem=problem.words[0])
+                self.problem, self._behind = problem.words[0], True
+            else:
+                self.problem = self.problem if self._behind else ""
+
+    async def _catch_up(self) -> None:
+        self._behind = False
+        await self._in(self._writer, self.archive.open)
+        runs = self._ended.all()
+        for at in range(0, len(runs), BATCH):
+            batch = {run.id: run for run in runs[at : at + BATCH]}
+            missing = await self._in(self._writer, self.archive.missing, [*map(self._ended.stamp, batch.values())])
+            if entries := [self._ended.entry(batch[id], late=True) for id in missing if self._ended.has(batch[id])]:
+                await self.put([*filter(None, entries)])
+
+    async def _pull(self, other: Address) -> None:
+        self._pulling.add(other)
+        try:
+            with suppress(DidaError):  # it is down, or has no archive; a problem of this disk shows in `flush`
+                while True:
+                    request = PullHistory(self.archive.name, await self.read(self.archive.cursors))
+                    reply = await self._links.ask(other.host, other.port, request, PULL_TIMEOUT)
+                    if not isinstance(reply, Ok):
+                        return
+                    page = reply.object
+                    if page["cursor"] != request.cursors.get(page["archive"], 0):
+                        entries = grammar.structure({"entries": page["entries"]}, PushHistory).entries
+                        await self.put(entries, page["archive"], page["cursor"])
+                    if not page["more"]:
+                        return
+        finally:
+            self._pulling.discard(other)
+
+    async def spread(self, tombstones: Sequence[Entry]) -> None:
+        """Store tombstones here and on the schedulers that answer. The others copy them when they are back."""
+        silent: set[Address] = set()
+        for at in range(0, len(tombstones), 4 * BATCH):
+            request = PushHistory(list(tombstones[at : at + 4 * BATCH]))
+            await self.put(request.entries)
+            others = [each for each in self._others() if each not in silent]
+            asked = [self._links.ask(each.host, each.port, request, HOP_TIMEOUT) for each in others]
+            replies = await DeferredList(asked, consumeErrors=True)
+            silent |= {each for each, (answered, _) in zip(others, replies, strict=True) if not answered}

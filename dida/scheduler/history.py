@@ -1,0 +1,133 @@
+"""Lists, shows and deletes runs, as one list of the open runs in memory and the ended ones in the archive."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from dida.chains import archived
+from dida.chains.archived import Position
+from dida.chains.run_index import listed, matches
+from dida.errors import NoSuchRun, Unavailable
+from dida.scheduler.archiving import Archiver
+from dida.scheduler.driver import Driver
+from dida.scheduling.ended import Ended
+from dida.scheduling.machine import SchedulerMachine
+from dida.wire.history import DELETED, ENDINGS, DeleteRuns, Entry
+from dida.wire.messages import Ok, Request
+from dida.wire.runs import GOING_ON, ListRuns
+
+MAX_PAGE = 1000
+"""The most runs in one reply; clients ask for the rest."""
+
+
+class History:
+    """Without an `archiver`, there are only the runs in memory. `saved` waits until a plain run's row is on disk."""
+
+    def __init__(
+        self,
+        machine: SchedulerMachine,
+        driver: Driver,
+        ended: Ended,
+        archiver: Archiver | None,
+        saved: Callable[[str], Any],
+    ) -> None:
+        self.archiver = archiver
+        self._machine = machine
+        self._runs = machine.runs
+        self._driver = driver
+        self._ended = ended
+        self._saved = saved
+
+    async def answer(self, name: str, request: Request) -> Ok | None:
+        """Answer a request about a run that is not in memory; None if it is not archived either."""
+        if self.archiver is None:
+            return None
+        await self.archiver.flush()
+        try:
+            entry = await self.archiver.read(self.archiver.archive.get, name)
+        except Unavailable:
+            if self.archiver.problem:  # clients must still learn that a plain run is lost, and start it again
+                return None
+            raise
+        if entry is None or entry.ending == DELETED:
+            return None
+        return archived.answer(entry, request, self._ended.wall())
+
+    async def listing(self, request: ListRuns) -> dict[str, Any]:
+        """Return the object of the reply to `runs`. While the archive cannot be written, it has the runs in memory."""
+        if self.archiver is not None:
+            await self.archiver.flush()
+        if self._machine.election.active:
+            self._machine.election.ledger()
+        keyed = request.key is not None and self._runs.listing(ListRuns(key=request.key), None)["runs"]
+        if self.archiver is not None and not (self.archiver.problem or keyed):
+            return await self._merged(self.archiver, request)
+        if (first := self._runs.cursor(request.from_) if request.from_ else None) is None and request.from_:
+            raise NoSuchRun(request.from_)
+        problem = self.archiver.problem if self.archiver else ""
+        warning = {"warning": f"archived runs are not listed: {problem}"} if problem else {}
+        return self._runs.listing(request, first) | warning
+
+    async def _first(self, archiver: Archiver, name: str) -> Position:
+        if run := self._runs.cursor(name):
+            return archived.position(run.start, run.id or name)
+        if entry := await archiver.read(archiver.archive.get, name):
+            return entry.place, entry.id
+        raise NoSuchRun(name)
+
+    async def _merged(self, archiver: Archiver, request: ListRuns) -> dict[str, Any]:
+        """Look at the open runs first: one that ends meanwhile is then found twice, and not missed."""
+        search = archived.search(request, await self._first(archiver, request.from_) if request.from_ else None)
+        limit = min(request.limit, MAX_PAGE)
+        found: dict[Position, dict[str, Any]] = {}
+        unseen: list[Position] = []
+        may_be_open = request.state in (None, GOING_ON) and request.phase not in ENDINGS and request.key is None
+        if may_be_open and not isinstance(request, DeleteRuns):
+            for looked, (at, run) in enumerate(self._ended.open_runs(request, search.first)):
+                if at[0] < search.last:
+                    break
+                if looked == self._runs.max_looked or len(found) == limit:
+                    unseen.append(at)
+                    break
+                if run is not None and matches(run, request):
+                    found[at] = listed(run, request)
+        await archiver.flush()
+        entries = await archiver.read(archiver.archive.find, search, limit + 1, request.record is not None)
+        unseen += [(entry.place, entry.id) for entry in entries[limit:]]
+        for entry in entries[:limit]:
+            if not self._ended.is_open(entry.id):  # else it is being retried
+                gone = {} if self._ended.get(entry.id) else {"archived": True}
+                found[entry.place, entry.id] = archived.listed(entry, request.record) | gone
+        order = sorted(found, reverse=True)
+        following = max([*unseen, *order[limit:]], default=None)
+        if following:
+            self._runs.note_cursor(following[1], archived.start_of(following))
+        page = [found[at] for at in order if following is None or at > following]
+        return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
+
+    async def delete(self, request: DeleteRuns) -> Ok:
+        """Erase a page of ended runs with their calls: first from memory, so that no retry can open them again."""
+        page = await self.listing(replace(request, limit=min(request.limit, MAX_PAGE)))
+        if "warning" in page:
+            raise Unavailable(page["warning"])
+        places = self._ended.deletable(page["runs"])
+        calls = await self.archiver.read(self.archiver.archive.descendants, list(places)) if self.archiver else {}
+        calls |= self._ended.descendants(places)
+        if self._machine.election.active:
+            self._machine.election.ledger()
+        if any(map(self._ended.is_open, places)):
+            return await self.delete(request)  # one was retried meanwhile, and needs its calls
+        erased = places | {id: place for id, place in calls.items() if not self._ended.is_open(id)}
+        self._ended.erase(erased)
+        if erased and self._machine.term is not None:
+            await self._driver.run(self._machine.requests.committed(request, Ok()))
+        for id in places:
+            if (saving := self._saved(id)) is not None:
+                await saving
+        if self.archiver is not None:
+            now = round(self._ended.wall() * 1000)
+            await self.archiver.spread([Entry(id, place, DELETED, 0, now) for id, place in erased.items()])
+        return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}))

@@ -1,0 +1,128 @@
+"""The runs that a scheduler has in memory, plain and durable, as its archive needs them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from heapq import merge
+from typing import Any
+
+from dida.chains.archived import MAX_CHILDREN, Position, entry_of, position
+from dida.chains.run_record import RunRecord
+from dida.chains.run_view import RunView
+from dida.ledger.rows import DONE, ENDED, Job
+from dida.ledger.tree import tree
+from dida.scheduling.machine import SchedulerMachine
+from dida.scheduling.tasks import Work
+from dida.wire.durable import Tree
+from dida.wire.history import DeleteRuns, Entry
+from dida.wire.messages import Ok
+from dida.wire.runs import GOING_ON, ListRuns
+
+
+def _generation(run: RunRecord | Job) -> int:
+    """Return a number that a retry never lowers, whatever the clocks say."""
+    return 1 + 2 * run.generation + (run.phase == DONE) if isinstance(run, Job) else 0
+
+
+def _end(run: RunRecord | Job) -> float:
+    return run.ended if isinstance(run, Job) else run.start + run.ms / 1000
+
+
+class Ended:
+    """Tells ended runs from open ones, makes their entries, and erases them."""
+
+    def __init__(self, machine: SchedulerMachine) -> None:
+        self.wall = machine.context.wall
+        self._machine = machine
+        self._runs = machine.runs
+
+    @property
+    def _jobs(self) -> Mapping[str, Job]:
+        return self._machine.term.ledger.jobs.all if self._machine.term else {}
+
+    def get(self, id: str) -> RunRecord | Job | None:
+        """Return the run with that whole id, open or ended."""
+        return self._jobs.get(id) or self._runs.get(id)
+
+    def has(self, run: RunRecord | Job) -> bool:
+        """Return True if the run is still kept, and its end is stored."""
+        if self.get(run.id) is not run:
+            return False
+        if isinstance(run, RunRecord):
+            return run.state != GOING_ON and not run.unsaved
+        return (
+            run.phase in ENDED and self._machine.term is not None and run not in self._machine.term.ledger.jobs.unsaved
+        )
+
+    def is_open(self, id: str) -> bool:
+        """Return True if there is such a run, and clients do not see it as ended."""
+        return (run := self.get(id)) is not None and not self.has(run)
+
+    def all(self) -> list[RunRecord | Job]:
+        """Return the ended runs, newest first."""
+        jobs = (job for job in reversed(list(self._jobs.values())) if job.phase in ENDED)
+        return [*(run for run in self._runs.newest_first() if run.state != GOING_ON), *jobs]
+
+    def stamp(self, run: RunRecord | Job) -> Entry:
+        """Return as much of a run's entry as shows whether an archive has it."""
+        return Entry(run.id, position(run.start, run.id)[0], 0, _generation(run), round(_end(run) * 1000))
+
+    def entry(self, run: RunRecord | Job, late: bool = False) -> Entry | None:
+        """Return the entry of a run that has ended now, or earlier (`late`). An inline step is only in its flow's."""
+        if isinstance(run, RunRecord):
+            return entry_of(RunView.of(run), 0, _end(run) if late else max(_end(run), self.wall()), keyed=True)
+        term, calls = self._machine.term, None
+        if term is None or (run.parent and run.id not in self._jobs and not run.option("tags")):
+            return None
+        if run.id in term.ledger.jobs.flows.histories:
+            calls = tree(term.ledger.jobs, run, Tree(run.id, limit=MAX_CHILDREN - 100))
+            if rest := calls.pop("next", 0):
+                calls["children"] += tree(term.ledger.jobs, run, Tree(run.id, rest, 100, "failed"))["children"]
+        return entry_of(term.views.of(run), _generation(run), run.ended, run.keyed, calls)
+
+    def open_runs(self, request: ListRuns, first: Position) -> Iterator[tuple[Position, RunView | None]]:
+        """Yield the open runs from `first` back, with None in place of most that do not match."""
+        plain = [run for run in self._runs.newest_first() if run.state == GOING_ON or run.unsaved]
+        jobs = self._machine.term.ledger.jobs if self._machine.term else None
+        unsaved = [job for job in jobs.unsaved if job.phase in ENDED] if jobs else []
+        few: list[RunRecord | Job] = [*plain, *unsaved]
+        few.sort(key=lambda run: position(run.start, run.id), reverse=True)
+        many = jobs.by_start.irange_key(None, first, reverse=True) if jobs else ()
+        for run in merge(few, many, key=lambda run: position(run.start, run.id), reverse=True):
+            if (at := position(run.start, run.id)) <= first:
+                term = self._machine.term
+                wanted = isinstance(run, RunRecord) or (term is not None and term.views.may_match(run, request))
+                yield at, self._machine.view_of(run) if wanted else None
+
+    def descendants(self, ids: Collection[str]) -> dict[str, int]:
+        """Return the ids and places of the calls of those flows in the ledger, of their calls, and so on."""
+        family, found = set(ids), {}
+        for job in self._jobs.values():  # parents come first
+            if job.parent in family:
+                family.add(job.id)
+                found[job.id] = position(job.start, job.id)[0]
+        return found
+
+    def deletable(self, page: Iterable[Mapping[str, Any]]) -> dict[str, int]:
+        """Return the ids and places of the listed runs that have ended, except for the calls of open flows."""
+        ended = (it for it in page if it["state"] != GOING_ON and not self.is_open(it.get("parent", "")))
+        return {it["run"]: position(it["start"], it["run"])[0] for it in ended}
+
+    def delete(self, request: DeleteRuns) -> Work[Ok]:
+        """Answer `delete-runs` for a scheduler that has no disk."""
+        page: Mapping[str, Any] = self._runs.listing(request, self._runs.cursor(request.from_))
+        places = self.deletable(page["runs"])
+        self.erase(places | self.descendants(places))
+        reply = Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}))
+        return (yield from self._machine.requests.committed(request, reply)) if self._machine.term else reply
+
+    def erase(self, places: Mapping[str, int]) -> None:
+        """Remove ended runs from the ledger and the table of plain runs. A later run with the same id stays."""
+        for id, place in places.items():
+            if (run := self.get(id)) and self.has(run) and position(run.start, id)[0] <= place:
+                if isinstance(run, RunRecord):
+                    self._machine.plain.drop(run)
+                    self._runs.ids.forget(id, run.updated)
+                elif self._machine.term:
+                    self._machine.term.ledger.jobs.erase(run)
+                    self._machine.election.wake()

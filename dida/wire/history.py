@@ -1,0 +1,71 @@
+"""The verbs of the history: deleting ended runs, and copying entries between the schedulers' archives."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from msgspec import Struct
+
+from dida.permissions import Permission
+from dida.wire.messages import Request
+from dida.wire.runs import GOING_ON, ListRuns
+
+ENDINGS = ("done", "cancelled", "failed")
+"""The phases of ended runs, in the order in which a full archive drops them."""
+DELETED = len(ENDINGS)
+
+
+class Entry(Struct, frozen=True, array_like=True, gc=False):
+    """An ended run in an archive. Of two with one id, the greater `(place, deleted, generation, ended)` wins."""
+
+    id: str
+    place: int
+    """Its position in listings, which follows from its start."""
+    ending: int
+    """An index into ENDINGS, or DELETED for a tombstone."""
+    generation: int
+    ended: int
+    """In milliseconds since 1970."""
+    terms: list[int] = []
+    """The hashes of all that it can be found by."""
+    summary: str = ""
+    """JSON, as `runs` lists it."""
+    detail: str = ""
+    """JSON: its outcome and its tree."""
+
+
+class DeleteRuns(ListRuns, frozen=True):
+    usage: ClassVar[str] = "delete-runs"
+    about: ClassVar[str] = "erase a page of the ended runs that match the filters of `runs`; without one, {all: true}"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    strict: ClassVar[bool] = True
+    all: bool = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.state == GOING_ON or self.phase not in (None, *ENDINGS):
+            raise ValueError("only ended runs can be deleted: cancel the others first")
+        filters = (self.state, self.phase, self.queue, self.operator, self.application, self.key, self.record)
+        if not (self.all or self.tags) and {*filters, self.since, self.age, self.until} == {None}:
+            raise ValueError("no filter was given: give one, or use all to delete every ended run")
+
+
+class PullHistory(Request, frozen=True):
+    usage: ClassVar[str] = "pull-history ARCHIVE"
+    about: ClassVar[str] = "the entries that another scheduler's archive has not copied yet; {cursors}"
+    permission: ClassVar[Permission] = Permission.NODE
+    only_from: ClassVar[str] = "scheduler"
+    archive: str
+    cursors: dict[str, int] = {}
+    """How far the sender has copied each archive."""
+
+
+class PushHistory(Request, frozen=True):
+    usage: ClassVar[str] = "push-history"
+    about: ClassVar[str] = "store the tombstones of deleted runs now; {entries}"
+    permission: ClassVar[Permission] = Permission.NODE
+    only_from: ClassVar[str] = "scheduler"
+    entries: list[Entry] = []
+
+
+HISTORY = (DeleteRuns, PullHistory, PushHistory)
