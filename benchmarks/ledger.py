@@ -81,19 +81,22 @@ def in_turns_row(
     return Row(group=group, what=what, dida=first, beside=beside)
 
 
+def job_rate(system: Chains, count: int) -> float:
+    """Return the jobs per second, from the first submission to the last outcome."""
+    begun = time.perf_counter()
+    _submit(system, JOB, count)
+    _drain(system)
+    return count / (time.perf_counter() - begun)
+
+
 def queues(bench: Bench) -> Iterator[Row]:
     """Jobs per second, from the first submission to the last outcome."""
-
-    def rate(count: int) -> float:
-        begun = time.perf_counter()
-        _submit(system, JOB, count)
-        _drain(system)
-        return count / (time.perf_counter() - begun)
-
     with durable_system(("--operators", str(OPERATORS))) as system, ExitStack() as stack:
         dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
         others = [("DBOS", partial(dbos, "queue", bench.scaled(200)), at_least(5))] if dbos else []
-        yield in_turns_row(bench, "queues", "queued jobs finished", "/s", partial(rate, bench.scaled(2000)), others)
+        yield in_turns_row(
+            bench, "queues", "queued jobs finished", "/s", partial(job_rate, system, bench.scaled(2000)), others
+        )
 
 
 def cpu_per_job(bench: Bench, system: Chains) -> float:

@@ -16,6 +16,7 @@ from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
+from benchmarks.history import history
 from benchmarks.live import live
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
@@ -361,6 +362,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "flows": ledger.flows,
     "runners": runners,
     "live": live,
+    "history": history,
     "children": ledger.children,
     "sleeping": ledger.sleeping,
     "http": http,

@@ -289,14 +289,15 @@ def command_rows(group: click.Group, prefix: str = "") -> list[str]:
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         assert command is not None
-        if isinstance(command, click.Group):
-            lines += command_rows(command, f"{prefix}{name} ")
+        below = command_rows(command, f"{prefix}{name} ") if isinstance(command, click.Group) else []
+        if isinstance(command, click.Group) and not command.invoke_without_command:
+            lines += below
             continue
-        form = " ".join([prefix + name, *command.collect_usage_pieces(context)[1:]])
+        form = " ".join([prefix + name, *([] if below else command.collect_usage_pieces(context)[1:])])
         declared = [each for each in command.params if isinstance(each, click.Option)]
         records = [each.get_help_record(context) for each in declared if not {"--url", "-o"} & {*each.opts}]
         options = "<br>".join(f"`{flags.removesuffix(' RANGE')}` {about}" for flags, about in filter(None, records))
-        lines.append(row(f"`{form}`", " ".join((command.help or "").split()), options))
+        lines += [row(f"`{form}`", " ".join((command.help or "").split()), options), *below]
     return lines
 
 

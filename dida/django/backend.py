@@ -116,6 +116,8 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
             run = _status(client, id)
         if run is None or run.run != id:  # DIDA also takes abbreviations, which anybody could guess
             raise api.TaskResultDoesNotExist(id)
+        if run.get("cut"):
+            raise api.TaskResultDoesNotExist(f"{id} is archived, and its long values are no longer kept")
         operators = [step["operator"] for step in run.steps] + run.get("remaining", [])
         call = enqueued_call(run.input)
         task = find_task(operators[0], call.django_task if call else "") if len(operators) == 1 else None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from twisted.internet.defer import Deferred, DeferredList, DeferredLock
+from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
@@ -35,8 +35,9 @@ T = TypeVar("T")
 BATCH = 500
 MAX_PENDING = 2**26
 """The most bytes of entries that wait for the disk."""
-MAX_READS = 100
-"""The most queries that run or wait."""
+MAX_REQUESTS = 1000
+"""The most requests that wait for a batch, and the most that wait for a query."""
+BUSY = "too many requests are waiting for the history: try again"
 INTERVAL = 1.0
 """Seconds between two rounds of copying and trimming."""
 PULL_TIMEOUT = 10.0
@@ -57,14 +58,18 @@ class Archiver:
         self._writer = ThreadPool(0, 1, "history writer")
         self._readers = ThreadPool(0, 2, "history reader")
         self._links = ConnectionPool(reactor)
-        self._flushing = DeferredLock()
+        self._writing = False
+        self._waiting: list[Deferred[None]] = []
+        """The requests that wait for the next batch."""
+        self._name = ""
+        """That of the archive which has last caught up. It changes if the file is moved away."""
         self._pending: dict[str, Entry] = {}
         self._pending_bytes = 0
         self._behind = True
         self._reads = 0
         self._pulling: set[Address] = set()
         self._next_round = float("-inf")
-        self._stopped = False
+        self._closing = self._stopped = False
 
     def start(self) -> None:
         """Start the threads."""
@@ -73,6 +78,7 @@ class Archiver:
 
     async def stop(self) -> None:
         """Write what is left, and close the file."""
+        self._closing = True
         self._links.stop()
         if self._writer.started:
             await self.flush()
@@ -96,8 +102,8 @@ class Archiver:
     def tick(self, now: float) -> None:
         """Write a batch, and now and then trim the archive and copy from the others."""
         due = now >= self._next_round
-        if not self._flushing.locked and (due or (self._pending and not self.problem)):
-            self._spawn(self.flush(trim=due))
+        if not self._writing and (due or (self._pending and not self.problem)):
+            self._start_writing(trim=due)
             self._next_round = now + INTERVAL if due else self._next_round
         for other in set(self._others()) - self._pulling if due and self.archive.name else ():
             self._spawn(self._pull(other))
@@ -113,8 +119,8 @@ class Archiver:
 
     async def read(self, method: Callable[..., T], *arguments: Any) -> T:
         """Call a method of the archive that only reads. Raises Unavailable."""
-        if self._reads >= MAX_READS:
-            raise Unavailable("too many requests are waiting for the history: try again")
+        if self._reads >= MAX_REQUESTS:
+            raise Unavailable(BUSY)
         self._reads += 1
         try:
             return await self._in(self._readers, method, *arguments)
@@ -125,29 +131,56 @@ class Archiver:
         """Store entries, and erase from memory the runs that turn out to be deleted. Raises Unavailable."""
         self._ended.erase(await self._in(self._writer, self.archive.put, entries, source, cursor))
 
-    async def flush(self, trim: bool = False) -> None:
+    async def flush(self) -> None:
         """Return when all runs that have ended so far are in the archive, or there is a `problem`."""
-        async with self._flushing:
+        if self._writing or (not self.problem and (self._pending or self._behind)):
+            if len(self._waiting) >= MAX_REQUESTS and not self._closing:
+                raise Unavailable(BUSY)
+            self._waiting.append(written := Deferred[None]())
+            self._start_writing()
+            await written
+
+    def _start_writing(self, trim: bool = False) -> None:
+        if not self._writing:
+            self._writing = True
+            self._spawn(self._write_batches(trim))
+
+    async def _write_batches(self, trim: bool) -> None:
+        while True:
+            waiting, self._waiting = self._waiting, []
             try:
-                entries, self._pending, self._pending_bytes = list(self._pending.values()), {}, 0
-                for at in range(0, len(entries), BATCH):
-                    await self.put(entries[at : at + BATCH])
-                if self._behind and (trim or not self.problem):
-                    await self._catch_up()
-                if trim:
-                    await self._in(self._writer, self.archive.trim, self._ended.wall())
-            except DidaError as problem:
-                if not (self.problem or self._stopped):
-                    _log.error("ended runs are not archived: {problem}", problem=problem.words[0])
-                self.problem, self._behind = problem.words[0], True
-            else:
+                await self._write(trim)
                 self.problem = self.problem if self._behind else ""
+            except Exception as problem:  # noqa: BLE001 - runs go on without their history
+                if not isinstance(problem, DidaError):
+                    _log.failure("archiving ended in a bug")
+                text = problem.words[0] if isinstance(problem, DidaError) else "a bug: see the scheduler's log"
+                if not (self.problem or self._closing):
+                    _log.error("ended runs are not archived: {problem}", problem=text)
+                self.problem, self._behind = text, True
+            more = self._writing = bool(self._waiting)
+            trim = False
+            for each in waiting:
+                each.callback(None)
+            if not more:  # one of those may have started another round
+                return
+
+    async def _write(self, trim: bool) -> None:
+        entries, self._pending, self._pending_bytes = list(self._pending.values()), {}, 0
+        for at in range(0, len(entries), BATCH):
+            await self.put(entries[at : at + BATCH])
+        if trim:
+            await self._in(self._writer, self.archive.trim, self._ended.wall())
+        if (self._behind or self.archive.name != self._name) and (trim or not self.problem) and not self._closing:
+            await self._catch_up()
 
     async def _catch_up(self) -> None:
         self._behind = False
         await self._in(self._writer, self.archive.open)
-        runs = self._ended.all()
+        self._name, runs = self.archive.name, self._ended.all()
         for at in range(0, len(runs), BATCH):
+            if self._closing:
+                return
             batch = {run.id: run for run in runs[at : at + BATCH]}
             missing = await self._in(self._writer, self.archive.missing, [*map(self._ended.stamp, batch.values())])
             if entries := [self._ended.entry(batch[id], late=True) for id in missing if self._ended.has(batch[id])]:
@@ -159,6 +192,8 @@ class Archiver:
             with suppress(DidaError):  # it is down, or has no archive; a problem of this disk shows in `flush`
                 while True:
                     request = PullHistory(self.archive.name, await self.read(self.archive.cursors))
+                    if self._closing:
+                        return
                     reply = await self._links.ask(other.host, other.port, request, PULL_TIMEOUT)
                     if not isinstance(reply, Ok):
                         return

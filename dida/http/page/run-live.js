@@ -14,6 +14,7 @@ const visible = (text) => text.replace(/[^\P{Cc}\t\n]|[\u202a-\u202e\u2066-\u206
 export const asText = (found) => visible(typeof found === "string" ? found : JSON.stringify(found));
 
 export async function publishedValues(run, signal) {
+  if (run.archived) return null;
   try {
     const { values } = exactly(await (await request(path`v1/runs/${run.run}/published`, { signal })).text());
     const rows = Object.entries(values).map(([name, found]) => [code(visible(name)), value(asText(found))]);
@@ -107,7 +108,7 @@ export function streamView(name, signal) {
   return {
     element: list.element,
     update(run) {
-      if (!run.durable || reading || document.hidden) return;
+      if (!run.durable || run.archived || reading || document.hidden) return;
       const now = `${run.state} ${run.began} ${run.ms}`; // a retry reopens the stream
       if (!ended || now !== stage) read(run);
       stage = now;
@@ -124,7 +125,7 @@ export function logView(name, signal) {
     element: list.element,
     async update(run) {
       const now = `${run.state} ${run.began} ${run.ms}`;
-      if (busy || now === stage) return;
+      if (busy || run.archived || now === stage) return;
       busy = true;
       try {
         const page = await get(path`v1/runs/${run.run}/logs` + search({ cursor }), signal);

@@ -1,0 +1,114 @@
+"""The archive of ended runs."""
+
+import pytest
+from msgspec.structs import replace
+
+from dida.chains import archived
+from dida.chains.records import Assignment, Step
+from dida.chains.run_view import RunView
+from dida.disk.history import NEWEST, Archive
+from dida.errors import NoSuchRun, Unavailable
+from dida.records import Access
+from dida.versions import Version
+from dida.wire.history import DELETED, Entry
+from dida.wire.runs import ListRuns, Result
+from tools.harness.history import order
+
+NOW = 1.8e9
+
+
+@pytest.fixture
+def archive(tmp_path):
+    made = []
+
+    def make(max_bytes=2**31):
+        (folder := tmp_path / str(len(made))).mkdir()
+        made.append(Archive(folder, 1000, max_bytes))
+        made[-1].open()
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.close()
+
+
+def found(archive, **filters):
+    return [it.id for it in archive.find(archived.search(ListRuns(**filters), None), 100_000)]
+
+
+def copy(source, target):
+    count, more = 0, True
+    while more:
+        page = source.changes(target.name, target.cursors())
+        target.put(page["entries"], page["archive"], page["cursor"])
+        count, more = count + len(page["entries"]), page["more"]
+    return count
+
+
+def test_filters_combine_and_the_newest_come_first(archive):
+    (it := archive()).put(entries := [order(n, NOW + n) for n in range(5)])
+    ids = [each.id for each in entries]
+    assert found(it) == found(it, tags={"region": "eu"}, operator="ship", queue="default") == ids[::-1]
+    assert found(it, tags={"region": "eu", "order": "3"}) == [ids[3]]
+    assert found(it, since=NOW + 1, until=NOW + 3) == [ids[2], ids[1]]
+    assert found(it, state="failed") == found(it, state="running") == found(it, tags={"region": "e"}) == []
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_the_newest_generation_wins_and_a_tombstone_beats_it(archive, step):
+    """In either order, and whatever the clocks say."""
+    failed = replace(order(1, NOW), ending=2)
+    done = replace(failed, ending=0, generation=1, ended=failed.ended - 5)
+    it = archive()
+    for entry in [failed, done][::step]:
+        it.put([entry])
+    assert (found(it, state="failed"), found(it, state="done")) == ([], [done.id])
+    it.put([Entry(done.id, done.place, DELETED, 0, 0)])
+    assert it.put([done]) == {done.id: done.place}
+    assert found(it) == []
+    it.put([order(1, NOW + 1)])
+    assert found(it) == [done.id], "a later run may have the same id"
+
+
+def test_each_entry_is_copied_once_and_not_back(archive):
+    a, b, replacement = archive(), archive(), archive()
+    a.put([order(n, NOW) for n in range(2000)])
+    assert (copy(a, b), copy(a, b), copy(b, a), copy(b, replacement)) == (2000, 0, 0, 2000)
+    assert found(replacement) == found(a)
+
+
+def test_old_runs_expire(archive):
+    (it := archive()).put([order(1, NOW - 1001), young := order(2, NOW - 999)])
+    it.trim(NOW)
+    assert found(it) == [young.id]
+    assert it.open().execute("SELECT count(*) FROM terms").fetchone() == (len(young.terms),)
+
+
+def test_a_full_archive_drops_failures_last(archive):
+    it = archive(2**20)
+    for at in range(0, 6000, 200):
+        it.put([replace(order(n, NOW + n), ending=2 * (n < 200)) for n in range(at, at + 200)])
+        it.trim(NOW)
+    assert len(found(it, state="failed")) == 200
+    assert NEWEST <= len(found(it, state="done")) < 2000
+    it.close()
+    assert it.path.stat().st_size < 1.5 * 2**20
+
+
+def test_a_cut_output_is_shown_but_never_returned_as_the_result(archive):
+    step = Step("a", "w1", "é" * 500_000, 1.0, NOW, records=(Access("written", "k\0", Version(1, 1)),))
+    run = RunView("r1-a", NOW, "done", "done", "x\0" * 9000, [Assignment("a", 0, "w1", "", 0)] * 900, [step] * 90)
+    (it := archive()).put([archived.entry_of(run, 0, NOW, keyed=False)])
+    entry = it.get("r1-a")
+    assert len(entry.detail.encode()) <= archived.MAX_ENTRY
+    assert found(it, record="k\0") == ["r1-a"]
+    assert len(archived.listed(entry, "k\0")["wrote"]) == 90
+    with pytest.raises(NoSuchRun) as caught:
+        archived.answer(entry, Result("r1-a"), NOW)
+    assert caught.value.object["output"].endswith("[cut from 500,000 characters]")
+
+
+def test_a_damaged_file_is_named(tmp_path):
+    (tmp_path / "history.sqlite").write_text("no database" * 100)
+    with pytest.raises(Unavailable, match=r"history\.sqlite: file is not a database"):
+        Archive(tmp_path, 1, 1).open()

@@ -1,0 +1,182 @@
+"""The history of runs on real nodes. DIDA_TEST_ARCHIVED sets the number of runs in the archive."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import urllib.request
+from contextlib import ExitStack, suppress
+
+import pytest
+
+import dida
+from dida.disk.history import Archive
+from dida.errors import NoSuchRun, Unavailable
+from tools.harness.clusters import StorageCluster
+from tools.harness.history import fill
+from tools.harness.netcat import object_of
+from tools.harness.nodes import NodeProcess, environment, free_port, until
+
+ARCHIVED = int(os.environ.get("DIDA_TEST_ARCHIVED", "3000"))
+OPERATORS = """
+import dida
+
+@dida.operator
+def pay(ctx: dida.Context, text: str) -> str:
+    if text == "bad" and not ctx.state.get("fixed", bool, default=False):
+        raise ValueError("declined")
+    return "x" * 10_000 if text == "long" else text
+
+@dida.flow
+async def buy(flow: dida.Flow, text: str) -> str:
+    flow.tag(stage="paying")
+    return await flow.call(pay, text)
+"""
+
+
+class System:
+    """A storage node, a worker, and two schedulers that keep few runs in memory."""
+
+    def __init__(self, folder, stack):
+        self.folder, self.stack, self.nodes = folder, stack, {}
+        (folder / "operators").mkdir()
+        (folder / "operators/mine.py").write_text(OPERATORS)
+        self.ports = {id: free_port() for id in ("sc1", "sc2", "w1", "http")}
+        self.storage = StorageCluster(folder, 1, "--membership", "majority", disks=True)
+        stack.callback(self.storage.end)
+        self.start("sc1")
+        until("sc1 leads", lambda: self.nodes["sc1"].status().get("leading"))
+
+    def start(self, id):
+        words = ["dida-worker", *(f"--scheduler=127.0.0.1:{self.ports[each]}" for each in ("sc1", "sc2"))]
+        if id.startswith("sc"):
+            words = ["dida-scheduler", "--failover", "--keep-runs=3", "--data", id, *self.storage.members]
+        words += ["--id", id, "--url", f"127.0.0.1:{self.ports[id]}"]
+        self.nodes[id] = NodeProcess(*words, folder=self.folder, port=self.ports[id])
+        self.stack.callback(self.nodes[id].end)
+        self.nodes[id].wait_ready()
+
+    def connect(self):
+        self.start("sc2")
+        self.start("w1")
+        d = self.stack.enter_context(dida.connect(f"127.0.0.1:{self.ports['sc1']}", deadline=60))
+        until("the worker has registered", d.workers)
+        return d
+
+    def has_copied(self, id, source):
+        with suppress(Unavailable):  # it has no archive yet
+            members = json.dumps({"cursors": Archive(self.folder / id, 0, 0).cursors()})
+            return not object_of(self.nodes[source].ask(f"pull-history other {members}"))["entries"]
+
+    def replace(self, id, successor):
+        self.nodes[id].kill()
+        shutil.rmtree(self.folder / id)
+        until("the standby leads", lambda: self.nodes[successor].status().get("leading"), 40)
+        self.start(id)
+
+    def dida(self, *words):
+        command = [sys.executable, "-m", "dida.cli.main", *words, "--url", f"127.0.0.1:{self.ports['sc2']}"]
+        done = subprocess.run(command, cwd=self.folder, env=environment(), capture_output=True, text=True)
+        return done.stdout + done.stderr
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as made:
+        yield made
+
+
+def ids(d, **filters):
+    return [each.run for each in d.runs(**filters).runs]
+
+
+def test_live_and_archived_runs_are_one_list(tmp_path, stack):
+    d = (system := System(tmp_path, stack)).connect()
+    tagged = d.options(tags={"customer": "7"})
+    durable = tagged.options(durable=True)
+    runs = [tagged.submit("pay", "long"), tagged.options(key="k").submit("buy", "tea"), durable.submit("pay", "bad")]
+    long, flow, bad = (run.outcome().id for run in runs)
+    waiting = durable.options(delay="1d").submit("pay", "later").id
+    assert ids(d, tags={"customer": "7"}) == [waiting, bad, flow, long]
+
+    d.state.set("fixed", True)
+    d.find(bad).retry().value()
+    assert (ids(d, state="failed"), ids(d, state="done")) == ([], [bad, flow, long])
+
+    d.state.set("fixed", False)
+    old = [d.submit("pay", "bad").outcome().id for _ in range(5)][0]
+    for _ in range(35):
+        d.options(durable=True).call("pay", "filler")
+    until("the flow has left the ledger", lambda: d.runs(key="k").runs[0].archived)
+    everything, page = [], {"next": ""}
+    while "next" in page:
+        everything += (page := d.runs(limit=7, start=page["next"])).runs
+    assert [each.run for each in everything] == ids(d)
+    assert len(everything) == 44
+
+    shown = system.dida("show", flow)
+    assert "└─ pay  done" in shown
+    assert "customer=7, stage=paying" in shown
+    assert "[cut from 10,000 characters]" in system.dida("show", long, "-o", "json")
+    with pytest.raises(NoSuchRun, match="only the beginning"):
+        d.find(long).value()
+    assert "too old to retry" in system.dida("retry", old)
+
+    assert "expected a filter" in system.dida("runs", "delete")
+    assert system.dida("runs", "delete", "--tag", "customer=7") == "deleted 3 runs\n"
+    last = d.options(durable=True, tags={"last": "one"}).submit("pay", "x").outcome().id
+    system.replace("sc1", "sc2")
+    assert ids(d, tags={"customer": "7"}) == [waiting]
+    assert ids(d, tags={"last": "one"}) == [last]
+    assert not [each for each in d.runs(operator="pay").runs if "parent" in each]
+    assert d.delete_runs(all=True) == 41
+    assert ids(d) == [waiting]
+
+
+def test_runs_go_on_with_a_damaged_archive_and_are_archived_later(tmp_path, stack):
+    fill(tmp_path / "sc1", "sc1", 1)
+    (file := tmp_path / "sc1/history.sqlite").write_text("no database" * 1000)
+    d = (system := System(tmp_path, stack)).connect()
+    run = d.options(durable=True).submit("pay", "x").outcome().id
+    assert ids(d) == [run]
+    assert "history.sqlite" in d.runs()["warning"]
+    assert any("not archived" in note for note in system.nodes["sc1"].status()["notes"])
+    file.unlink()
+    until("it has a new archive", lambda: "warning" not in d.runs())
+    assert Archive(file.parent, 0, 0).get(run).id == run
+
+
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)")
+def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_path, stack):
+    from playwright.sync_api import expect
+
+    from tools.harness.chromium import chromium
+
+    fill(tmp_path / "sc1", "sc1", ARCHIVED)
+    d = (system := System(tmp_path, stack)).connect()
+    (run,) = ids(d, tags={"order": "123"})
+    until("the standby has a copy", lambda: system.has_copied("sc2", "sc1"), 60 + ARCHIVED / 2000)
+    system.replace("sc1", "sc2")
+    assert system.dida("runs", "--tag", "order=123", "--since", "30d", "-o", "value").split() == [run]
+
+    port = system.ports["http"]
+    words = ("dida-http", "--id", "h1", "--url", f"127.0.0.1:{port}", "--scheduler", f"127.0.0.1:{system.ports['sc2']}")
+    stack.callback(NodeProcess(*words, folder=tmp_path, port=port).end)
+
+    def get():
+        try:
+            return json.load(urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/runs?tag=order=123&tag=region=eu"))
+        except OSError:
+            return None
+
+    assert [each["run"] for each in until("the gateway answers", get)["runs"]] == [run]
+    with chromium() as browser:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{port}/runs")
+        page.get_by_label("Tags").fill("order=123")
+        expect(page.get_by_text("1 of ")).to_be_visible(timeout=30_000)
+        page.locator(f'a[href$="{run}"]').click()
+        expect(page.get_by_text("This run is archived")).to_be_visible(timeout=30_000)
+        expect(page.get_by_role("link", name="region=eu")).to_be_visible()
+        expect(page.get_by_role("alert")).to_have_count(0)

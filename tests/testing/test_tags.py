@@ -1,0 +1,58 @@
+"""Tags and the deletion of runs, in `dida_client`."""
+
+import pytest
+
+import dida
+from dida.errors import BadRequest, NoSuchRun
+
+
+@dida.operator
+def echo(text: str) -> str:
+    return text
+
+
+@dida.flow
+async def tagging(flow: dida.Flow, count: int) -> None:
+    flow.tag(stage="new")
+    await flow.call(echo, "x")
+    flow.tag({f"t{n}": "" for n in range(count)}, stage="paid")
+
+
+def ids(client, **filters):
+    return [each.run for each in client.runs(**filters).runs]
+
+
+def test_a_tag_finds_a_plain_run_and_does_not_make_it_durable(dida_client):
+    run = dida_client.options(tags={"customer": "7"}).submit(echo, "a")
+    dida_client.call(echo, "b")
+    assert ids(dida_client, tags={"customer": "7"}) == [run.id]
+    assert "durable" not in run.status()
+
+
+def test_a_flow_adds_and_changes_tags(dida_client):
+    (run := dida_client.options(tags={"customer": "7"}).submit(tagging, 1)).value()
+    assert run.status()["tags"] == {"customer": "7", "stage": "paid", "t0": ""}
+    assert (ids(dida_client, tags={"stage": "paid"}), ids(dida_client, tags={"stage": "new"})) == ([run.id], [])
+    assert "tags" in dida_client.options(wait_parked=False).submit(tagging, 30).outcome().reason
+
+
+@pytest.mark.parametrize(
+    "tags", [{"a": 7}, {"a=b": "c"}, {"": "c"}, {"a": "x" * 201}, dict.fromkeys(map(str, range(21)), "")]
+)
+def test_invalid_tags_are_refused(dida_client, tags):
+    with pytest.raises(BadRequest, match="tags"):
+        dida_client.options(tags=tags)
+
+
+def test_deleting_takes_ended_runs_with_their_calls_and_keeps_their_keys(dida_client):
+    d = dida_client.options(tags={"customer": "7"})
+    (flow := d.options(key="k").submit(tagging, 0)).value()
+    d.call(echo, "plain")
+    waiting = d.options(delay="1d").submit(echo, "open")
+    with pytest.raises(BadRequest, match="no filter"):
+        d.delete_runs()
+    assert d.delete_runs(tags={"customer": "7"}) == 2
+    assert ids(d) == ids(d, operator="echo") == [waiting.id]
+    assert d.options(key="k").submit(tagging, 0).id == flow.id
+    with pytest.raises(NoSuchRun):
+        d.find(flow.id).status()
