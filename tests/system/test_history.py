@@ -105,7 +105,7 @@ def test_live_and_archived_runs_are_one_list(tmp_path, stack):
     assert (ids(d, state="failed"), ids(d, state="done")) == ([], [bad, flow, long])
 
     d.state.set("fixed", False)
-    old = [d.submit("pay", "bad").outcome().id for _ in range(5)][0]
+    old, *_ = [d.submit("pay", "bad").outcome().id for _ in range(5)]
     for _ in range(35):
         d.options(durable=True).call("pay", "filler")
     until("the flow has left the ledger", lambda: d.runs(key="k").runs[0].archived)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 from dida.chains.archived import entry_of
@@ -11,6 +10,7 @@ from dida.chains.run_ids import computed
 from dida.chains.run_view import Durable, RunView
 from dida.disk.folder import DataFolder
 from dida.disk.history import Archive
+from dida.protocols.clock import time_of_day
 from dida.wire.history import Entry
 
 BATCH = 20_000
@@ -36,7 +36,7 @@ def fill(path: Path, scheduler: str, runs: int) -> None:
     """Archive so many orders, spread over the last 20 days, for a scheduler that is not running."""
     folder = DataFolder(str(path), "scheduler", scheduler)
     archive, span = Archive(folder.path, 30 * 86_400, 2**31), 20 * 86_400
-    first = time.time() - span
+    first = time_of_day() - span
     try:
         archive.open().execute("PRAGMA cache_size = -200000")
         for at in range(0, runs, BATCH):
