@@ -533,7 +533,7 @@ class Conversation:
             found = (yield from self.ask_leader(part)).object
             if "age" in found.get("ignored", ()):
                 raise BadRequest("the scheduler is too old to filter by age: upgrade it, or give since as a Unix time")
-            if ignored := {"tags", "until"}.intersection(found.get("ignored", ())):
+            if ignored := {"tags", "until", "min_age"}.intersection(found.get("ignored", ())):
                 raise BadRequest(f"the scheduler is too old to filter by {min(ignored)}: upgrade it")
             runs |= {run["run"]: RunInfo(run) for run in found.get("runs", ())}
             if "next" not in found or len(runs) >= request.limit:

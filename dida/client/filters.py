@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import timedelta
 from typing import Any, Literal, TypedDict
 
 from msgspec.structs import asdict
@@ -11,7 +10,6 @@ from msgspec.structs import asdict
 from dida.client.conversation import Conversation, Operator
 from dida.client.results import Phase
 from dida.errors import BadRequest
-from dida.protocols.clock import time_of_day
 from dida.wire.history import DeleteRuns
 from dida.wire.runs import ListRuns
 from dida.wire.settings import Duration, build, parse_duration
@@ -57,9 +55,8 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
     for name in ("since", "until"):
         if isinstance(time := given.get(name), int | float) and 0 < time < EARLIEST_TIME:
             raise BadRequest(f"invalid {name} {time}: a number is a Unix time; for an age, write '{time:g}s'")
-    if isinstance(until := given.get("until"), str | timedelta):
-        age = parse_duration(until, "until") if isinstance(until, str) else until.total_seconds()
-        given["until"] = max(0.0, time_of_day() - age)
+    if not isinstance(until := given.get("until", 0), int | float):
+        given |= {"until": None, "min_age": parse_duration(until, "until") if isinstance(until, str) else until}
     members = asdict(request or ListRuns()) | given
     members["from"] = members.pop("start", members.pop("from_"))
     return build(ListRuns, **members)

@@ -9,9 +9,9 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from itertools import count
 from pathlib import Path
 from secrets import token_hex
-from time import monotonic
 from typing import Any
 
 import msgspec
@@ -25,7 +25,8 @@ FILE = "history.sqlite"
 FORMAT = 1
 PAGE_BYTES = 2**18
 """About the most bytes of entries that are copied at once."""
-SEARCH_TIMEOUT = 5.0
+MAX_STEPS = 100
+"""Millions of SQLite's instructions after which a query is given up. A search takes about 20 per entry."""
 SAMPLE = 2000
 """The most entries that are counted to find the rarest term of a search."""
 AT_ONCE = 5000
@@ -145,9 +146,9 @@ class Archive:
 
     @contextmanager
     def _reading(self) -> Iterator[sqlite3.Connection]:
-        ends = monotonic() + SEARCH_TIMEOUT
+        steps = count()
         with self._errors(), closing(sqlite3.connect(f"{self.path.absolute().as_uri()}?mode=ro", uri=True)) as db:
-            db.set_progress_handler(lambda: monotonic() > ends, 1_000_000)
+            db.set_progress_handler(lambda: next(steps) >= MAX_STEPS, 1_000_000)
             db.execute("BEGIN")
             yield db
 

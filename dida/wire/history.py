@@ -46,7 +46,7 @@ class DeleteRuns(ListRuns, frozen=True):
         if self.state == GOING_ON or self.phase not in (None, *ENDINGS):
             raise ValueError("only ended runs can be deleted: cancel the others first")
         filters = (self.state, self.phase, self.queue, self.operator, self.application, self.key, self.record)
-        if not (self.all or self.tags) and {*filters, self.since, self.age, self.until} == {None}:
+        if not (self.all or self.tags) and {*filters, self.since, self.age, self.until, self.min_age} == {None}:
             raise ValueError("no filter was given: give one, or use all to delete every ended run")
 
 

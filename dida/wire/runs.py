@@ -127,6 +127,8 @@ class ListRuns(Request, frozen=True):
     """Runs that began at most this many seconds ago."""
     until: Annotated[float, msgspec.Meta(ge=0)] | None = None
     """Runs that began before this time."""
+    min_age: Annotated[float, msgspec.Meta(ge=0)] | None = None
+    """Runs that began more than this many seconds ago."""
     tags: Tags = {}
     """Runs that have all of these."""
 
@@ -136,7 +138,10 @@ class ListRuns(Request, frozen=True):
         return bool(self.queue or self.operator or self.tags)
 
     def at(self, now: float) -> Self:
-        """Return the same request with its `age` as `since`, given the scheduler's time."""
+        """Return the same request with its ages as `since` and `until`, given the scheduler's time."""
+        if self.min_age is not None:
+            until = max(0.0, min(now - self.min_age, now if self.until is None else self.until))
+            return replace(self, min_age=None, until=until).at(now)
         return self if self.age is None else replace(self, age=None, since=max(self.since or 0.0, now - self.age))
 
     def __post_init__(self) -> None:

@@ -51,6 +51,8 @@ def test_deleting_takes_ended_runs_with_their_calls_and_keeps_their_keys(dida_cl
     waiting = d.options(delay="1d").submit(echo, "open")
     with pytest.raises(BadRequest, match="no filter"):
         d.delete_runs()
+    d.advance(60)
+    assert (d.delete_runs(until="2m"), len(ids(d, until="30s"))) == (0, 3)
     assert d.delete_runs(tags={"customer": "7"}) == 2
     assert ids(d) == ids(d, operator="echo") == [waiting.id]
     assert d.options(key="k").submit(tagging, 0).id == flow.id
