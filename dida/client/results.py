@@ -113,6 +113,7 @@ class ScheduleInfo(_Members):
     overlap: str
     catch_up: str
     queue: str
+    tags: dict[str, str] | None
     paused: bool
     next: list[str]
     last_run: str | None
