@@ -73,7 +73,8 @@ def build(kind: type[R], **settings: Any) -> R:
     except UnicodeError:
         raise BadRequest("a setting is not valid UTF-8") from None
     except msgspec.ValidationError as problem:
-        why, _, path = str(problem).replace("`", "").replace(" | null", "").rpartition(" - at $.")
+        text = str(problem).replace("`", "").replace(" | null", "").replace(" - at key in ", " as a key - at ")
+        why, _, path = text.rpartition(" - at $.")
         if (name := path.partition("[")[0]) not in given:
             raise BadRequest(str(problem)) from None
         fields = {field.name: field.type for field in msgspec.inspect.type_info(kind).fields}  # type: ignore[attr-defined]
