@@ -123,6 +123,7 @@ def test_live_and_archived_runs_are_one_list(tmp_path, stack):
         d.find(long).value()
     assert "too old to retry" in system.dida("retry", old)
 
+    until("the standby has what has left the ledger", lambda: system.has_copied("sc2", "sc1"))
     assert "expected a filter" in system.dida("runs", "delete")
     assert system.dida("runs", "delete", "--tag", "customer=7") == "deleted 3 runs\n"
     last = d.options(durable=True, tags={"last": "one"}).submit("pay", "x").outcome().id
