@@ -237,4 +237,5 @@ def next_request(
         call=run.call,
         failures=failures,
         tags=dict(run.tags),
+        blobs=runs.catalog.usable_blobs,
     )

@@ -37,6 +37,7 @@ from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
 from dida.scheduler.admission import Admission
 from dida.scheduler.archiving import Archiver
+from dida.scheduler.blobs import GRACE, Sweeper
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import SHUTTING_DOWN, Driver
 from dida.scheduler.history import History
@@ -92,6 +93,7 @@ class SchedulerNode(ClientVerbs):
         max_backlog: int = 1_000_000,
         failover: bool = False,
         archive: Archive | None = None,
+        blob_grace: float = GRACE,
     ) -> None:
         """`keeping` saves the runs on disk; without it they are gone with the process. `on_end` gets each run that has
         ended."""
@@ -130,6 +132,7 @@ class SchedulerNode(ClientVerbs):
         self._archiver = Archiver(reactor, archive, ended, self._other_schedulers) if archive else None
         saved = keeping.saved if keeping is not None else lambda id: None
         self._history = History(self.machine, self.driver, ended, self._archiver, saved)
+        self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._ticking = LoopingCall(self._tick)
@@ -285,7 +288,8 @@ class SchedulerNode(ClientVerbs):
     def _notes(self) -> list[str]:
         """The problems of this scheduler, and what to do."""
         history = self._archiver and self._archiver.problem and f"ended runs are not archived: {self._archiver.problem}"
-        return [it for it in (NO_STORAGE * self.storage_client.replicas.unknown, self._unsaveable(), history) if it]
+        notes = self.storage_client.replicas.unknown and NO_STORAGE, self._unsaveable(), self._sweeper.problem, history
+        return [note for note in notes if note]
 
     def _other_schedulers(self) -> list[Address]:
         return [each.address for each in self.election.schedulers if each != self.me]
@@ -338,6 +342,7 @@ class SchedulerNode(ClientVerbs):
             self._watching.look()
             if self._archiver is not None:
                 self._archiver.tick(now)
+            self._sweeper.tick(now)
             self.driver.journals.tick(self.runs.open, now)
         except Exception:  # noqa: BLE001 - a LoopingCall whose call raised never calls again
             _log.failure("the periodic work of the scheduler ended in a bug")
