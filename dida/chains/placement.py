@@ -31,6 +31,7 @@ def start_run(
     traceparent: str = "",
     deadline: float | None = None,
     call: CallInfo | None = None,
+    tags: Mapping[str, str] | None = None,
 ) -> RunRecord:
     """Start a run and assign its whole route. `workers` are the reachable ones.
 
@@ -62,6 +63,7 @@ def start_run(
         incarnation=runs.incarnation,
         code=code,
         call=call,
+        tags=tags or {},
     )
     if again:
         epochs.start_new_epoch(runs, run)
@@ -236,4 +238,5 @@ def next_request(
         failures=failures,
         blobs=runs.catalog.blobs,
         blobs_paused=bool(runs.catalog.without_blobs),
+        tags=dict(run.tags),
     )

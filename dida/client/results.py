@@ -47,6 +47,8 @@ class RunInfo(_Members):
     application: str | None
     queue: str | None
     waiting_for: str | None
+    tags: dict[str, str] | None
+    archived: bool | None
 
 
 class RunStatus(_Members):
@@ -111,6 +113,7 @@ class ScheduleInfo(_Members):
     overlap: str
     catch_up: str
     queue: str
+    tags: dict[str, str] | None
     paused: bool
     next: list[str]
     last_run: str | None

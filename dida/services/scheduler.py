@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import string
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from twisted.python import usage
@@ -21,6 +22,7 @@ from dida.services.traces import tracing
 from dida.wire.settings import parse_duration
 
 if TYPE_CHECKING:
+    from dida.disk.history import Archive
     from dida.scheduler.keeping import Keeping
 
 LIFE = 6
@@ -63,6 +65,14 @@ class Options(NodeOptions):
         ["keep-runs", None, 10_000, "number of runs whose outcomes are kept", number(1, 10_000_000, "runs")],
         ["max-backlog", None, 1_000_000, "number of unfinished durable runs", number(1, 100_000_000, "runs")],
         ["data", None, None, "directory for persistent runs; default: memory only"],
+        [
+            "history-days",
+            None,
+            30.0,
+            "age of the oldest archived run, in days; 0: no archive",
+            number(0, 36_500, "days", float),
+        ],
+        ["history-size", None, 2048, "size of the archive of ended runs, in MiB", number(1, 2**30, "MiB")],
         ["blobs", None, None, "where large values go: a directory that all workers see, or s3://BUCKET/PREFIX"],
         ["blob-grace", None, GRACE, "how long a blob outlasts its last use, in s or as in 2d", _grace],
         ["start-deadline", None, 30.0, "timeout for a worker to start, in s", number(0, 86_400, "seconds", float)],
@@ -117,9 +127,16 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         on_end=tracing(options["id"], reactor),
         max_backlog=int(options["max-backlog"]),
         failover=bool(options["failover"]),
+        archive=_archive(options) if options["data"] is not None and options["history-days"] else None,
         blob_grace=options["blob-grace"],
     )
     return NodeService(node, options, reactor)
+
+
+def _archive(options: Options) -> Archive:
+    from dida.disk.history import Archive
+
+    return Archive(Path(options["data"]).resolve(), options["history-days"] * 86_400, options["history-size"] * 2**20)
 
 
 def _blob_store(options: Options) -> str:
