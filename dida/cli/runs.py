@@ -407,7 +407,7 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
         raise click.UsageError("expected either RUN or --key KEY")
     with system(url) as d:
         try:
-            outcome = d.find(run, key=key).outcome(wait)
+            outcome = d.find(run, key=key).outcome(wait, fetch=False)
         except DidaError as problem:
             if "state" not in problem.object:
                 raise
@@ -424,7 +424,7 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
 def whole_id(d: Client, run: str) -> str:
     """Return the whole id of a run: `r1` is the newest one that begins so, and people shall see which."""
     try:
-        return d.find(run).outcome(0).id
+        return d.find(run).outcome(0, fetch=False).id
     except DidaError as problem:
         return str(problem.object.get("run", run))
 
@@ -435,7 +435,7 @@ def _cancellation(run: Run, wait: float) -> str:
     from dida.wire.runs import final_phase
 
     try:
-        outcome = run.outcome(wait)
+        outcome = run.outcome(wait, fetch=False)
     except DidaError as problem:
         return requested(run.id, problem)
     return ended(run.id, final_phase(outcome.state, outcome.reason))

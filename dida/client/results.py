@@ -61,6 +61,10 @@ class RunStatus(_Members):
     steps: list[dict[str, Any]]
     progress: dict[str, float | None] | None
     output: str | None
+    output_blob: str | None
+    """The reference of a large output."""
+    output_problem: str | None
+    """Why that output could not be fetched."""
     reason: str | None
     traceback: str | None
     warnings: list[str] | None

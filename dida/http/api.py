@@ -18,6 +18,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from dida import errors
+from dida.blobs.references import value_reference
 from dida.client.calls import with_options
 from dida.client.conversation import Call
 from dida.console.commits import NewTransaction, conflict_text
@@ -80,6 +81,11 @@ class NewValue(Struct, forbid_unknown_fields=True):
 class WaitQuery(Query):
     wait: Annotated[float, Meta(ge=0, le=MAX_WAIT)] = 0.0
     """Seconds to wait for the end of the run."""
+
+
+class RunQuery(WaitQuery):
+    fetch: bool = True
+    """If false, a large output is not read from the blob store, and only `output_blob` names it."""
 
 
 class RunFilterQuery(Query):
@@ -155,7 +161,7 @@ def start_run(request: Exchange) -> Call[Response]:
     try:
         run = yield from request.talk.start(new)
     except DidaError as problem:
-        if problem.code != errors.ID_IN_USE or isinstance(body.input, str):
+        if problem.code != errors.ID_IN_USE or isinstance(body.input, str) or value_reference(new.input):
             raise
         rounded = encode(msgspec.json.decode(new.input), "the input")  # as a gateway of release 0.2 has sent it
         run = yield from request.talk.start(msgspec.structs.replace(new, input=rounded))
@@ -182,7 +188,7 @@ def start_run(request: Exchange) -> Call[Response]:
 
 def read_run(request: Exchange) -> Call[Response]:
     (run,) = request.words
-    return Response(200, (yield from request.talk.progress(run, request.query.wait)))
+    return Response(200, (yield from request.talk.progress(run, request.query.wait, request.query.fetch)))
 
 
 def follow_run(request: Exchange) -> Call[Response]:
@@ -190,7 +196,7 @@ def follow_run(request: Exchange) -> Call[Response]:
     seen = last_seen(request.headers)
     if seen is None:
         return Response(204)
-    yield from request.talk.progress(run, 0.0)  # there is such a run
+    yield from request.talk.progress(run, 0.0, fetch=False)  # there is such a run
     headers = {"Content-Type": EVENT_STREAM, "Cache-Control": "no-store"}
     return Response(200, None, headers, RunEvents(request.talk, run, seen))
 
@@ -398,7 +404,7 @@ ROUTES = (
         "/v1/runs/*",
         "A run: its state, steps and outcome.",
         read_run,
-        WaitQuery,
+        RunQuery,
         statuses={200: "its state"},
     ),
     Route(

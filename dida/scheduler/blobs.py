@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from threading import Thread
 from typing import Any
 
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from dida.errors import DidaError, plain
@@ -18,6 +20,10 @@ MAX_INTERVAL = 600.0
 """The most seconds between two sweeps."""
 PATIENCE = 1800.0
 """Seconds after which a sweep that has not ended is reported."""
+ERASE_TIMEOUT = 2.0
+"""Seconds for which `runs delete` waits for the blobs of a page to go."""
+SKEW = 0.01
+"""Seconds by which a file's time may be later than the end of the run that has stored it."""
 
 _log = Logger()
 
@@ -46,6 +52,24 @@ class Sweeper:
             self._due, self._late = float("inf"), now + PATIENCE
             arguments = location, named_blobs(self._machine), self._swept and may_delete(self._machine)
             Thread(target=self._sweep, args=arguments, daemon=True).start()
+
+    async def erase(self, uses: Mapping[str, float]) -> None:
+        """Delete the blobs of deleted runs, unless another run has used them since. Else the sweep gets them."""
+        from dida.blobs.store import store_at
+        from dida.blobs.sweep import erase
+
+        if uses and (location := self._machine.runs.catalog.blobs) and may_delete(self._machine):
+            named, done = named_blobs(self._machine, ended_too=True), Deferred[None]()
+
+            def work() -> None:
+                try:
+                    with suppress(DidaError, OSError):
+                        erase(store_at(location).files, {key: when + SKEW for key, when in uses.items()}, named)
+                finally:
+                    self._reactor.callFromThread(lambda: None if done.called else done.callback(None))
+
+            Thread(target=work, daemon=True).start()
+            await done.addTimeout(ERASE_TIMEOUT, self._reactor, lambda late, seconds: None)
 
     def _sweep(self, location: str, named: set[str], delete: bool) -> None:
         from dida.blobs.store import store_at

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from msgspec.structs import replace
 
+from dida.blobs.references import digests_in
 from dida.chains import archived
 from dida.chains.archived import Position
 from dida.chains.run_index import listed, matches
 from dida.errors import NoSuchRun, Unavailable
 from dida.scheduler.archiving import Archiver
+from dida.scheduler.blobs import Sweeper
 from dida.scheduler.driver import Driver
+from dida.scheduling.blobs import last_uses
 from dida.scheduling.ended import Ended
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.history import DELETED, ENDINGS, DeleteRuns, Entry
@@ -33,7 +36,9 @@ class History:
         ended: Ended,
         archiver: Archiver | None,
         saved: Callable[[str], Any],
+        sweeper: Sweeper,
     ) -> None:
+        self._sweeper = sweeper
         self.archiver = archiver
         self._machine = machine
         self._runs = machine.runs
@@ -116,11 +121,13 @@ class History:
         places = self._ended.deletable(page["runs"])
         calls = await self.archiver.read(self.archiver.archive.descendants, list(places)) if self.archiver else {}
         calls |= self._ended.descendants(places)
+        uses = await self.archiver.read(_blobs_in, self.archiver, [*places, *calls]) if self.archiver else {}
         if self._machine.election.active:
             self._machine.election.ledger()
         if any(map(self._ended.is_open, places)):
             return await self.delete(request)  # one was retried meanwhile, and needs its calls
         erased = places | {id: place for id, place in calls.items() if not self._ended.is_open(id)}
+        uses |= last_uses(self._machine, erased)
         self._ended.erase(erased)
         if erased and self._machine.term is not None:
             await self._driver.run(self._machine.requests.committed(request, Ok()))
@@ -130,4 +137,14 @@ class History:
         if self.archiver is not None:
             now = round(self._ended.wall() * 1000)
             await self.archiver.spread([Entry(id, place, DELETED, 0, now) for id, place in erased.items()])
+        await self._sweeper.erase(uses)
         return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}))
+
+
+def _blobs_in(archiver: Archiver, ids: Iterable[str]) -> dict[str, float]:
+    """Return the blobs that archived runs name, each with the end of the last one. It blocks."""
+    uses: dict[str, float] = {}
+    for entry in filter(None, map(archiver.archive.get, ids)):
+        for digest in digests_in(entry.detail):
+            uses[digest] = max(uses.get(digest, 0.0), entry.ended / 1000)
+    return uses

@@ -131,8 +131,8 @@ class SchedulerNode(ClientVerbs):
         ended = Ended(self.machine)
         self._archiver = Archiver(reactor, archive, ended, self._other_schedulers) if archive else None
         saved = keeping.saved if keeping is not None else lambda id: None
-        self._history = History(self.machine, self.driver, ended, self._archiver, saved)
         self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
+        self._history = History(self.machine, self.driver, ended, self._archiver, saved, self._sweeper)
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._ticking = LoopingCall(self._tick)

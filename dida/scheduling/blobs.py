@@ -2,25 +2,47 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from operator import itemgetter
+
 from dida.blobs.references import digests_in
+from dida.chains.run_record import RunRecord
 from dida.ledger.rows import Job
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.runs import DONE
 
 
-def named_blobs(machine: SchedulerMachine) -> set[str]:
-    """Return the hashes of the blobs that open runs, retryable runs and schedules name."""
+def _of_plain(run: RunRecord) -> set[str]:
+    outputs = [step.output for step in run.chain] + [step.output for step in run.steps]
+    return digests_in(run.input).union(*map(digests_in, outputs))
+
+
+def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
+    """Return the hashes of the blobs that open runs, retryable runs and schedules name; or all runs in memory."""
     named: set[str] = set()
     for run in machine.runs.open:
-        named.update(digests_in(run.input), *(digests_in(step.output) for step in run.chain))
+        named |= _of_plain(run)
+    for run in machine.runs.newest_first() if ended_too else ():
+        named |= _of_plain(run)
     if (ledger := machine.election.state.ledger) is not None:
         jobs = ledger.jobs
         for (_, id), digests in ledger.table.blobs.items():
             job: Job | None = jobs.all.get(id.partition("/")[0])
             root = job and job.ended and jobs.all.get(jobs.families.root(job))
-            if not (root and root.phase == DONE) or root.id in jobs.compensations.failed:
+            if ended_too or not (root and root.phase == DONE) or root.id in jobs.compensations.failed:
                 named |= digests
     return named
+
+
+def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, float]:
+    """Return the blobs that those ended runs name, as far as they are in memory, each with the end of the last one."""
+    uses: list[tuple[float, set[str]]] = []
+    uses += ((run.start + run.ms / 1000, _of_plain(run)) for id in ids if (run := machine.runs.get(id)))
+    if (ledger := machine.election.state.ledger) is not None:
+        for (_, id), digests in ledger.table.blobs.items():
+            if (job := ledger.jobs.all.get(id.partition("/")[0])) and job.id in ids:
+                uses.append((ledger.jobs.all.get(ledger.jobs.families.root(job), job).ended, digests))
+    return {digest: ended for ended, digests in sorted(uses, key=itemgetter(0)) for digest in digests}
 
 
 def may_delete(machine: SchedulerMachine) -> bool:

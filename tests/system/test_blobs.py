@@ -75,3 +75,14 @@ def test_a_waiting_flow_keeps_its_blobs_and_waits_for_a_damaged_one(system, d):
     assert run.value(60) == 2_000_000
     until("only the kept one is left", lambda: held(system) == {sha256(b"kept").hexdigest()}, 60)
     assert kept.open().read() == b"kept"
+
+
+def test_deleting_a_run_erases_the_blobs_that_no_other_run_names(tmp_path):
+    write(tmp_path, {"tasks.py": TASKS})
+    system = DurableSystem(tmp_path, "s1 w1 sc1", worker="--modules tasks", scheduler="--blobs blobs")
+    with system, system.connect() as d:
+        until("the worker has its operators", lambda: despite_outages(d.operators))
+        for letter, customer, durable in ("s", "8", True), ("a", "7", True), ("b", "7", False), ("s", "7", True):
+            d.options(tags={"customer": customer}, durable=durable).call("make", letter)
+        d.delete_runs(tags={"customer": "7"})
+        until("only the shared one is left", lambda: held(system) == {sha256(b"s" * 2_000_000).hexdigest()})

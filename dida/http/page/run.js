@@ -17,7 +17,7 @@ export default function runPage(main, { name, query, signal }) {
   const details = h("div");
   let records = {};
   main.append(polled(signal, 1000, async () => {
-    const run = await get(path`v1/runs/${name}`, signal);
+    const run = await get(path`v1/runs/${name}?fetch=false`, signal);
     for (const view of views) view.update(run);
     const stage = `${run.state} ${run.steps?.length} ${run.rounds}`;
     if (records.stage !== stage) records = { stage, draw: await runRecords(run, signal) };
@@ -58,7 +58,7 @@ function summary(run) {
     schedule: run.schedule && link("schedules", run.schedule),
     application: !run.schedule && run.application,
     parent: run.parent && runLink(run.parent),
-  }), facts("facts long", { input: run.input ? value(run.input) : "–", output: run.output && value(run.output) }));
+  }), facts("facts long", { input: run.input ? value(run.input) : "–", output: run.output_blob ? `too large to show: ${run.output_blob}` : run.output && value(run.output) }));
 }
 
 function printed(run) {
