@@ -205,8 +205,9 @@ def test_the_plugins_folder_is_no_package_of_ours(folder: str) -> None:
 
 NODES = {
     "storage": {"pcs", "protocols", "replication", "services", "storage", "wire"},
-    "worker": {"chains", "client", "flows", "functions", "pcs", "protocols", "services", "wire", "worker"},
+    "worker": {"blobs", "chains", "client", "flows", "functions", "pcs", "protocols", "services", "wire", "worker"},
     "scheduler": {
+        "blobs",
         "chains",
         "client",
         "functions",
@@ -218,7 +219,7 @@ NODES = {
         "services",
         "wire",
     },
-    "pcs": {"chains", "pcs", "protocols", "services", "wire"},
+    "pcs": {"blobs", "chains", "pcs", "protocols", "services", "wire"},
 }
 """Node to the packages of `dida` that it loads. (The module of the options of all nodes is in `pcs`.)"""
 HEAVY = {"wcwidth", "sqlite3", "twisted.conch", "twisted.web", "twisted.mail", "twisted.words", "numpy"}

@@ -396,9 +396,12 @@ bad-request: keys and values are strings, not NoneType
 bad-request: keys and values are strings, not bytes
 bad-request: keys and values are strings, not object
 bad-request: half a surrogate pair: text that can't be encoded as UTF-8
-line-too-long: 2004096 bytes exceed the line length limit (1048576)
-line-too-long: 2004097 bytes exceed the line length limit (1048576)
-line-too-long: 2004098 bytes exceed the line length limit (1048576)
+line-too-long: 2004096 bytes exceed the line length limit (1048576): \
+put the content in a dida.Blob with keep=True, and store that
+line-too-long: 2004097 bytes exceed the line length limit (1048576): \
+put the content in a dida.Blob with keep=True, and store that
+line-too-long: 2004098 bytes exceed the line length limit (1048576): \
+put the content in a dida.Blob with keep=True, and store that
 bad-request: a version must be a Version, not str: use Version.parse
 31"""
     ],
@@ -407,7 +410,8 @@ REASONS = {
     "Surrogate": "raised ValueError: half ? of it",
     "Number": "returned int, not a string",
     "HalfAPair": "returned text that can't be encoded as UTF-8 (half a surrogate pair)",
-    "Long": "returned 600000 bytes, more than the 524288 of an output: store it and return its key",
+    "Long": "returned 600000 bytes, more than the 524288 of an output: store it and return its key,"
+    " or set blobs in dida.toml (--blobs of a scheduler)",
 }
 PLAIN = PROBE.replace("async def", "def").replace("await ", "")
 WAYS = {
@@ -460,8 +464,9 @@ async def test_executed_by_a_worker(way: str, tmp_path: Path, engines: Engines) 
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_executed_by_a_test(way: str, tmp_path: Path) -> None:
+def test_executed_by_a_test(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same with the tools for the tests of operators."""
+    monkeypatch.setattr("dida.testing.chains.local_blobs", lambda: "")  # that worker has no blob store either
     (tmp_path / "ops.py").write_text(WAYS[way])
     for chain, outputs in OUTPUTS.items():
         run = run_chain(chain.split(), folder=str(tmp_path))

@@ -1188,8 +1188,10 @@ async def test_operators_in_a_process(stage: Stage) -> None:
         "Missing": "failed: no-such-record: nowhere",
         "Sleeps": "did not return within 1.5 s, the limit is its class's timeout",
         "Wrong": "returned int, not a string",
-        "Long": "returned 10000000 bytes, more than the 524288 of an output: store it and return its key",
-        "Wordy": "returned 600000 bytes, more than the 524288 of an output: store it and return its key",
+        "Long": "returned 10000000 bytes, more than the 524288 of an output: store it and return its key,"
+        " or set blobs in dida.toml (--blobs of a scheduler)",
+        "Wordy": "returned 600000 bytes, more than the 524288 of an output: store it and return its key,"
+        " or set blobs in dida.toml (--blobs of a scheduler)",
     }.items():
         assert await stage.reason(f"{name}@w1") == f"{name} at position 0 on w1 {reason}"
     stage.put(PLAIN.format(name="Plain", body="import os; os._exit(3)"))
