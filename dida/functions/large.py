@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Members = Callable[[str], Iterable[Reference]]
+
+may_block: ContextVar[bool] = ContextVar("may_block", default=False)
+"""True in the steps of a test, which no event loop need be driving."""
 
 
 def store_at(location: str) -> BlobStore:
@@ -40,7 +43,9 @@ async def in_thread(work: Callable[[], T]) -> T:
     """Call a blocking function off the event loop that runs the caller, which may be asyncio's or Twisted's."""
     asyncio, reactor = sys.modules.get("asyncio"), sys.modules.get("twisted.internet.reactor")
     result: T
-    if asyncio and asyncio._get_running_loop() and asyncio.current_task():
+    if may_block.get():
+        result = work()
+    elif asyncio and asyncio._get_running_loop() and asyncio.current_task():
         result = await asyncio.to_thread(work)
     elif reactor and reactor.running and sys.modules["twisted.python.threadable"].isInIOThread():
         from twisted.internet.threads import deferToThread

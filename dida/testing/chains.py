@@ -41,7 +41,7 @@ from dida.errors import NOT_DETERMINISTIC, DidaError
 from dida.functions.attempt import call_operator
 from dida.functions.definition import Stop, definition_in, definition_of, is_final
 from dida.functions.encoding import encode
-from dida.functions.large import loaded
+from dida.functions.large import loaded, may_block
 from dida.functions.link import Durability, StepLink
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
@@ -384,6 +384,7 @@ def _text(request: Execute, first: str, what: str) -> str:
 
 async def _output(request: Execute, kind: type[Any], storage: _Mortal, link: StepLink) -> str | Stop:
     asynchronous = inspect.iscoroutinefunction(kind.process_record)
+    may_block.set(True)
     shown = _Awaited(storage) if asynchronous else storage
     try:
         output = call_operator(kind, shown, link, request.step_meta(), request.input, request.previous_output)
