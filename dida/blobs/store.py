@@ -34,7 +34,7 @@ from dida.blobs.references import (
     packed,
     value_reference,
 )
-from dida.errors import Damaged, InvalidValue, UserError
+from dida.errors import Damaged, InvalidValue
 
 LEASE, PARTS, KEPT, DOOMED = ".lease", ".parts", ".kept.", ".doomed"
 DOOMED_SECONDS = 60.0
@@ -160,10 +160,16 @@ def chunks_of(source: Source) -> Iterator[bytes]:
     return iter(lambda: source.read(CHUNK), b"")
 
 
+def _bucket(url: str) -> Files:
+    from dida.blobs.objects import Bucket  # few systems need it
+
+    return Bucket(url)
+
+
 def prepare(place: str) -> str:
     """Return the location by which nodes and clients find the store in a directory or at a URL. Raises DidaError."""
     if "://" in place:
-        raise UserError(f"{place} is not supported: give a directory")
+        return _bucket(place).where
     return f"{prepare_directory(place)}@{place}"
 
 
@@ -172,6 +178,8 @@ def store_at(location: str) -> FileStore:
     """Return the store at a location that `prepare` has returned. Raises InvalidValue if that is empty."""
     if not location:
         raise InvalidValue(NO_STORE)
+    if location.startswith("s3://"):
+        return FileStore(_bucket(location))
     id, _, place = location.partition("@")
     return FileStore(Directory(place, id))
 

@@ -1,0 +1,44 @@
+"""A seekable stream over a file on a server that returns ranges of bytes."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable
+from typing import Any
+
+RANGE = 4 * 2**20
+"""The most bytes of one request, and so of the stream's memory."""
+
+
+class RangeReader(io.RawIOBase):
+    """`fetch` returns the bytes from a start up to an end. `first` is the beginning, if that is here already.
+
+    No connection stays open between reads, so the reader may take its time.
+    """
+
+    def __init__(self, fetch: Callable[[int, int], bytes], size: int, first: bytes = b"") -> None:
+        self._fetch = fetch
+        self._size = size
+        self._held = first
+        self._start = self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (0, self._position, self._size)[whence]
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        if self._position >= self._size:
+            return 0
+        if not 0 <= self._position - self._start < len(self._held):
+            self._held = self._fetch(self._position, min(self._position + RANGE, self._size))
+            self._start = self._position
+        data = memoryview(self._held)[self._position - self._start :][: len(buffer)]
+        buffer[: len(data)] = data
+        self._position += len(data)
+        return len(data)
