@@ -114,6 +114,9 @@ class _Driver(Driver):
             return self.result(call)
         return loop.create_task(self.result(call))
 
+    def access(self) -> Access:
+        return self._access
+
     async def ask(self, step: Ask) -> Reply:
         key = os.getpid(), asyncio.get_running_loop()
         if key not in self._pools:

@@ -17,6 +17,7 @@ from dida.client.forks import PerProcess
 from dida.client.operations import Pause
 from dida.errors import DidaError, SpeaksHttp
 from dida.functions.large import in_thread, store_at
+from dida.security.client import Access
 from dida.wire.messages import Reply
 
 if TYPE_CHECKING:
@@ -110,7 +111,15 @@ class Driver(ABC):
 
     def blob_store(self, location: str) -> BlobStore:
         """Return the store at a location, as this client can reach it."""
-        return store_at(location)
+        if self._gateway is None:
+            return store_at(location)
+        from dida.client.gateway_blobs import GatewayStore  # slow to import
+
+        return GatewayStore(self._gateway, self.access(), self._token)
+
+    def access(self) -> Access:
+        """Return how a blocking connection shows who this client is."""
+        return Access()
 
     async def _use_blobs(self, step: UseBlobs) -> Any:
         store = self.blob_store(step.location)

@@ -19,13 +19,20 @@ def encode(gateway: Address, step: Ask, token: str | None) -> bytes:
     """Return the HTTP request that passes a line on to a node, or to the gateway itself."""
     node = "" if step.address == gateway else str(step.address)
     body = json.dumps({"node": node, "line": grammar.encode(step.request).decode()})
-    path = gateway.path if isinstance(gateway, ProxiedAddress) else ""
-    head = [f"POST {path}/v1/lines HTTP/1.1", f"Host: {gateway}", "Connection: close", "Content-Type: application/json"]
+    headers = "Content-Type: application/json", f"Content-Length: {len(body)}"
+    return head(gateway, "POST /v1/lines", token, *headers) + body.encode()
+
+
+def head(gateway: Address, request: str, token: str | None, *headers: str) -> bytes:
+    """Return an HTTP request without its body. `request` is the method and the path."""
+    method, path = request.split()
+    prefix = gateway.path if isinstance(gateway, ProxiedAddress) else ""
+    lines = [f"{method} {prefix}{path} HTTP/1.1", f"Host: {gateway}", "Connection: close", *headers]
     if token:
         if not token.isprintable():
             raise DidaError(FORBIDDEN, "the token contains a line break or control character: remove it")
-        head.append(f"Authorization: Bearer {token}")
-    return "\r\n".join([*head, f"Content-Length: {len(body)}", "", body]).encode()
+        lines.append(f"Authorization: Bearer {token}")
+    return "\r\n".join([*lines, "", ""]).encode()
 
 
 def decode(gateway: Address, data: bytes) -> Reply:

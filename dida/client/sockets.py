@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from errno import EHOSTUNREACH, ENETUNREACH
+from io import BufferedReader
 
 from dida.addresses import Address
 from dida.client.forks import PerProcess
@@ -98,6 +99,15 @@ class Connection:
         with connection_errors(self._address, timeout), self._socket.makefile("rb") as stream:
             self._socket.sendall(data)
             return stream.read()
+
+    def send(self, data: bytes, timeout: float) -> None:
+        """Send bytes. The timeout also holds for the reads that follow. Raises OSError."""
+        self._socket.settimeout(timeout)
+        self._socket.sendall(data)
+
+    def incoming(self) -> BufferedReader:
+        """Return the bytes that arrive, as a stream to be closed."""
+        return self._socket.makefile("rb")
 
     def say(self, line: str, timeout: float) -> Iterator[str]:
         """Send a line as it is, and yield those of its reply: `help` has many, the last one is `ok`."""

@@ -68,6 +68,9 @@ class Driver(driver.Driver):
         """Return the result of a call."""
         return finish(self.result(call))
 
+    def access(self) -> Access:
+        return self._access
+
     async def ask(self, step: Ask) -> Reply:
         return self.connections.ask(step.address, step.request, step.timeout)
 

@@ -26,6 +26,7 @@ from dida.errors import TIMED_OUT, DidaError, Unreachable
 from dida.protocols import tls
 from dida.protocols.clock import steady
 from dida.protocols.links import CONNECT_TIMEOUT, OneRequest, ReconnectingClient
+from dida.security.client import Access
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Reply
 
 T = TypeVar("T")
@@ -38,6 +39,11 @@ class Connections(Driver):
         super().__init__(urls, tls.token() if urls else None)
         self._reactor = reactor
         self._links: dict[Address, ReconnectingClient] = {}
+
+    def access(self) -> Access:
+        if (mine := tls.mine()) is None:
+            return Access()
+        return Access.given(mine.folder / f"{mine.name}.pem" if mine.name else mine.folder)
 
     def drive(self, call: Call[T]) -> Deferred[T]:
         """Carry out a call of a conversation."""

@@ -23,7 +23,7 @@ from dida.client.conversation import Call
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
 from dida.functions.encoding import encode
-from dida.http import conditions, dashboard, deployments, durable, live_runs
+from dida.http import blobs, conditions, dashboard, deployments, durable, live_runs
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import MAX_WAIT, Exchange, Response, Route, prefix_of, problem_response
 from dida.http.idempotency import KEY_HEADER, commit_once, issued_id, key_of, scoped_key
@@ -157,7 +157,7 @@ def start_run(request: Exchange) -> Call[Response]:
     if not wait:
         return Response(201, {"run": run.id, **notes}, headers)
     try:
-        outcome = yield from request.talk.result(run, wait)
+        outcome = yield from request.talk.ended(run, wait)
     except DidaError as problem:
         if problem.code != errors.TIMED_OUT:
             raise
@@ -382,6 +382,7 @@ ROUTES = (
     *live_runs.ROUTES,
     *dashboard.ROUTES,
     *deployments.ROUTES,
+    *blobs.ROUTES,
     Route(
         "GET",
         "/v1/records",

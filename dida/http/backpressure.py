@@ -16,17 +16,18 @@ PATIENCE = 10.0
 class Backpressure:
     """Knows whether a connection has room for more. Register it as the producer of a request."""
 
-    def __init__(self, reactor: Any) -> None:
+    def __init__(self, reactor: Any, patience: float | None = None) -> None:
+        self._patience = patience
         self._reactor = reactor
         self._is_full = False
         self._waiting: Deferred[None] | None = None
 
     def room(self) -> Deferred[None]:
-        """Wait until the client has read what was written. Fails with Twisted's TimeoutError after PATIENCE."""
+        """Wait until the client has read what was written. Fails with Twisted's TimeoutError if it takes long."""
         if not self._is_full:
             return succeed(None)
         self._waiting = Deferred()
-        return self._waiting.addTimeout(PATIENCE, self._reactor)
+        return self._waiting.addTimeout(self._patience or PATIENCE, self._reactor)
 
     def pauseProducing(self) -> None:
         self._is_full = True

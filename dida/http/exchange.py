@@ -15,6 +15,7 @@ from msgspec import Struct
 from dida.client.conversation import Call, Conversation
 from dida.errors import STATUS, BadRequest, DidaError, plain
 from dida.http.events import RunEvents, StreamEvents
+from dida.http.transfers import Download
 from dida.permissions import Permission
 from dida.protocols.gate import Caller
 from dida.timestamps import Timestamp
@@ -23,6 +24,7 @@ from dida.wire.messages import Timestamp as WireTimestamp
 
 PROBLEM = "application/problem+json"
 JSON = "application/json"
+BINARY = "application/octet-stream"
 MAX_WAIT = 50.0
 """The longest time that a request waits for the end of a run or for a reply, in seconds."""
 RETRY_AFTER = 1
@@ -45,6 +47,8 @@ class Response:
     """What the body goes on with."""
     live: bool = False
     """True if it goes on with all that changes."""
+    download: Download | None = None
+    """The body, if it is too long to be held."""
 
 
 @frozen
@@ -87,11 +91,14 @@ class Route:
     """True if an empty body counts as `{}`."""
     bare_value: bool = False
     """True if a body `X` may stand for `{"value": X}`."""
+    upload: bool = False
+    """True if the body is any bytes. The route gets them as a temporary file, which it closes."""
 
     @property
     def template(self) -> str:
         """The path with a name in place of each star."""
-        return self.path.replace("runs/*", "runs/{run}").replace("records/*", "records/{key}").replace("*", "{name}")
+        path = self.path.replace("runs/*", "runs/{run}").replace("records/*", "records/{key}")
+        return path.replace("blobs/*", "blobs/{reference}").replace("*", "{name}")
 
     @property
     def permission(self) -> Permission:

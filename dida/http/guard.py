@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from twisted.web.server import Request
 
 from dida.errors import FORBIDDEN
-from dida.http.exchange import JSON, Response, problem_response
+from dida.http.exchange import BINARY, JSON, Response, problem_response
 from dida.permissions import EVERYTHING, NOTHING, Permission
 from dida.protocols.gate import Caller, Gate
 
@@ -36,14 +36,14 @@ class Guard:
             return Caller(EVERYTHING)
         return self.gate.shown(request.transport, request.getHeader("authorization") or "")
 
-    def refusal(self, request: Request, method: str) -> Response | None:
+    def refusal(self, request: Request, method: str, upload: bool = False) -> Response | None:
         """Return why a request is not served at all, whoever sends it; None if it may be."""
         try:
-            return self._refusal(request, method)
+            return self._refusal(request, method, upload)
         except ValueError:  # brackets that do not match, letters of no alphabet
             return problem_response(400, "bad-request", "invalid Host or Origin")
 
-    def _refusal(self, request: Request, method: str) -> Response | None:
+    def _refusal(self, request: Request, method: str, upload: bool) -> Response | None:
         host = request.getHeader("host")
         if host is not None and not self._is_known(host):
             text = f"this gateway is not known as {host[:100]}: allow that name with --host"
@@ -54,8 +54,9 @@ class Guard:
         if origin is not None and urlsplit(origin).netloc.lower() != (host or "").lower():
             return problem_response(403, FORBIDDEN, f"cross-origin request from {origin[:100]} refused")
         kind = request.getHeader("content-type")
-        if kind is not None and kind.partition(";")[0].strip().lower() != JSON:
-            return problem_response(415, "bad-request", f"the body must be JSON: set Content-Type: {JSON}")
+        name, wanted = ("plain bytes", BINARY) if upload else ("JSON", JSON)
+        if kind is not None and kind.partition(";")[0].strip().lower() != wanted:
+            return problem_response(415, "bad-request", f"the body must be {name}: set Content-Type: {wanted}")
         return None
 
     def _is_known(self, host: str) -> bool:

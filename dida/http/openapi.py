@@ -12,7 +12,7 @@ import msgspec
 
 from dida import __version__
 from dida.http.api import ROUTES
-from dida.http.exchange import JSON, PROBLEM, Route
+from dida.http.exchange import BINARY, JSON, PROBLEM, Route
 from dida.http.responses import RESPONSES, Problem
 from dida.versions import Version
 
@@ -32,6 +32,7 @@ ERRORS = {
     504: "a node did not reply in time",
 }
 """Statuses that any route may answer with a problem document."""
+_BYTES = {"content": {BINARY: {"schema": {"type": "string", "format": "binary"}}}}
 
 
 def _hook(kind: type) -> dict[str, Any]:
@@ -109,7 +110,9 @@ def _operation(route: Route, schemas: dict[str, Any]) -> dict[str, Any]:
     responses = {}
     for status, text in sorted({**ERRORS, **route.statuses}.items()):
         body = problem if status >= 400 else {}
-        if status < 204:
+        if status < 300 and route.form == BINARY:
+            body = _BYTES
+        elif status < 204:
             body = _content(route.form, success[status] if isinstance(success, dict) else success, schemas)
         responses[str(status)] = {"description": text, **body}
     operation: dict[str, Any] = {
@@ -118,7 +121,9 @@ def _operation(route: Route, schemas: dict[str, Any]) -> dict[str, Any]:
         "parameters": parameters,
         "responses": responses,
     }
-    if route.body is not None:
+    if route.upload:
+        operation["requestBody"] = {"required": True, **_BYTES}
+    elif route.body is not None:
         operation["requestBody"] = {"required": not route.optional_body, **_content(JSON, route.body, schemas)}
     elif route.open:  # a relayed line needs the permission of its verb
         operation["security"] = []

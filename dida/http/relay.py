@@ -30,6 +30,7 @@ VERBS = vocabulary(
     *(messages.Create, messages.Delete, messages.ListRecords, messages.Versions, messages.WatchKey),
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
     *(messages.Commit, messages.Watch, messages.Crash, Output),
+    runs.FindBlobs,
     *durable.DURABLE,
     *(*LIVE, ReadLogs),
     *(Upload, Install, Deploy, ListDeployments),

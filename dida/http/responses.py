@@ -341,6 +341,13 @@ class Statistics:
     deployments: dict[str, Figures]
 
 
+class StoredBlob:
+    """An operator gets it as a `dida.Blob` from `{"reference": REFERENCE}`."""
+
+    reference: str
+    size: int
+
+
 class Readiness:
     ready: bool
 
@@ -376,6 +383,9 @@ RESPONSES: dict[str, Any] = {
     "POST /v1/deployments": CurrentCode,
     "POST /v1/deployments/rollback": CurrentCode,
     "POST /v1/deployments/clear": CurrentCode,
+    "POST /v1/blobs": StoredBlob,
+    "PUT /v1/blobs/*": StoredBlob,
+    "DELETE /v1/blobs/*": StoredBlob,
     "GET /v1/records": RecordList,
     "GET /v1/records/*": Record,
     "PUT /v1/records/*": Written,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from http import HTTPStatus
 from io import BytesIO
 from typing import Any, cast
 from urllib.parse import parse_qsl, unquote
@@ -34,12 +35,13 @@ from dida.http.api import match
 from dida.http.backpressure import Backpressure
 from dida.http.conditions import conditional, unsupported
 from dida.http.events import RunEvents, StreamEvents
-from dida.http.exchange import JSON, Applications, Exchange, Response, problem_response
+from dida.http.exchange import JSON, Applications, Exchange, Response, Route, problem_response
 from dida.http.guard import Guard, lacking
 from dida.http.idempotency import retry_key
 from dida.http.live import Live
 from dida.http.openapi import document
 from dida.http.pages import page
+from dida.http.transfers import MAX_DOWNLOADS, MAX_UPLOADS, PATIENCE, Upload
 from dida.metrics import Durations, Metric, gauge
 from dida.permissions import NOTHING, Permission
 from dida.protocols.exposition import TEXT, Exposition
@@ -120,12 +122,27 @@ class BoundedChannel(HTTPChannel):
         self.factory.look_after(self)
         super().requestDone(request)
 
-    def refuse(self) -> None:
-        """Refuse the request that is coming in: its body is too long."""
-        response = problem_response(413, "line-too-long", f"the body is longer than {MAX_BODY} bytes")
+    def upload_route(self) -> Route | None:
+        """Return the route of the request that is coming in, if its body is an upload."""
+        path = self._path.partition(b"?")[0].decode("latin-1")
+        if not path.startswith("/v1/blobs"):
+            return None
+        found = match(self._command.decode("latin-1"), path, tuple(path[1:].split("/")))
+        return found[0] if not isinstance(found, Response) and found[0].upload else None
+
+    def extend_deadline(self) -> None:
+        """Note that an upload has made progress."""
+        if self._deadline is not None and self._deadline.active():
+            self._deadline.reset(PATIENCE)
+        self.factory.look_after(self)
+
+    def refuse(self, response: Response) -> None:
+        """Refuse the request that is coming in, without reading its body."""
         body = encoded(response.members)
-        head = f"HTTP/1.1 413 Too Large\r\nContent-Type: {exchange.PROBLEM}\r\nContent-Length: {len(body)}"
-        self.transport.write(f"{head}\r\nConnection: close\r\n\r\n".encode() + body)
+        phrase = "Too Large" if response.status == 413 else HTTPStatus(response.status).phrase
+        headers = {**response.headers, "Content-Length": len(body), "Connection": "close"}
+        head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        self.transport.write(f"HTTP/1.1 {response.status} {phrase}\r\n{head}\r\n".encode() + body)
         self._cancel_deadline()
         self.loseConnection()
 
@@ -146,23 +163,35 @@ class BoundedRequest(Request):
     _most = MAX_BODY
     """The longest body that its client may send."""
     _refused = False
+    upload: Upload | None = None
+    """Takes the body, if that may have any size."""
 
     def gotLength(self, length: int | None) -> None:
-        self._most = cast(Any, self.channel).factory.most_from(self)
-        if length is not None and length > self._most:
+        channel = cast(BoundedChannel, self.channel)
+        self._most = channel.factory.most_from(self)
+        if route := channel.upload_route():
+            if refusal := channel.factory.admit_upload(self, route):
+                self._refuse(refusal)
+        elif length is not None and length > self._most:
             self._refuse()
         self.content = BytesIO()  # a file would be slower, and take descriptors
 
     def handleContentChunk(self, data: bytes) -> None:
+        if self.upload is not None:
+            cast(BoundedChannel, self.channel).extend_deadline()
+            self.upload.write(data)
+            return
         self._received += len(data)
         if self._received > self._most and not self._refused:
             self._refuse()
         if not self._refused:
             super().handleContentChunk(data)
 
-    def _refuse(self) -> None:
+    def _refuse(self, response: Response | None = None) -> None:
         self._refused = True
-        cast(Any, self.channel).refuse()
+        self.requestHeaders.removeHeader("expect")
+        response = response or problem_response(413, "line-too-long", f"the body is longer than {MAX_BODY} bytes")
+        cast(Any, self.channel).refuse(response)
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
         if not self._refused:
@@ -193,6 +222,7 @@ class Gateway(Site):
         self.reactor = reactor
         self._waiting: dict[BoundedChannel, None] = {}
         """Connections, the one that was heard of longest ago first."""
+        self._uploads: set[Upload] = set()
 
     def _counted(self) -> Iterable[Metric]:
         yield from self._api.metrics()
@@ -212,6 +242,28 @@ class Gateway(Site):
         if known and channel.visit is not None:
             channel.visit.leave()
         return MAX_BODY if known else MAX_BYTES
+
+    def admit_upload(self, request: BoundedRequest, route: Route) -> Response | None:
+        """Give a request, whose headers are here, a place for its body; or return the refusal."""
+        try:
+            refusal = self.guard.refusal(request, route.method, upload=True)
+            refusal = refusal or lacking(route.permission, self.guard.caller(request).granted)
+        except UnicodeDecodeError:
+            refusal = problem_response(400, "bad-request", "a header is not UTF-8")
+        if refusal is None and len(self._uploads) >= MAX_UPLOADS:
+            refusal = problem_response(429, "unavailable", f"too many uploads (limit {MAX_UPLOADS}): try again")
+        if refusal is not None:
+            self._api.note(request, route.path, refusal, self.reactor.seconds())
+            return refusal
+
+        def end(result: object) -> None:
+            self._uploads.discard(upload)
+            upload.close()
+
+        request.upload = upload = Upload(cast(BoundedChannel, request.channel).transport)
+        self._uploads.add(upload)
+        request.notifyFinish().addBoth(end)
+        return None
 
     def look_after(self, connection: BoundedChannel) -> None:
         """Note that something has happened on a connection; close the longest idle one if there are too many."""
@@ -256,6 +308,7 @@ class _Api(Resource):
         self._applications = applications
         self._open = 0
         self._streams = 0
+        self._downloads = 0
         self._live = Live(reactor, talk, drive)
         self._refusals = Refusals(reactor)
 
@@ -272,8 +325,11 @@ class _Api(Resource):
         took = [({"path": path}, durations) for path, durations in sorted(self._durations.items())]
         yield Metric("http_request_duration_seconds", "Time from a request to its response.", took)
 
-    def _count(self, path: str, status: int, began: float) -> None:
-        self._responses[path, status] += 1
+    def note(self, request: Request, path: str, response: Response, began: float) -> None:
+        """Count a response, and log it if it is a refusal."""
+        if response.status in (401, 403, 421):
+            self._refusals.log(request.getClientAddress(), f"status {response.status}", "refused a request")
+        self._responses[path, response.status] += 1
         if path not in self._durations:
             self._durations[path] = Durations()
         self._durations[path].add(self._reactor.seconds() - began)
@@ -310,12 +366,20 @@ class _Api(Resource):
             self._open -= 1
         if (response.events is not None or response.live) and self._streams + len(self._live) >= MAX_STREAMS:
             response = problem_response(429, "unavailable", f"too many event streams (limit {MAX_STREAMS}): try again")
+        if response.download is not None and self._downloads >= MAX_DOWNLOADS:
+            response.download.source.close()
+            response = problem_response(429, "unavailable", f"too many downloads (limit {MAX_DOWNLOADS}): try again")
         if talk.seen.after:
             response.headers["Dida-After"] = exchange.encode_after(talk.seen.after)
-        self._count(request.route, response.status, began)
-        if response.status in (401, 403, 421):
-            self._refusals.log(request.getClientAddress(), f"status {response.status}", "refused a request")
-        if response.live and request.method != b"HEAD":
+        self.note(request, request.route, response, began)
+        if response.download is not None:
+            self._downloads += 1
+            begin(request, response, response.headers)
+            try:
+                await response.download.send(request, self._reactor)
+            finally:
+                self._downloads -= 1
+        elif response.live and request.method != b"HEAD":
             self._begin_stream(request, response)
             self._live.add(request)
         elif response.events is None or request.method == b"HEAD":
@@ -376,7 +440,7 @@ class _Api(Resource):
         method, raw = request.method.decode("latin-1"), request.path.decode("latin-1")
         if raw == "/healthz" and method in ("GET", "HEAD"):
             return Response(200, {**self._status(), "requests": self._requests})
-        if refusal := self._guard.refusal(request, method):
+        if refusal := self._guard.refusal(request, method, request.upload is not None):
             return refusal
         if method in ("GET", "HEAD") and (found_page := page(raw)) is not None:
             return found_page
@@ -407,12 +471,19 @@ class _Api(Resource):
             body = _json(content)
             if route.bare_value and not (isinstance(body, dict) and body.keys() == {"value"}):
                 body = {"value": body}
+        parameters = exchange.parsed(route.query, query, "query")
+        if request.upload is not None:
+            body = await request.upload.take()
+        elif route.upload:
+            raise BadRequest(f"write the path as {route.template}, without escapes")
+        else:
+            body = exchange.parsed(route.body, with_floats(body, but="value"), "body")
         asked = Exchange(
             talk,
             words,
             headers,
-            exchange.parsed(route.query, query, "query"),
-            exchange.parsed(route.body, with_floats(body, but="value"), "body"),
+            parameters,
+            body,
             self._applications,
             caller,
             is_private(request.transport) and (self._guard.gate is not None or PROXIED.isdisjoint(headers)),

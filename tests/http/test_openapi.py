@@ -38,7 +38,7 @@ async def approval(flow, text: str) -> bool:
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):
-    whole = Whole(tmp_path_factory.mktemp("openapi"), code=CODE)
+    whole = Whole(tmp_path_factory.mktemp("openapi"), code=CODE, scheduler=("--blobs", "blobs"))
     gateway, port = whole.start_gateway()
     yield f"http://127.0.0.1:{port}"
     gateway.end()
@@ -72,6 +72,9 @@ def test_responses_have_only_the_declared_members(url):
             covered.add(f"{method} {route.path}")
         return response.json()
 
+    blob = ask("POST /v1/blobs?keep=true", None, 201)["reference"]
+    ask(f"PUT /v1/blobs/{blob}")
+    ask(f"DELETE /v1/blobs/{blob}")
     ask("PUT /v1/records/k", {"value": "1"})
     ask("PUT /v1/records/k", {"value": "1"}, 412, **{"If-Match": '"9.9"'})
     ask("POST /v1/transactions", {"writes": {"j": "1", "absent": None}})

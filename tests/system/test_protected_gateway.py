@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from dida.client.sync import connect
+from dida.errors import Forbidden
 from dida.permissions import OF_PEOPLE, Permission
 from dida.protocols.clock import monotonic, time_of_day
 from dida.security import tokens
@@ -168,3 +169,17 @@ def test_the_token_of_an_admin_is_passed_on_and_kept_nowhere(system: System) -> 
     assert any("refused a request from 127.0.0.1: status 403" in text for text in texts)
     assert not any("Stopping factory" in text for text in texts), "a dead node fills no log"
     assert not any(token in text for text in texts for token in (system.admin, system.runner, system.viewer))
+
+
+def test_viewers_read_blobs_and_runners_write_them(system: System) -> None:
+    """Also where the body is far longer than a stranger may send."""
+    url, tls, content = system.gateway, system.folder / ".dida/tls", bytes(5 * 2**20)
+    with connect(url, tls=tls, token=system.runner) as runner, connect(url, tls=tls, token=system.viewer) as viewer:
+        blob = runner.blobs.put(content, keep=True)
+        with viewer.blobs.open(blob) as stream:
+            assert stream.read() == content
+        for change in (lambda: viewer.blobs.put(content), lambda: viewer.blobs.delete(blob)):
+            with pytest.raises(Forbidden, match="needs the permission runner"):
+                change()
+        assert system.ask(f"GET /v1/blobs/{blob.reference}")[0] == system.ask("POST /v1/blobs")[0] == 401
+        runner.blobs.delete(blob)
