@@ -190,8 +190,8 @@ class BoundedRequest(Request):
     def _refuse(self, response: Response | None = None) -> None:
         self._refused = True
         self.requestHeaders.removeHeader("expect")
-        response = response or problem_response(413, "line-too-long", f"the body is longer than {MAX_BODY} bytes")
-        cast(Any, self.channel).refuse(response)
+        text = f"the body is longer than {MAX_BODY} bytes: upload large data with POST /v1/blobs"
+        cast(Any, self.channel).refuse(response or problem_response(413, "line-too-long", text))
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
         if not self._refused:

@@ -181,5 +181,8 @@ def test_viewers_read_blobs_and_runners_write_them(system: System) -> None:
         for change in (lambda: viewer.blobs.put(content), lambda: viewer.blobs.delete(blob)):
             with pytest.raises(Forbidden, match="needs the permission runner"):
                 change()
-        assert system.ask(f"GET /v1/blobs/{blob.reference}")[0] == system.ask("POST /v1/blobs")[0] == 401
+        assert system.ask(f"GET /v1/blobs/{blob.reference}")[0] == 401
+        with system.connect() as stranger:
+            stranger.request("POST", "/v1/blobs")
+            assert stranger.getresponse().status == 401
         runner.blobs.delete(blob)
