@@ -24,7 +24,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 .DEFAULT_GOAL := help
 SCENARIOS := smoke torture partition hosts cluster chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
-.PHONY: secured engine ray makespan bench compare evaluate wheel lowest
+.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -183,6 +183,11 @@ ray:
 	    tests/system/test_engine_apps.py \
 	    tests/contract/test_operators_storage.py'
 
+s3: $(READY)
+	@command -v weed > /dev/null || { echo "there is no weed: install SeaweedFS, which conda-forge has" >&2; exit 1; }
+	@unshare --map-root-user --net sh -c 'ip link set lo up && exec $(BIN)/pytest -k s3 -m "long or not long" \
+	    tests/blobs/test_objects.py tests/system/test_media_example.py'
+
 ROUNDS ?= 50
 orders: $(READY)
 	@DIDA_ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/system/test_orders.py
@@ -243,7 +248,7 @@ wheel:
 	@cd build/installed && bin/twistd -n puppetmaster < "$$(echo lib/python*/site-packages/dida/stock/pmscripts/baseline)"
 	@printf '%-10s %s\n' "wheel" dist/*.whl
 
-EXTRAS := tls,otel,dask
+EXTRAS := tls,otel,dask,s3
 lowest:
 	@"$(PYTHON)" -m venv --clear build/lowest
 	@"$(PYTHON)" -m tools.lowest $(EXTRAS) > build/lowest/constraints.txt
@@ -256,7 +261,7 @@ lowest:
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host
 lock: $(READY)
-	@$(compiled) --extra test --extra develop --extra otel --extra tls --output-file requirements/dev.lock pyproject.toml
+	@$(compiled) --extra test --extra develop --extra otel --extra tls --extra s3 --output-file requirements/dev.lock pyproject.toml
 	@$(compiled) --build-deps-for editable --constraint requirements/dev.lock \
 	    --output-file requirements/runtime.lock pyproject.toml
 	@for each in dask ray; do $(compiled) --extra $$each --constraint requirements/dev.lock \
