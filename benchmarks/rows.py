@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from benchmarks import crashes, ledger, peers, scripts
 from benchmarks.bench import Bench
+from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
 from benchmarks.delays import delays
 from benchmarks.durable import durable
@@ -361,6 +362,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "flows": ledger.flows,
     "runners": runners,
     "live": live,
+    "blobs": blobs,
     "children": ledger.children,
     "sleeping": ledger.sleeping,
     "http": http,
