@@ -255,7 +255,7 @@ lowest:
 	@build/lowest/bin/python -m pip install -q --disable-pip-version-check -c build/lowest/constraints.txt \
 	    -e '.[$(EXTRAS)]' httpx hypothesis jsonschema openapi-python-client pytest pytest-timeout pytest-twisted pytest-xdist
 	@build/lowest/bin/pytest -q -n $(JOBS) -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
-	    tests/security tests/wire tests/services/test_traces.py tests/system/test_deployment.py \
+	    tests/blobs tests/security tests/wire tests/services/test_traces.py tests/system/test_deployment.py \
 	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory
 
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \

@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from importlib.util import find_spec
 from typing import IO, TYPE_CHECKING, BinaryIO
 
@@ -56,8 +56,7 @@ class Bucket:
             raise UserError(f"the blob store {url} needs obstore: pip install '.[s3]' in DIDA's source directory")
         self.where = url
         self._bucket, self._prefix = found[1], found[2].lstrip("/")
-        self._clients: dict[int, S3Store] = {}
-        """By process id: a forked process must not use the connections of its parent."""
+        self._store: S3Store | None = None
 
     def _connect(self) -> S3Store:
         from obstore.store import S3Store
@@ -89,10 +88,15 @@ class Bucket:
     def _client(self) -> Iterator[S3Store]:
         from obstore.exceptions import BaseError
 
+        if _first_process() != os.getpid():
+            raise Unavailable(
+                f"cannot use the blob store {self.where} in a fork of a process that has used it: start processes"
+                ' with "spawn", or connect through the gateway'
+            )
         try:
-            if os.getpid() not in self._clients:
-                self._clients[os.getpid()] = self._connect()
-            yield self._clients[os.getpid()]
+            if self._store is None:
+                self._store = self._connect()
+            yield self._store
         except (BaseError, OSError, ValueError) as problem:
             raise Unavailable(f"cannot use the blob store {self.where}: {_reason(problem)}") from None
 
@@ -143,6 +147,12 @@ class Bucket:
     def delete(self, name: str) -> None:
         with self._client() as client, suppress(FileNotFoundError):
             client.delete(name)
+
+
+@cache
+def _first_process() -> int:
+    """Return the id of the process that has obstore's threads. A fork lacks them, and its requests would hang."""
+    return os.getpid()
 
 
 def _reason(problem: Exception) -> str:

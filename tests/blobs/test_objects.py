@@ -75,6 +75,13 @@ def test_a_bad_s3_endpoint_is_refused(monkeypatch):
     assert "AWS_ENDPOINT_URL must be like" in refusal(Bucket("s3://media").touch, "a")
 
 
+def test_s3_is_refused_in_a_fork_instead_of_hanging(monkeypatch):
+    assert "cannot connect" in refusal((bucket := Bucket("s3://media")).touch, "a")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: 1 << 30)
+        assert "in a fork" in refusal(bucket.touch, "a")
+
+
 def test_a_silent_s3_server_is_given_up(monkeypatch):
     monkeypatch.setattr(objects, "REQUEST_TIMEOUT", timedelta(seconds=0.2))
     monkeypatch.setattr(objects, "RETRY_TIMEOUT", timedelta(seconds=0.1))
