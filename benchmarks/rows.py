@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from benchmarks import crashes, ledger, peers, scripts
 from benchmarks.bench import Bench
+from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
 from benchmarks.delays import delays
 from benchmarks.durable import durable
@@ -363,6 +364,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "runners": runners,
     "live": live,
     "history": history,
+    "blobs": blobs,
     "children": ledger.children,
     "sleeping": ledger.sleeping,
     "http": http,
