@@ -183,7 +183,7 @@ def start_run(request: Exchange) -> Call[Response]:
         names = ("phase", "waiting_for") if problem.object.get("durable") else ()
         status = {name: problem.object[name] for name in names if name in problem.object}
         return Response(202, {"run": run.id, "state": "going on", **status, **notes}, headers)
-    return Response(200, outcome.shown | notes, headers)
+    return Response(200, (yield from request.talk.shown(outcome)) | notes, headers)
 
 
 def read_run(request: Exchange) -> Call[Response]:

@@ -62,8 +62,9 @@ def test_a_file_goes_in_and_out(http):
     assert http.get(f"blobs/{reference}", headers={"Range": f"bytes={len(CONTENT)}-"}).status_code == 416
     body = {"input": {"reference": reference}, "operators": ["inflate"]}
     run = http.post("runs", json=body, headers={"Prefer": "wait=20"}).json()
-    assert run["output"] == http.get(f"runs/{run['run']}").json()["output"] == reference.replace("file", "bytes")
-    assert http.get(f"blobs/{run['output']}").content == CONTENT
+    assert run["output"] == http.get(f"runs/{run['run']}").json()["output"] == f'"{base64.b64encode(CONTENT).decode()}"'
+    brief = http.get(f"runs/{run['run']}", params={"fetch": "false"}).json()
+    assert "output" not in brief and http.get(f"blobs/{brief['output_blob']}").content == CONTENT
     assert len(http.get("runs").content) < 10_000
 
 
