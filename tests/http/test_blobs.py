@@ -4,6 +4,7 @@ import asyncio
 import base64
 import os
 from hashlib import sha256
+from random import Random
 
 import httpx
 import pytest
@@ -27,7 +28,7 @@ def inflate(file: dida.Blob) -> bytes:
     with file.open() as stream:
         return stream.read()
 """
-CONTENT = os.urandom(9 * 2**20 + 1)
+CONTENT = Random(0).randbytes(9 * 2**20 + 1)
 DIGEST = sha256(CONTENT).hexdigest()
 
 
