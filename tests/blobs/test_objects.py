@@ -90,6 +90,7 @@ def test_a_silent_s3_server_is_given_up(monkeypatch):
         assert "does not reply in time" in refusal(Bucket("s3://media").touch, "a")
 
 
+@pytest.mark.long
 def test_s3_returns_what_was_stored(store):
     for content in (b"", b"short", os.urandom(2 * objects.PART + 1)):
         with store.open(store.put_file(chunks_of(content), "")) as stream:
@@ -98,6 +99,7 @@ def test_s3_returns_what_was_stored(store):
             assert stream.read(100) == content[len(content) // 2 :][:100]
 
 
+@pytest.mark.long
 def test_damage_in_s3_is_found(store):
     reference = store.put_file([b"content"], "")
     store.files.write(reference.digest, b"CONTENT")
@@ -108,6 +110,7 @@ def test_damage_in_s3_is_found(store):
         store.open(reference)
 
 
+@pytest.mark.long
 def test_the_sweep_of_s3_leaves_kept_and_foreign_objects(store):
     store.put_file([b"passing"], "")
     kept = store.put_file([b"kept"], "0" * 16)
@@ -118,6 +121,7 @@ def test_the_sweep_of_s3_leaves_kept_and_foreign_objects(store):
     assert store.files.modified("partial-report")
 
 
+@pytest.mark.long
 def test_refusals_of_s3_are_one_line(store, monkeypatch):
     assert "no such bucket" in refusal(Bucket("s3://absent").listing)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")

@@ -43,7 +43,7 @@ def without_secrets() -> bytes:
 """
 
 
-@pytest.fixture(scope="module", params=["directory", "s3"])
+@pytest.fixture(scope="module", params=["directory", pytest.param("s3", marks=pytest.mark.long)])
 def place(request, tmp_path_factory):
     made = Place(folder := tmp_path_factory.mktemp("media"), forking=False)
     shutil.copytree(EXAMPLE, folder, dirs_exist_ok=True)
