@@ -83,11 +83,6 @@ class WaitQuery(Query):
     """Seconds to wait for the end of the run."""
 
 
-class RunQuery(WaitQuery):
-    fetch: bool = True
-    """If false, a large output is not read from the blob store, and only `output_blob` names it."""
-
-
 class RunFilterQuery(Query):
     state: Literal["running", "going on", "done", "failed"] | None = None
     phase: Phase | None = None
@@ -188,7 +183,8 @@ def start_run(request: Exchange) -> Call[Response]:
 
 def read_run(request: Exchange) -> Call[Response]:
     (run,) = request.words
-    return Response(200, (yield from request.talk.progress(run, request.query.wait, request.query.fetch)))
+    fetch = "return=minimal" not in request.headers.get("prefer", "").lower()
+    return Response(200, (yield from request.talk.progress(run, request.query.wait, fetch)))
 
 
 def follow_run(request: Exchange) -> Call[Response]:
@@ -402,9 +398,10 @@ ROUTES = (
     Route(
         "GET",
         "/v1/runs/*",
-        "A run: its state, steps and outcome.",
+        "A run: its state, steps and outcome. `Prefer: return=minimal` leaves out a large output.",
         read_run,
-        RunQuery,
+        WaitQuery,
+        headers={"Prefer": "^return=minimal$"},
         statuses={200: "its state"},
     ),
     Route(

@@ -214,7 +214,9 @@ def test_an_expired_key_starts_a_run_that_can_write(tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import dida.ledger.retention as it; it.MAX_AGE = it.KEY_AGE = 1.0")
     (tmp_path / "operators").mkdir()
     shutil.copy(flows.__file__, tmp_path / "operators")
-    with DurableSystem(tmp_path, "s1 w1 sc1", {"PYTHONPATH": str(tmp_path)}) as system, system.connect() as client:
+    without_archive = "--history-days 0"  # there, the key would still find its run
+    system = DurableSystem(tmp_path, "s1 w1 sc1", {"PYTHONPATH": str(tmp_path)}, scheduler=without_archive)
+    with system, system.connect() as client:
         keyed = client.options(key="nightly", durable=True)
         keyed.call("do", "a")
         until("the key has expired", lambda: not client.runs(key="nightly").runs)

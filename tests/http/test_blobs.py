@@ -64,7 +64,7 @@ def test_a_file_goes_in_and_out(http):
     body = {"input": {"reference": reference}, "operators": ["inflate"]}
     run = http.post("runs", json=body, headers={"Prefer": "wait=20"}).json()
     assert run["output"] == http.get(f"runs/{run['run']}").json()["output"] == f'"{base64.b64encode(CONTENT).decode()}"'
-    brief = http.get(f"runs/{run['run']}", params={"fetch": "false"}).json()
+    brief = http.get(f"runs/{run['run']}", headers={"Prefer": "return=minimal"}).json()
     assert "output" not in brief and http.get(f"blobs/{brief['output_blob']}").content == CONTENT
     assert len(http.get("runs").content) < 10_000
 

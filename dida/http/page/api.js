@@ -43,7 +43,8 @@ export async function request(url, options = {}) {
 }
 
 export async function get(url, signal) {
-  return (await request(url, { signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT), signal].filter(Boolean)) })).json();
+  const headers = { Prefer: "return=minimal" }; // no page shows a large output
+  return (await request(url, { headers, signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT), signal].filter(Boolean)) })).json();
 }
 
 /** Parse JSON. Integers that are too long for JavaScript keep their digits when they are written as JSON again. */

@@ -17,7 +17,7 @@ export default function runPage(main, { name, query, signal }) {
   const details = h("div");
   let records = {};
   main.append(polled(signal, 1000, async () => {
-    const run = await get(path`v1/runs/${name}?fetch=false`, signal);
+    const run = await get(path`v1/runs/${name}`, signal);
     for (const view of views) view.update(run);
     const stage = `${run.state} ${run.steps?.length} ${run.rounds}`;
     if (records.stage !== stage) records = { stage, draw: await runRecords(run, signal) };

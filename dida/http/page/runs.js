@@ -154,7 +154,7 @@ export default function runs(main, { query, signal }) {
   async function refreshVisible() {
     for (const run of rows.draw().filter((each) => (each.parent && each.state === "going on") || each.phase === "queued")) {
       const asOf = performance.now();
-      const { state, phase, ms, reason, waiting_for, last_error } = await get(path`v1/runs/${run.run}?fetch=false`, signal).catch(() => run);
+      const { state, phase, ms, reason, waiting_for, last_error } = await get(path`v1/runs/${run.run}`, signal).catch(() => run);
       learn([{ ...run, state, phase, ms, reason, waiting_for, last_error }], asOf);
     }
     if (shown.length) renew();
