@@ -1,5 +1,6 @@
 """Systems of real processes that run an application, and a small application for them."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -68,7 +69,7 @@ class System:
         for node in self.nodes:
             if problem[0]:
                 sys.stderr.write(node.output)
-            assert "bug" not in node.output.replace("debug", "")
+            assert not re.search(r"\bbug\b", node.output)  # a run's id may have these letters
             assert "Unhandled" not in node.output
 
 
