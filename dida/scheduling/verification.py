@@ -76,7 +76,10 @@ class Verifier:
                 return SUPERSEDED
             good = not isinstance(shards, list) or borne_out(report.mark, shards)
             epochs.on_sealed(self._runs, run, sealed, now(), good)
-            return self._take(report, sealed) if good else SUPERSEDED
+            reply = self._take(report, sealed) if good else SUPERSEDED
+            if reply is SUPERSEDED and run.epoch == sealed:  # the seal has fenced the execution that took its place
+                epochs.on_sealed(self._runs, run, sealed, now(), borne_out=False)
+            return reply
         finally:
             self._verifying.remove(run.id)
             self._context.tasks.notify(("verified", run.id))
