@@ -89,6 +89,10 @@ class Attempts:
             self._keep(row)
         return found is not None, request.value
 
+    def is_overtaken(self, job: Job, epoch: Epoch, attempt: int) -> bool:
+        """Return True if a later attempt has appeared, so that this one's items are superseded or refused."""
+        return job.id in self._latest and self._latest[job.id].rank > (job.generation, epoch, attempt)
+
     def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:
         """Note which attempt's outcome is about to be recorded. It may have emitted nothing."""
         if (row := self._latest.get(job.id)) and row.rank != (job.generation, epoch, attempt):

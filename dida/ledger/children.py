@@ -18,7 +18,7 @@ from dida.chains.runs import Runs
 from dida.errors import DidaError
 from dida.ledger.effects import Launch
 from dida.ledger.ledger import Ledger
-from dida.ledger.rows import RUNNING, Failure, Job
+from dida.ledger.rows import DONE, RUNNING, Failure, Job
 from dida.wire.flows import Turned
 from dida.wire.grammar import structure
 from dida.wire.live import NEEDS_UPGRADE
@@ -146,6 +146,12 @@ class Children:
             job.defaults, job.attempts = known
             self._ledger.table.put(job)
 
+    def has_succeeded(self, run: RunRecord) -> bool:
+        """Return True if an ended child's success counts. If its items are superseded, the step must run again."""
+        if run.state != DONE or (job := self.job_of(run)) is None or job.cancelling:
+            return run.state == DONE
+        return not self._ledger.jobs.attempts.is_overtaken(job, run.ended_in, run.steps[0].attempt)
+
     def on_done(self, run: RunRecord) -> None:
         """Record a child's success."""
         if job := self.job_of(run):
@@ -157,7 +163,7 @@ class Children:
                 self._ledger.jobs.on_step(job, run.steps[0], run.stopped, run.updated)
 
     def on_fenced(self, run: RunRecord, epoch: Epoch, shards: Sequence[Fenced] | None) -> None:
-        """Record the end of a failed child, which is now fenced to `epoch`. No `shards`: its journal has expired."""
+        """Record the end of any other child, which is now fenced to `epoch`. No `shards`: its journal has expired."""
         ledger, job, at = self._ledger, self.job_of(run), run.chain[0]
         if job is None:
             return
@@ -166,7 +172,9 @@ class Children:
         updates = [update for shard in shards or () for update in shard.updates if update.journal.verb != "n"]
         if committed := next(filter(None, map(outcome_of, updates)), None):
             ledger.jobs.on_step(job, Step(at.operator, at.worker, committed[0], run.ms), committed[1], True)
-        elif run.gone and not job.cancelling:  # what some other run had seen in another group
+        elif run.state == DONE and (job.cancelling or shards is None):  # it cannot run again
+            self.on_done(run)
+        elif run.state == DONE or (run.gone and not job.cancelling):  # gone: what some run had seen in another group
             ledger.lost.update(run.gone)
             for stream in run.gone:
                 ledger.after.pop(stream, None)

@@ -132,8 +132,8 @@ class Term:
             self._perform(RunEnded(job))
 
     def on_step_ended(self, run: RunRecord) -> None:
-        """Record the outcome of a step. One that has failed is fenced first."""
-        if run.state == DONE:
+        """Record the outcome of a step. One that has not succeeded is fenced first."""
+        if self.children.has_succeeded(run):
             self._election.guarded(self.children.on_done, run)
             if not self._turns.send():
                 self._election.wake()

@@ -1,11 +1,16 @@
 """The steps of durable runs while no worker can take them."""
 
+import pytest
+
+from dida.chains import endings
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.ledger.children import Children
 from dida.ledger.effects import Launch
 from dida.ledger.views import Views
 from dida.wire.durable import ChangeQueue
+from dida.wire.live import Emit
+from dida.wire.messages import Epoch
 from tests.support.ledgers import StoredLedger
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
@@ -40,3 +45,24 @@ def test_a_step_does_not_fail_while_a_worker_is_importing_its_application():
     children.launch(next(each for each in stored.effects if isinstance(each, Launch)), WORKERS)
     stored.advance(200)
     assert not list(children.resume(WORKERS))
+
+
+@pytest.mark.parametrize("cancelled", [False, True])
+def test_a_step_runs_again_if_the_attempt_that_has_won_is_superseded_in_the_stream(cancelled):
+    stored, runs = StoredLedger(), Runs(LeastActive(), "test")
+    runs.policy.on_worker("w1")
+    runs.catalog.on_list("w1", ["a"])
+    runs.catalog.threads["w1"] = 1
+    children, job = Children(stored.ledger, runs), stored.jobs.all[stored.submit()]
+    stored.advance()
+    run = children.launch(next(each for each in stored.effects if isinstance(each, Launch)), WORKERS)
+    epoch, attempt = run.epoch, run.chain[0].attempt
+    assert stored.jobs.attempts.emit(Emit(run=run.id, epoch=epoch, attempt=attempt, values=["1"]), True)
+    run.ended_in = epoch
+    assert endings.on_ended(runs, run.id, list(run.chain), {}, 0.0, epoch=epoch)
+    assert children.has_succeeded(run)
+    assert stored.jobs.attempts.emit(Emit(run=run.id, epoch=epoch, attempt=attempt + 1, values=["2"]), True)
+    assert not children.has_succeeded(run)
+    job.cancelling = cancelled
+    children.on_fenced(run, Epoch(1000), [])
+    assert (stored.advance(), len(job.steps)) == (([], 1) if cancelled else ([job.id], 0))
