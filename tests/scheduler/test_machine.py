@@ -3,27 +3,60 @@
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from dida.addresses import Address, NodeAddress
-from dida.chains.messages import Ended
+from dida.chains.messages import Ended, Failed
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
+from dida.errors import Unavailable
+from dida.ledger.leadership import Leader
 from dida.scheduling.context import Context, FixedStorage
-from dida.scheduling.effects import FenceRun
+from dida.scheduling.effects import AskScheduler, FenceRun
 from dida.scheduling.machine import SchedulerMachine
 from dida.scheduling.tasks import Tasks
 from dida.wire.runs import Run
 
 
-@pytest.mark.parametrize("waiting", ["cancellation", "verification"])
-def test_a_discarded_machine_has_no_effects(waiting):
-    """Python closes its procedures when it collects them. A simulated scheduler has crashed by then."""
+@pytest.fixture
+def rig():
+    """A machine with one run, which another scheduler may know too."""
     effects, runs = [], Runs(LeastActive(), "test")
     runs.policy.on_worker("w1")
     workers = SimpleNamespace(reachable={"w1": ("w1", 1)}, has=lambda step: True)
     me, tasks = NodeAddress("sc1", Address("sc1", 1)), Tasks(effects.append)
     machine = SchedulerMachine(Context(me, runs, workers, FixedStorage(), tasks, float, float, str))
-    run = runs[machine.plain.start(Run("13", ("A",), id="again", retry=True)).words[0]]
+    return machine, tasks, effects, runs[machine.plain.start(Run("13", ("A",), id="again", retry=True)).words[0]]
+
+
+def test_a_run_goes_on_if_its_step_moves_while_a_failure_is_verified(rig):
+    """The verification has fenced the new attempt too."""
+    machine, tasks, effects, run = rig
+    step = run.chain[0]
+    failed = Failed(
+        run=run.id, position=0, operator="A", worker="w1", reason="no", epoch=run.epoch, attempt=step.attempt
+    )
+    tasks.start(machine.on_report(failed), "a worker")
+    run.chain[0] = replace(step, attempt=step.attempt + 1)
+    tasks.resume(fence := effects[-1], [])
+    assert (run.state, run.epoch > fence.epoch, bool(run.redispatch_reason)) == ("going on", True, True)
+
+
+def test_a_standby_goes_on_with_a_run_that_the_leader_has_not_taken(rig):
+    """The offer begins a new execution, which only the leader would have sent."""
+    machine, tasks, effects, run = rig
+    run.incarnation, run.redispatch_reason = "earlier", ""
+    machine.runs.await_confirmation(run, 0, 0.0)
+    machine.plain.hand_over(Leader("sc2:1", "life", 1, urls=(machine.context.url,)), 0.0)
+    assert isinstance(effects[-1], AskScheduler)
+    tasks.resume(effects[-1], Unavailable("it is down"))
+    assert run.redispatch_reason == "the leader did not take it over"
+
+
+@pytest.mark.parametrize("waiting", ["cancellation", "verification"])
+def test_a_discarded_machine_has_no_effects(rig, waiting):
+    """Python closes its procedures when it collects them. A simulated scheduler has crashed by then."""
+    machine, tasks, effects, run = rig
     if waiting == "cancellation":
         tasks.start(machine.plain.cancel(run, 1.0), "a client")
     else:
