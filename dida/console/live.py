@@ -39,5 +39,7 @@ def upgrade_line(result: Mapping[str, Any], dry_run: bool) -> str:
     name = f"{result['run']} ({result['flow']})" if result.get("flow") else result["run"]
     if not result["upgraded"]:
         return printable(f"{'would stay' if dry_run else 'stays':<14} {name}: {result['reason']}")
+    if result.get("to") and result["to"] == result.get("from"):
+        return printable(f"{'up to date':<14} {name}: {result['to']}")
     old, new = (result.get(end) or "the workers' folders" for end in ("from", "to"))
     return printable(f"{'would upgrade' if dry_run else 'upgraded':<14} {name}: {old} -> {new}")

@@ -141,7 +141,7 @@ def test_a_request_over_http(http, tally):
 def test_a_request_from_the_command_line(cli, tally):
     assert [cli("ask", tally.id, "add", -2, "--key", key).stdout for key in "aba"] == ["-2\n", "-4\n", "-2\n"]
     wrong = cli("ask", tally.id, "add", "two")
-    assert (wrong.exit_code, "invalid value for signal add" in wrong.stderr) == (2, True)
+    assert (wrong.exit_code, "invalid value for request add" in wrong.stderr) == (2, True)
     late = cli("ask", tally.id, "misspelt", "--timeout", 0.1)
     assert (late.exit_code, "(--key " in late.stderr) == (4, True)
     silent = cli("stream", tally.id, "--after", 9, "--timeout", 0.1)
@@ -216,6 +216,7 @@ def test_an_upgrade_names_the_flows_that_stay(http, cli, d):
     assert {each["run"]: each["upgraded"] for each in report} == {fits.id: True, diverges.id: False}
     assert (dry.exit_code, fits.status()["code"]) == (1, old)
     assert (cli("upgrade", fits.id).exit_code, fits.status()["code"]) == (0, new)
+    assert cli("upgrade", fits.id).stdout == f"up to date     {fits.id} (tally): {new}\n"
     assert "diverge" in http.post(f"/runs/{diverges.id}/upgrade").json()["flows"][0]["reason"]
     assert [cli("upgrade", *words).exit_code for words in ([], [fits.id, "--all"], ["nothing"])] == [2, 2, 1]
     http.post("/deployments/clear")

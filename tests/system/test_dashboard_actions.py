@@ -57,6 +57,8 @@ def system(tmp_path_factory):
             context.set_default_timeout(30_000)
             yield SimpleNamespace(
                 client=client,
+                dida=dida,
+                folder=folder,
                 browser=context,
                 tokens=secrets,
                 http=state["http"].removeprefix("https://"),
@@ -164,8 +166,18 @@ def test_viewers_read_runners_ask_and_admins_upgrade(system, visit):
         assert admin.upgrade(run.id)[0].upgraded
     page = visit(f"/runs/{run.id}", "admin")
     button(page, "Upgrade…").click()
-    button(page, "Upgrade").click()
-    expect(page.locator("#notice")).to_contain_text("Upgraded 1 flow.")
+    expect(page.locator("#notice")).to_contain_text("No open flow needs an upgrade.")
+    for path, name in ((f"/runs/{run.id}", "Upgrade…"), ("/operators", "Upgrade open flows…")):
+        before = run.status()["code"]
+        (system.folder / "operators/changed.py").write_text(f"# {before}")
+        system.dida("deploy", "operators")
+        page.goto(path)
+        button(page, name).click()
+        expect(page.get_by_role("dialog")).to_contain_text("A replay on the current code matches their history.")
+        assert run.status()["code"] == before
+        button(page, "Upgrade").click()
+        expect(page.locator("#notice")).to_contain_text("Upgraded")
+        assert run.status()["code"] != before
     run.cancel()
 
 

@@ -4,6 +4,7 @@ import { ROOT, get, path, post } from "./api.js";
 import { h } from "./dom.js";
 import { count, rounded, time, took } from "./format.js";
 import { polled, refresh } from "./poll.js";
+import { upgradeFlows } from "./run-actions.js";
 import { code, navigate, note, remember, runsLink, section, table, tag } from "./ui.js";
 
 const FIGURES = ["rate:number", "errors:number", "p50:number", "p99:number"];
@@ -25,6 +26,7 @@ export default function operators(main, { query, signal }) {
       section("Deployments", table(["version", "deployed", "files:number", ...FIGURES, "actions:actions"],
         deployments.map((each) => [[code(each.version), each.current && tag("current")], time(each.deployed), count(each.files), ...figures(byVersion.get(each.version)),
           !each.current && action("Make current", "admin", () => activate(each.version))]), ["Nothing is deployed. Ship code with ", code("dida deploy"), "."])),
+      h("div", { className: "tools" }, action("Upgrade open flows…", "admin", () => upgradeFlows("v1/upgrades"))),
     ];
   }));
 }

@@ -72,7 +72,7 @@ export function toolbar(run) {
     canCancel(run) && action("Cancel", "runner", cancel),
     canCancel(run) && run.flow && action(run.signals ? "Other signal…" : "Send signal…", "runner", () => askForSignal(run)),
     canCancel(run) && run.flow && action(run.signals ? "Other request…" : "Send request…", "runner", () => askForRequest(run)),
-    canCancel(run) && run.flow && action("Upgrade…", "admin", () => upgrade(run)),
+    canCancel(run) && run.flow && action("Upgrade…", "admin", () => upgradeFlows(path`v1/runs/${run.run}/upgrade`)),
     !canCancel(run) && button("Run again…", () => navigate(ROOT + path`start?like=${run.run}`), needs("runner")),
     roleHint("runner", "Changing a run"));
 }
@@ -98,14 +98,24 @@ const askFor = (what, send) => async (run) => {
 const askForSignal = askFor("signal", sendSignal);
 const askForRequest = askFor("request", sendRequest);
 
-async function upgrade(run) {
-  if (!(await confirmed("Upgrade this flow?", "It is replayed on the current code, as are its child flows. Each one moves only if its replay matches its history.", "Upgrade"))) return "";
-  const { flows } = await post(path`v1/runs/${run.run}/upgrade`);
+/** Show what a dry run of an upgrade has found, and then move the flows that fit. */
+export async function upgradeFlows(route) {
+  notify("Replaying on the current code…");
+  const outdated = (await post(route, { dry_run: true })).flows.filter((each) => !(each.upgraded && each.to && each.to === each.from));
+  notify("");
+  const [fitting, staying] = [outdated.filter((each) => each.upgraded), outdated.filter((each) => !each.upgraded)];
+  if (!outdated.length) return "No open flow needs an upgrade.";
+  if (!fitting.length) throw new Error(whyStaying(staying));
+  const findings = [h("p", {}, "A replay on the current code matches their history."), staying.length > 0 && h("p", {}, h("bdi", {}, whyStaying(staying)))];
+  if (!(await dialog(`Upgrade ${plural(fitting.length, "flow")}?`, "Upgrade", findings))) return "";
+  const { flows } = await post(route);
   const left = flows.filter((each) => !each.upgraded);
   const text = `Upgraded ${plural(flows.length - left.length, "flow")}.`;
-  if (left.length) throw new Error(`${text} ${count(left.length)} cannot move. Run ${left[0].run} stays on its code: ${left[0].reason}`);
+  if (left.length) throw new Error(`${text} ${whyStaying(left)}`);
   return text;
 }
+
+const whyStaying = (flows) => `${plural(flows.length, "flow")} cannot move. Run ${flows[0].run} stays on its code: ${flows[0].reason}`;
 
 /** A form for each signal or request that a flow is waiting for. */
 export function signalForms(run) {
