@@ -215,14 +215,14 @@ class Flow:
 
         :raises TimeoutError: if none arrives within ``timeout``.
         """
-        return Request(*await self._signal(name, type, timeout), self._replay.outputs)
+        return Request(*await self._signal(name, type, timeout, "request"), self._replay.outputs)
 
-    async def _signal(self, name: str, type: Any, timeout: Duration | None) -> tuple[Any, str]:
+    async def _signal(self, name: str, type: Any, timeout: Duration | None, kind: str = "signal") -> tuple[Any, str]:
         if not (isinstance(name, str) and 0 < len(name) <= 200):
-            raise InvalidValue(f"a signal's name must have 1 to 200 characters, not {name!r}")
+            raise InvalidValue(f"a {kind}'s name must have 1 to 200 characters, not {name!r}")
         seconds = None if timeout is None else _seconds(timeout)
         wait = Command("wait", name, type_name(type), seconds=seconds)
-        return await self._replay.signal(wait, codec(type, self._replay.legacy))
+        return await self._replay.signal(wait, codec(type, self._replay.legacy), kind)
 
     def publish(self, name: str, value: object) -> None:
         """Set the value that `Run.published` returns for a name, also while the flow is parked and after its end."""

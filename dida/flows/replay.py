@@ -347,8 +347,8 @@ class Replay:
         if self._unanswered and (max(known, self.varied - 1) >= self._unanswered[0] or "random" in vars(self)):
             self._unanswered = None
 
-    async def signal(self, wait: Command, codec: Codec) -> tuple[Any, str]:
-        """Return the next signal that the codec accepts, and its id. Raises TimeoutError."""
+    async def signal(self, wait: Command, codec: Codec, kind: str) -> tuple[Any, str]:
+        """Return the next signal that the codec accepts, and its id. Errors call it a `kind`. Raises TimeoutError."""
         number, taken = self._begin(wait), False
         self._mailbox.listen(wait.name, number)
         try:
@@ -356,14 +356,14 @@ class Replay:
                 while found := self._mailbox.take(wait.name, number, at_once=self.legacy):
                     _, event = found
                     try:
-                        value, taken = self.decode(*found, codec, f"value for signal {wait.name}"), True
+                        value, taken = self.decode(*found, codec, f"value for {kind} {wait.name}"), True
                     except InvalidValue as problem:
                         self.emit(Command("take", event.id, str(problem)[:500], number))
                     else:
                         self.emit(Command("take", event.id, target=number))
                         return value, event.id
                 await _suspend()
-            raise self.caused(TimeoutError(f"no signal {wait.name} within {wait.seconds:g} s"))
+            raise self.caused(TimeoutError(f"no {kind} {wait.name} within {wait.seconds:g} s"))
         finally:
             self._mailbox.leave(wait.name, number)
             self._leave(number, taken)

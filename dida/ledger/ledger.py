@@ -135,7 +135,8 @@ class Ledger:
                 return Ok((job.id,))
             case AskFlow():
                 job, id = self.job(request.run), request_id(request) or f"?{self.term}:{next(self._signals)}"
-                return Ok((), {"run": job.id, "id": send_signal(self.jobs, job, request.name, request.value, id)})
+                id = send_signal(self.jobs, job, request.name, request.value, id, "requests")
+                return Ok((), {"run": job.id, "id": id})
             case Signal():
                 job, key = self.job(request.run), request.id or f"{self.term}:{next(self._signals)}"
                 return Ok((), {"run": job.id, "id": send_signal(self.jobs, job, request.name, request.value, key)})

@@ -10,20 +10,20 @@ from dida.wire.flows import MAX_BYTES, Event
 from dida.wire.live import AskFlow
 
 
-def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str) -> str:
-    """Deliver a signal, once for each name and idempotency key, and return its id. Raises BadRequest."""
+def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str, kind: str = "signals") -> str:
+    """Deliver a signal or request, once for each name and idempotency key, and return its id. Raises BadRequest."""
     history, code = jobs.flows.histories.get(job.id), jobs.code if job.code is None else job.code
     id = history.signal_id(key, name) if history else key
     if history and history.has_signal(id):
         return id
     if job.phase in (*ENDED, COMPENSATING):
-        raise BadRequest(f"run {job.id} has already ended ({job.phase}), so it takes no signals")
+        raise BadRequest(f"run {job.id} has already ended ({job.phase}), so it takes no {kind}")
     if not job.flow and all(jobs.environment.catalog.is_flow(each, code) is False for each in job.operators):
-        raise BadRequest(f"run {job.id} is not a flow, so it takes no signals")
+        raise BadRequest(f"run {job.id} is not a flow, so it takes no {kind}")
     if history and history.bytes + history.inbox.bytes + len(value) > 0.9 * MAX_BYTES:
         raise BadRequest(f"run {job.id} {TOO_LONG}")
     if jobs.halted:
-        raise Unavailable("the storage is full, so it takes no signals: delete records, or raise --max-memory")
+        raise Unavailable(f"the storage is full, so it takes no {kind}: delete records, or raise --max-memory")
     signal = Event("signal", jobs.flows.now(), -1, value, name, id)
     (history.inbox.add if history and history.inbox else jobs.flows.history(job).append)(signal)
     jobs.flows.review(job)

@@ -248,7 +248,7 @@ def test_a_request_gets_its_reply_and_its_key_gets_that_again(d):
     assert run.ask("add", Item("restart", 1), int, key="c") == 5
     assert [run.ask("add", Item("a", 2), key=key) for key in "cad"] == [5, 2, 7]
     assert (run.published("total"), run.published("last", Item)) == (7, Item("a", 2))
-    with pytest.raises(BadRequest, match="invalid value for signal add"):
+    with pytest.raises(BadRequest, match="invalid value for request add"):
         run.ask("add", "a text")
     with pytest.raises(TimedOut):
         run.ask("misspelt", 1, timeout=0.1)
