@@ -49,7 +49,8 @@ class LogReader:
             yield from self._talk.await_news(self._run)
         self._rounds += 1
         try:
-            status, workers = (yield from self._talk.progress(self._run, 0.0)), (yield from self._talk.workers())
+            status = yield from self._talk.progress(self._run, 0.0, fetch=False)
+            workers = yield from self._talk.workers()
         except Unavailable:
             if self._rounds == 1:
                 raise
