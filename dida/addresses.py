@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
+from ipaddress import ip_address
 
 from msgspec import Struct
 
@@ -124,3 +125,11 @@ class StorageAddress(Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.replica}={self.id}@{self.address}"
+
+
+def is_loopback(host: str) -> bool:
+    """Return True for an IP address of the loopback interface."""
+    try:
+        return ip_address(host.partition("%")[0].removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return False

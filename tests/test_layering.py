@@ -13,6 +13,8 @@ from pathlib import Path
 import grimp
 import pytest
 
+from dida.cli.main import COMMANDS
+
 ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*ROOT.glob("dida/**/*.py"), *ROOT.glob("operators/*.py"), *ROOT.glob("twisted/plugins/*.py")])
 
@@ -236,6 +238,14 @@ def test_what_a_node_loads(node: str) -> None:
     rooms = {name.split(".")[1] for name in loaded if name.count(".") > 1 and name.startswith("dida.")}
     assert rooms == NODES[node]
     assert not HEAVY.intersection(loaded)
+
+
+@pytest.mark.system
+def test_the_commands_are_listed_without_twisted() -> None:
+    """`dida --help` imports every command, and Twisted would double its time."""
+    code = f"import sys, {', '.join(f'dida.cli.{name}' for name in COMMANDS)}; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
+    assert not {"twisted.internet.defer", "cryptography", *HEAVY}.intersection(loaded)
 
 
 def test_there_is_no_import_cycle():

@@ -12,14 +12,13 @@ from typing import Any
 
 from msgspec import structs
 
-from dida.addresses import Address
+from dida.addresses import Address, is_loopback
 from dida.cli.layout import Layout, is_free
 from dida.cli.output import report, warn
 from dida.cli.state import STATE, STOP_ERRORS
 from dida.client.project import CONFIG, Project
 from dida.errors import BadRequest, UserError, shown
 from dida.protocols.clock import utc
-from dida.protocols.tls import is_loopback
 from dida.security.files import write
 from dida.security.machine import MachineFolder
 from dida.wire.cluster import ClusterSettings, Ports, is_host_name

@@ -7,14 +7,13 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from dida.addresses import Address
-from dida.cli.control import Control
 from dida.cli.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
 from dida.cli.output import report, say, warn
-from dida.cli.running import ENDING, declare
 from dida.cli.settings import fixed_part, options_of, settings
 from dida.cli.state import running_pid
 from dida.client.declared import Declared
@@ -24,6 +23,9 @@ from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.pcs.messages import NodeEntry
 from dida.security.files import alone_in
 from dida.security.machine import MachineFolder
+
+if TYPE_CHECKING:
+    from dida.cli.control import Control
 
 ORDER = ("storage", "scheduler", "worker", "http")
 ANEW = "run dida down and dida up"
@@ -36,6 +38,9 @@ def restart(what: str) -> None:
 
     It acts on this machine's nodes, and waits for each. Nodes that are dead or new are started first.
     """
+    from dida.cli.control import Control
+    from dida.cli.running import declare
+
     folder = Path(FOLDER).absolute()
     if running_pid(folder) is None or (state := read_state(folder)) is None:
         raise UserError("no system is running in this directory: start one with dida up")
@@ -102,6 +107,8 @@ def _chosen(
 @contextmanager
 def _postponing_signals(notice: str) -> Iterator[None]:
     """Hold back a signal that would end this process until the block is done. A second Ctrl-C takes effect at once."""
+    from dida.cli.running import ENDING
+
     received: list[int] = []
 
     def postpone(number: int, frame: object) -> None:

@@ -11,7 +11,6 @@ import select
 import socket
 from contextlib import suppress
 from functools import cache
-from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
@@ -30,6 +29,7 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from dida.addresses import is_loopback
 from dida.errors import SpeaksHttp, Unreachable, UserError
 from dida.protocols.refusals import Refusals
 from dida.wire import grammar
@@ -89,14 +89,6 @@ def mine() -> Credentials | None:
         path = Path(where)
         use(Credentials(path, None) if path.is_dir() else Credentials(path.parent, path.stem))
     return _mine[0] if _mine else None
-
-
-def is_loopback(host: str) -> bool:
-    """Return True for an IP address of the loopback interface."""
-    try:
-        return ip_address(host.partition("%")[0].removeprefix("::ffff:")).is_loopback
-    except ValueError:
-        return False
 
 
 def is_private(transport: Any) -> bool:

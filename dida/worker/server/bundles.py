@@ -16,7 +16,7 @@ from twisted.internet.defer import DeferredLock
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from dida.addresses import Address
+from dida.addresses import Address, is_loopback
 from dida.chains.messages import HOP_TIMEOUT
 from dida.chains.worker.budget import Budget
 from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
@@ -229,7 +229,7 @@ class Bundles:
 
     async def _download(self, code: str, source: Address) -> bytes:
         exposed = tls.mine() is None and os.environ.get(tls.INSECURE)  # then anyone can name a source
-        if exposed and source.host not in self._hosts and not tls.is_loopback(source.host):
+        if exposed and source.host not in self._hosts and not is_loopback(source.host):
             raise Forbidden(f"without TLS, a worker takes code only from loopback or its --scheduler, not {source}")
         parts = []
         for index in range(MAX_PARTS):
