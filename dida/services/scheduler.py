@@ -62,7 +62,7 @@ class Options(NodeOptions):
             "default deadline of a run, in s; waits for a thread and steps with a timeout or retries do not count",
             number(0.1, 86_400, "seconds", float),
         ],
-        ["keep-runs", None, 10_000, "number of runs whose outcomes are kept", number(1, 10_000_000, "runs")],
+        ["keep-runs", None, 10_000, "number of runs that are kept in memory", number(1, 10_000_000, "runs")],
         ["max-backlog", None, 1_000_000, "number of unfinished durable runs", number(1, 100_000_000, "runs")],
         ["data", None, None, "directory for persistent runs; default: memory only"],
         [
