@@ -578,6 +578,26 @@ def test_the_command_line_and_http(place: Place) -> None:
 
 
 @pytest.mark.system
+def test_the_references_on_a_project(place: Place) -> None:
+    """The examples of live runs, history and blobs in the references are as shown, on a system of `dida up`."""
+    gateway = place.ports["8080"] = free_port()
+    place.shell("dida init hello")
+    inside = evolve(place, folder=place.folder / "hello")
+    flow, *shown = blocks(PROTOCOL, "## Live runs")
+    shown += [*blocks(PROTOCOL, "## History"), *blocks(PROTOCOL, "## Blobs")]
+    shown += [*blocks(CLI, "# The dida command"), *blocks(HTTP, "# HTTP routes")]
+    inside.run(flow)
+    inside.shell(f"dida up --detach --storage-nodes 1 --worker-nodes 1 --ports {free_port()} --http {gateway}")
+    try:
+        nodes = json.loads(_page(f"http://localhost:{gateway}/v1/nodes"))["nodes"]
+        place.ports["2000"] = next(int(it["url"].rpartition(":")[2]) for it in nodes if it["role"] == "scheduler")
+        for block in shown:
+            inside.run(block)
+    finally:
+        inside.shell("dida down")
+
+
+@pytest.mark.system
 def test_the_script_that_is_a_test(place: Place) -> None:
     """The script of the guide is taken by --check, and all that it expects comes."""
     script, played = blocks(DOCS / "howto" / "write-a-script.md", "## A script that is a test")

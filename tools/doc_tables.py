@@ -282,6 +282,12 @@ def interface_table(name: str) -> list[str]:
     return lines
 
 
+def help_cell(text: str) -> str:
+    """A command's help in one cell. A paragraph that click does not wrap keeps its lines."""
+    wrapped, _, verbatim = text.partition("\b")
+    return "<br>".join([" ".join(wrapped.split()), *(line.strip() for line in verbatim.strip().splitlines())])
+
+
 def command_rows(group: click.Group, prefix: str = "") -> list[str]:
     """A row for each command of a group and its subgroups."""
     context = click.Context(group)
@@ -297,7 +303,7 @@ def command_rows(group: click.Group, prefix: str = "") -> list[str]:
         declared = [each for each in command.params if isinstance(each, click.Option)]
         records = [each.get_help_record(context) for each in declared if not {"--url", "-o"} & {*each.opts}]
         options = "<br>".join(f"`{flags.removesuffix(' RANGE')}` {about}" for flags, about in filter(None, records))
-        lines += [row(f"`{form}`", " ".join((command.help or "").split()), options), *below]
+        lines += [row(f"`{form}`", help_cell(command.help or ""), options), *below]
     return lines
 
 
