@@ -752,12 +752,18 @@ async def test_the_operators_of_the_documentation(stage: Stage) -> None:
     ended = await stage.outcome(stage.request("GreetingOperator@w1", input="Ada"))
     assert isinstance(ended, Ended)
     assert ended.chain[0].output == "hello, Ada (1.1)"
-    ended = await stage.outcome(stage.request("VisitsOperator@w1", "VisitsOperator@w2", input="page"))
-    assert isinstance(ended, Ended)
-    assert [each.output for each in ended.chain] == ["7", "8"]
-    ended = await stage.outcome(stage.request("FlakyOperator@w1", input="page"))
-    assert isinstance(ended, Ended)
-    assert ended.chain[0].output == "9"
+    for operator, input, output in (
+        ("visit", "page", "8"),
+        ("take_number", "page", "8"),
+        ("await_report", "page", "9"),
+        ("sell_one", "page", "8"),
+        ("visit", "home", "1"),
+        ("transfer", '["page", "home", 3]', "moved 3"),
+        ("total", '["page", "home", "home"]', "13"),
+    ):
+        ended = await stage.outcome(stage.request(f"{operator}@w1", input=input))
+        assert isinstance(ended, Ended), ended
+        assert ended.chain[0].output == output
 
 
 WRITE_READ = """
