@@ -1,4 +1,4 @@
-"""The examples: each is played by a real puppetmaster, and prints what its page shows."""
+"""The examples that have a script: their commands and their script print what their page shows."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import signal
 import subprocess
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from dida.testing import every_crash
 from tests.support.engines import DaskCluster
 from tests.test_docs import Place, alike, blocks, commands_of
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port
+from tools.harness.secured import SECURED
 
 EXAMPLES = ROOT / "examples"
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/script") if path.parent.name != "pi")
@@ -82,6 +85,34 @@ def test_the_example_with_a_cluster(tmp_path: Path) -> None:
     finally:
         played.end()
         dask.end()
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+    """One system of `dida up` that has the operators of all these examples."""
+    place = Place(folder := tmp_path_factory.mktemp("project"))
+    for name in (*NAMES, "pi"):
+        shutil.copytree(EXAMPLES / name, folder, dirs_exist_ok=True)
+    with ExitStack() as stack:
+        if find_spec("distributed"):
+            stack.callback((dask := DaskCluster(folder, 1)).end)
+            place.variables["DIDA_ENGINES"] = f"dask={dask.address}"
+        place.shell(f"dida up --detach --data data --storage-nodes 1 --worker-nodes 1 --ports {free_port()}")
+        stack.callback(place.shell, "dida down")
+        yield place
+
+
+@pytest.mark.skipif(SECURED, reason="the examples run without TLS")
+@pytest.mark.parametrize("name", [*NAMES, "pi"])
+def test_the_commands_that_a_page_begins_with(name: str, project: Place) -> None:
+    """The `dida` commands before the script print what README.md shows."""
+    if name == "pi":
+        pytest.importorskip("distributed", reason="no Dask here: make engine")
+    page = EXAMPLES / name / "README.md"
+    *shown, _ = (block for block in blocks(page, page.read_text().splitlines()[0]) if block.language == "console")
+    assert shown
+    for block in shown:
+        project.run(block)
 
 
 def _shown(name: str, played: Played) -> str:
