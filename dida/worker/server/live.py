@@ -21,7 +21,7 @@ from dida.wire.messages import Error, No, Reply, Request
 
 LEADER_TIMEOUT = 60.0
 """Seconds for which a step's outcome waits for its last items to be stored."""
-LINGER = 0.05
+LINGER = 0.1
 """Seconds after a message in which further items gather, unless the step is waiting. Each message costs a commit."""
 RETRY_INTERVAL = 0.1
 REFUSALS = (errors.BAD_REQUEST, errors.LINE_TOO_LONG, errors.FORBIDDEN)
