@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -51,6 +52,7 @@ def start_of(at: Position) -> float:
     return at[0] // 10**6 / 1000
 
 
+@lru_cache(1024)
 def term(kind: str, value: str) -> int:
     """Return the 64-bit hash under which the index has a property of runs."""
     return int.from_bytes(blake2b(f"{kind} {value}".encode(), digest_size=8).digest(), signed=True)

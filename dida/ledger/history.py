@@ -123,7 +123,7 @@ class History:
         self.reached = (0, 0)
         self.patches: dict[str, int] = {}
         """These two as in `Progress`. Unlike `seen`, they survive a retry."""
-        self.carried: set[str] = set()
+        self.carried: tuple[str, ...] = ()
         """The ids of signals that were read before a restart."""
         self.open: dict[int, RecordedCommand] = {}
         """The calls and waits that have not ended."""
@@ -235,7 +235,7 @@ class History:
             self.commands.append(entry)
         elif entry.kind == "signal":
             self.signals[entry.id], self.names[entry.id] = "", entry.name
-            self.carried.add(entry.id)
+            self.carried += (entry.id,)
         elif entry.kind != "compensation":
             self.spare.setdefault((entry.name, entry.input), []).append(entry)
 
