@@ -6,8 +6,6 @@ with a note. Those in Python run in a process of their own, which prints what it
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
 import json
 import os
 import select
@@ -15,21 +13,17 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
 
 from attrs import frozen
 
-from benchmarks.load import LoadFailed, timed
+from benchmarks.load import LoadFailed
 from benchmarks.nodes import listens
 from tools.harness.nodes import ROOT, environment, free_port, until
 
-ONE_BY_ONE = 100
-"""Chains that are measured one at a time, after a few to get warm."""
 TIMEOUT = 180.0
 """Seconds that a peer may take for all of it."""
 PACKAGES = {
@@ -83,7 +77,7 @@ def redis() -> Iterator[int]:
     port, server = free_port(), _program("redis-server")
     with (
         tempfile.TemporaryDirectory() as folder,
-        _process(server, "--port", str(port), "--save", "", "--appendonly", "no", cwd=folder),
+        _process(server, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "no", cwd=folder),
     ):
         until("Redis listens", lambda: listens(port))
         yield port
@@ -194,7 +188,7 @@ def chains(name: str, at_once: int, python: str = sys.executable) -> ChainLoad:
     """Return what celery, dask or ray does, measured in a separate process."""
     with ExitStack() as stack:
         port = stack.enter_context(redis()) if name == "celery" else 0
-        words = [python, "-m", "benchmarks.peers", name, str(at_once), str(port)]
+        words = [python, "-m", "benchmarks.chain_peers", name, str(at_once), str(port)]
         quiet = {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0", "RAY_USAGE_STATS_ENABLED": "0", "PYTHONWARNINGS": "ignore"}
         try:
             done = subprocess.run(
@@ -205,91 +199,3 @@ def chains(name: str, at_once: int, python: str = sys.executable) -> ChainLoad:
     if done.returncode:
         raise Missing((done.stderr.strip().splitlines() or [f"{name} failed"])[-1])
     return ChainLoad(**json.loads(done.stdout.splitlines()[-1]))
-
-
-def _library(name: str) -> Any:
-    if importlib.util.find_spec(name) is None:
-        raise SystemExit(f"{name} is not installed (pip install '.[bench]')")
-    return importlib.import_module(name)
-
-
-def _celery(at_once: int, port: int) -> dict[str, float]:
-    library = _library("celery")
-    os.environ["DIDA_REDIS"] = f"redis://127.0.0.1:{port}/0"
-    tasks = importlib.import_module("benchmarks.celery_tasks")
-    words = [sys.executable, "-m", "celery", "-A", "benchmarks.celery_tasks", "worker", "--concurrency", "2"]
-    with _process(*words, "--loglevel", "ERROR", cwd=str(ROOT)):
-
-        def begin(number: int) -> Any:
-            key = f"key{number % 1000}"
-            return library.chain(tasks.step.s("", key), tasks.step.s(key), tasks.step.s(key)).apply_async()
-
-        return _timed(begin, lambda found: found.get(timeout=60), at_once)
-
-
-def _dask(at_once: int, port: int) -> dict[str, float]:
-    library = _library("distributed")
-    with (
-        library.LocalCluster(n_workers=2, threads_per_worker=1, processes=True, dashboard_address=None) as cluster,
-        library.Client(cluster) as client,
-    ):
-
-        def begin(number: int) -> Any:
-            found: Any = str(number)
-            for _ in range(3):
-                found = client.submit(_step, found, pure=False)
-            return found
-
-        return _timed(begin, lambda found: found.result(timeout=60), at_once)
-
-
-def _ray(at_once: int, port: int) -> dict[str, float]:
-    library = _library("ray")
-    library.init(num_cpus=2, include_dashboard=False, logging_level="ERROR", log_to_driver=False)
-
-    class Actor:
-        def step(self, found: str) -> str:
-            return _step(found)
-
-    kind = library.remote(num_cpus=0)(Actor)
-    actors = [kind.remote() for _ in range(3)]
-
-    def begin(number: int) -> Any:
-        found: Any = str(number)
-        for actor in actors:
-            found = actor.step.remote(found)
-        return found
-
-    try:
-        return _timed(begin, lambda found: library.get(found, timeout=60), at_once)
-    finally:
-        library.shutdown()
-
-
-def _step(found: str) -> str:
-    return found + "."
-
-
-def _timed(begin: Any, wait: Any, at_once: int) -> dict[str, float]:
-    """Measure any peer: some chains to warm up, some one by one, many at once."""
-    for number in range(10):
-        wait(begin(number))
-    taken = []
-    for number in range(ONE_BY_ONE):
-        begun = time.perf_counter()
-        wait(begin(number))
-        taken.append(time.perf_counter() - begun)
-    begun = time.perf_counter()
-    for found in [begin(number) for number in range(at_once)]:
-        wait(found)
-    return {"p50": timed(taken).p50, "rate": at_once / (time.perf_counter() - begun)}
-
-
-def main() -> None:
-    """Measure one peer, in a separate process."""
-    name, at_once, port = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    print(json.dumps({"celery": _celery, "dask": _dask, "ray": _ray}[name](at_once, port)))
-
-
-if __name__ == "__main__":
-    main()
