@@ -22,7 +22,9 @@ TUTORIAL = DOCS / "tutorial" / "web-shop.md"
 def test_the_tutorial(tmp_path):
     """Which worker is killed, and its process id, are for the reader to find out."""
     first, *rest = all_blocks(TUTORIAL)
-    with Reader(Place(tmp_path)) as reader:
+    installed = os.environ.get("TESTS_INSTALLATION")
+    variables = {"PATH": f"{installed}/bin:/usr/bin:/bin", "PYTHONPATH": ""} if installed else {}
+    with Reader(Place(tmp_path, forking=not installed, variables=variables)) as reader:
         reader.follow(first)
         reader.enter("teashop")
         for block in rest:
