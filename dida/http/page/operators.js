@@ -23,10 +23,9 @@ export default function operators(main, { query, signal }) {
       h("p", { className: "quiet" }, current ? ["Deployment ", code(current), " is current."] : "Workers use their own folders.", ` Figures cover the last ${took(1000 * stats.window)}.`),
       table(["operator:text", "workers", ...FIGURES, "actions:actions"], found.slice(0, MAX_ROWS).map((each) => row(each, byOperator.get(each.operator))), "No operators found."),
       found.length > MAX_ROWS && note(`Showing ${MAX_ROWS} of ${count(found.length)}. Filter by name to see the others.`),
-      section("Deployments", table(["version", "deployed", "files:number", ...FIGURES, "actions:actions"],
+      section("Deployments", h("div", { className: "tools" }, action("Upgrade open flows…", "admin", () => upgradeFlows("v1/upgrades"))), table(["version", "deployed", "files:number", ...FIGURES, "actions:actions"],
         deployments.map((each) => [[code(each.version), each.current && tag("current")], time(each.deployed), count(each.files), ...figures(byVersion.get(each.version)),
           !each.current && action("Make current", "admin", () => activate(each.version))]), ["Nothing is deployed. Ship code with ", code("dida deploy"), "."])),
-      h("div", { className: "tools" }, action("Upgrade open flows…", "admin", () => upgradeFlows("v1/upgrades"))),
     ];
   }));
 }
