@@ -78,7 +78,8 @@ def transfer(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
     """Take from one account, give to another."""
     for key, by in (("x", -1), ("y", 1)):
         while True:
-            n = yield "r", key
+            if (n := (yield "r", key)) is None:
+                raise Raised(f"the account {key} is gone")
             if (yield "c", key, n, str(int(n) + by)) is True:
                 break
     return "moved"
