@@ -20,8 +20,13 @@ MIN_PARTIAL_AGE = 60.0
 _OF_BLOB = re.compile(r"[0-9a-f]{64}(?=$|\.lease$|\.parts$|\.doomed$|\.kept\.)")
 
 
-def sweep(files: Files, named: Collection[str], now: float, grace: float, delete: bool = True) -> int:
-    """Renew the leases of the `named` blobs, delete the expired ones, and return their number. Raises DidaError."""
+def sweep(
+    files: Files, named: Collection[str], now: float, grace: float, delete: bool = True, spared: Collection[str] = ()
+) -> int:
+    """Renew the leases of the `named` blobs, delete the expired ones, and return their number. Raises DidaError.
+
+    The `spared` blobs stay without a new lease, which `erase` would take for a use by another run.
+    """
     times = files.listing()
     for digest in (live := _with_parts(files, named, times)):
         if digest in times and times.get(digest + LEASE, 0.0) < now - RENEWAL * grace:
@@ -33,6 +38,7 @@ def sweep(files: Files, named: Collection[str], now: float, grace: float, delete
         if abandoned or (name.endswith(DOOMED) and _OF_BLOB.match(name) and when < now - DOOMED_SECONDS):
             files.delete(name)
     expiry = now - (1 + RENEWAL) * grace
+    live |= _with_parts(files, spared, times)
     return _delete(files, times, live, dict.fromkeys((name[:64] for name in times if _OF_BLOB.match(name)), expiry))
 
 

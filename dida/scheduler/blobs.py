@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from dida.errors import DidaError, plain
-from dida.scheduling.blobs import may_delete, named_blobs
+from dida.scheduling.blobs import may_delete, named_blobs, result_blobs
 from dida.scheduling.machine import SchedulerMachine
 
 GRACE = 86_400.0
@@ -50,7 +50,8 @@ class Sweeper:
             self.problem = "the blob store does not answer, so nothing in it expires or is renewed: check its mount"
         if now >= self._due and (location := self._machine.runs.catalog.blobs):
             self._due, self._late = float("inf"), now + PATIENCE
-            arguments = location, named_blobs(self._machine), self._swept and may_delete(self._machine)
+            machine = self._machine
+            arguments = location, named_blobs(machine), result_blobs(machine), self._swept and may_delete(machine)
             Thread(target=self._sweep, args=arguments, daemon=True).start()
 
     async def erase(self, uses: Mapping[str, float]) -> None:
@@ -71,13 +72,13 @@ class Sweeper:
             Thread(target=work, daemon=True).start()
             await done.addTimeout(ERASE_TIMEOUT, self._reactor, lambda late, seconds: None)
 
-    def _sweep(self, location: str, named: set[str], delete: bool) -> None:
+    def _sweep(self, location: str, named: set[str], results: set[str], delete: bool) -> None:
         from dida.blobs.store import store_at
         from dida.blobs.sweep import sweep
 
         problem = "it has met a bug"
         try:
-            sweep(store_at(location).files, named, self._wall(), self._grace, delete)
+            sweep(store_at(location).files, named, self._wall(), self._grace, delete, results)
             problem = ""
         except (DidaError, OSError) as caught:
             problem = plain(caught) if isinstance(caught, DidaError) else str(caught)

@@ -7,6 +7,7 @@ from operator import itemgetter
 
 from dida.blobs.references import digests_in
 from dida.chains.run_record import RunRecord
+from dida.ledger.retention import MAX_AGE
 from dida.ledger.rows import Job
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.runs import DONE
@@ -22,8 +23,9 @@ def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
     named: set[str] = set()
     for run in machine.runs.open:
         named |= _of_plain(run)
-    for run in machine.runs.newest_first() if ended_too else ():
-        named |= _of_plain(run)
+    for run in machine.runs.newest_first():
+        if ended_too or run.state != DONE:
+            named |= _of_plain(run)
     if (ledger := machine.election.state.ledger) is not None:
         jobs = ledger.jobs
         for (_, id), digests in ledger.table.blobs.items():
@@ -32,6 +34,22 @@ def named_blobs(machine: SchedulerMachine, ended_too: bool = False) -> set[str]:
             if ended_too or not (root and root.phase == DONE) or root.id in jobs.compensations.failed:
                 named |= digests
     return named
+
+
+def result_blobs(machine: SchedulerMachine) -> set[str]:
+    """Return the hashes in the inputs and results of the successful runs that clients can still read whole.
+
+    Plain runs stay in memory until others need the room, so they get the age limit of durable ones.
+    """
+    oldest, texts = machine.context.wall() - MAX_AGE, []
+    for run in machine.runs.newest_first():
+        if run.state == DONE and run.start + run.ms / 1000 > oldest:
+            texts += [run.input, *(step.output for step in run.steps[-1:])]
+    if (ledger := machine.election.state.ledger) is not None:
+        for _, id in ledger.table.blobs:
+            if (job := ledger.jobs.all.get(id)) and job.phase == DONE and not job.parent:
+                texts += [job.input, *(step.output for step in job.steps[-1:])]
+    return {digest for text in texts for digest in digests_in(text)}
 
 
 def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, float]:
