@@ -16,6 +16,10 @@ PARTIAL = "partial-"
 """The prefix of files that are being written."""
 MARKER = "dida-blobs"
 """The file with a directory's random id, by which a process knows that it sees the same one as the scheduler."""
+HEADROOM = 256 * 2**20
+"""The bytes that blobs leave free, or a quarter of a small disk. Records and logs are often on the same one."""
+PIECE = 4 * 2**20
+"""The most bytes that are written between two looks at the free space."""
 
 
 class Draft(Protocol):
@@ -106,6 +110,16 @@ class Directory:
             why = (problem.strerror or str(problem)).lower()
             raise Unavailable(f"cannot use the blob store {self.where}: {why}") from None
 
+    def check_room(self, size: int) -> None:
+        """Raise StorageFull if so many more bytes would use up the headroom."""
+        space = os.statvfs(self.where)
+        headroom = min(HEADROOM, space.f_blocks * space.f_frsize // 4)  # 0 if the file system reports no size
+        if self._id and headroom and space.f_bavail * space.f_frsize - size < headroom:
+            raise StorageFull(
+                f"the disk of the blob store {self.where} is full, but for the {headroom >> 20} MiB that blobs leave"
+                " free: free some space, or delete runs"
+            )
+
     def _path(self, name: str) -> str:
         return os.path.join(self.where, name)
 
@@ -128,7 +142,10 @@ class Directory:
 
     def touch(self, name: str) -> None:
         with self.errors():
-            os.close(os.open(self._path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
+            try:
+                os.close(os.open(self._path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
+            except PermissionError:  # another user has created it
+                self.write(name, b"")
 
     def sync(self) -> None:
         with self.errors():
@@ -168,7 +185,9 @@ class _Draft:
 
     def write(self, data: bytes, /) -> None:
         with self._directory.errors():
-            self._file.write(data)
+            for start in range(0, len(data), PIECE):
+                self._directory.check_room(len(data) - start)
+                self._file.write(memoryview(data)[start : start + PIECE])
 
     def commit(self, name: str) -> None:
         with self._directory.errors():

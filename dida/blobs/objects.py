@@ -160,9 +160,14 @@ def _reason(problem: Exception) -> str:
     text = str(problem)
     if "NoSuchBucket" in text:
         return "there is no such bucket: create it"
+    if "PermanentRedirect" in text or "incorrectly configured region" in text:
+        return "the bucket is in another region: set AWS_REGION"
     if found := re.search(r"<Code>(\w+)</Code>|status code: (40[13] \w+)", text):
         code = re.search(r"<Code>(\w+)</Code>", text) or found
-        return f"it replies {code[code.lastindex or 0]}: check the bucket and the AWS_* variables"
+        word = code[code.lastindex or 0]
+        rights = ", and allow s3:ListBucket, s3:GetObject, s3:PutObject and s3:DeleteObject"
+        is_denied = word in ("AccessDenied", "403 Forbidden")
+        return f"it replies {word}: check the bucket and the AWS_* variables{rights * is_denied}"
     if "TimedOut" in text:
         return "it does not reply in time"
     if found := re.search(r"(https?://[^/\s]+).*error sending request", text):

@@ -80,13 +80,17 @@ def contents_of(text: str) -> Mapping[Reference, bytes]:
     return text.contents if isinstance(text, Packed) else {}
 
 
+def _check_size(size: int, unit: str, what: str) -> None:
+    if size > MAX_VALUE:
+        raise InvalidValue(
+            f"{what} has {size:,} {unit}, more than the {MAX_VALUE >> 20} MiB of a value: pass a dida.Blob"
+        )
+
+
 def _pack(kind: str, content: bytes, what: str, inner: Mapping[Reference, bytes]) -> str:
     from hashlib import sha256  # slow to import
 
-    if len(content) > MAX_VALUE:
-        raise InvalidValue(
-            f"{what} has {len(content):,} bytes, more than the {MAX_VALUE >> 20} MiB of a value: pass a dida.Blob"
-        )
+    _check_size(len(content), "bytes", what)
     reference = Reference(kind, sha256(content).hexdigest(), len(content))
     return packed(str(reference), {**inner, reference: content})
 
@@ -107,6 +111,7 @@ def pack(text: str, what: str, limit: int = MAX_INLINE, room: int = MAX_ON_LINE)
         return text
     if isinstance(text, Packed) and value_reference(text):
         return text
+    _check_size(len(text), "characters", what)  # there may be no memory for a copy
     try:
         content = str.encode(text)
     except UnicodeEncodeError:

@@ -7,17 +7,41 @@ whichever scheduler deletes it.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
 from dida.blobs.files import PARTIAL, Files
 from dida.blobs.store import DOOMED, DOOMED_SECONDS, KEPT, LEASE, PARTS
+from dida.errors import DidaError
 
 RENEWAL = 0.25
 """The part of the grace period after which a lease is renewed."""
 MIN_PARTIAL_AGE = 60.0
 """Seconds without progress for which an upload is left alone, however short the grace period is."""
+MAX_PROBLEMS = 20
+"""Failures after which a sweep gives up, because the whole store is probably down."""
 
 _OF_BLOB = re.compile(r"[0-9a-f]{64}(?=$|\.lease$|\.parts$|\.doomed$|\.kept\.)")
+
+
+class _Problems:
+    """Lets a sweep go on past a file that it cannot change."""
+
+    def __init__(self) -> None:
+        self._found: list[DidaError] = []
+
+    @contextmanager
+    def deferred(self) -> Iterator[None]:
+        try:
+            yield
+        except DidaError as problem:
+            self._found.append(problem)
+            if len(self._found) >= MAX_PROBLEMS:
+                raise
+
+    def raise_first(self) -> None:
+        if self._found:
+            raise self._found[0]
 
 
 def sweep(
@@ -27,36 +51,48 @@ def sweep(
 
     The `spared` blobs stay without a new lease, which `erase` would take for a use by another run.
     """
-    times = files.listing()
+    times, problems = files.listing(), _Problems()
     for digest in (live := _with_parts(files, named, times)):
         if digest in times and times.get(digest + LEASE, 0.0) < now - RENEWAL * grace:
-            files.touch(digest + LEASE)
+            with problems.deferred():
+                files.touch(digest + LEASE)
     if not delete:
+        problems.raise_first()
         return 0
     for name, when in times.items():
         abandoned = name.startswith(PARTIAL) and when < now - max(grace, MIN_PARTIAL_AGE)
         if abandoned or (name.endswith(DOOMED) and _OF_BLOB.match(name) and when < now - DOOMED_SECONDS):
-            files.delete(name)
+            with problems.deferred():
+                files.delete(name)
     expiry = now - (1 + RENEWAL) * grace
     live |= _with_parts(files, spared, times)
-    return _delete(files, times, live, dict.fromkeys((name[:64] for name in times if _OF_BLOB.match(name)), expiry))
+    expiries = dict.fromkeys((name[:64] for name in times if _OF_BLOB.match(name)), expiry)
+    return _delete(files, times, live, expiries, problems)
 
 
 def erase(files: Files, used: Mapping[str, float], named: Collection[str]) -> int:
     """Delete blobs at once, unless they are kept, `named`, or were stored again after the time of their last use."""
     times = files.listing()
     unwanted = {part: when for digest, when in used.items() for part in _with_parts(files, [digest], times)}
-    return _delete(files, times, _with_parts(files, named, times), unwanted | dict(used))
+    return _delete(files, times, _with_parts(files, named, times), unwanted | dict(used), _Problems())
 
 
-def _delete(files: Files, times: Mapping[str, float], live: set[str], expiries: Mapping[str, float]) -> int:
+def _delete(
+    files: Files, times: Mapping[str, float], live: set[str], expiries: Mapping[str, float], problems: _Problems
+) -> int:
     def is_fresh(digest: str) -> bool:
         return digest not in expiries or max(times.get(digest + end, 0.0) for end in ("", LEASE)) > expiries[digest]
 
     wholes = (name.removesuffix(PARTS) for name in times if name.endswith(PARTS))
     spared = live | _with_parts(files, filter(is_fresh, wholes), times)
     spared |= {name[:64] for name in times if name[64:].startswith(KEPT)}
-    return sum(_delete_blob(files, each, expiries[each]) for each in expiries if not (each in spared or is_fresh(each)))
+    deleted = 0
+    for digest, expiry in expiries.items():
+        if not (digest in spared or is_fresh(digest)):
+            with problems.deferred():
+                deleted += _delete_blob(files, digest, expiry)
+    problems.raise_first()
+    return deleted
 
 
 def _delete_blob(files: Files, digest: str, expiry: float) -> bool:

@@ -162,3 +162,38 @@ def test_the_grace_period_begins_at_the_last_read_or_the_release(store):
     store.open(read).close()
     store.release(released)
     assert sweep(store.files, (), time_of_day(), GRACE) == 0
+
+
+def test_a_file_that_cannot_be_changed_does_not_stop_the_sweep(store, tmp_path):
+    named, stuck = put(store, b"named"), put(store, b"stuck")
+    put(store, b"unused")
+    (tmp_path / stuck.digest).unlink()
+    (tmp_path / f"{named.digest}.lease").unlink()
+    for name in ("partial-a", stuck.digest, f"{named.digest}.lease"):
+        (tmp_path / name).mkdir()
+    age(store, 2 * GRACE)
+    with pytest.raises(Unavailable, match="cannot use the blob store"):
+        sweep(store.files, {named.digest}, time_of_day(), GRACE)
+    assert held(store) == {named.digest, stuck.digest}
+
+
+def test_the_lease_of_another_user_is_replaced(store, monkeypatch):
+    def refusing(path, flags, *arguments):
+        if path.endswith(".lease"):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return original(path, flags, *arguments)
+
+    put(store, b"shared")
+    age(store, 2 * GRACE)
+    original = os.open
+    monkeypatch.setattr(os, "open", refusing)
+    put(store, b"shared")
+    assert min(when for name, when in store.files.listing().items() if name != "dida-blobs") > time_of_day() - GRACE
+
+
+def test_the_sweep_spares_results_without_delaying_their_erasure(store):
+    inner = put(store, b"inner")
+    store.save((result := pack(str(inner) + "x" * MAX_INLINE, "it")).contents)
+    age(store, 2 * GRACE)
+    assert sweep(store.files, (), time_of_day(), GRACE, spared=digests_in(result)) == 0
+    assert erase(store.files, dict.fromkeys(digests_in(result), time_of_day() - GRACE), ()) == 2

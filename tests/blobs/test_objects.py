@@ -12,6 +12,7 @@ from dida.blobs.store import FileStore, MissingBlob, chunks_of, prepare
 from dida.blobs.sweep import sweep
 from dida.errors import Damaged, Unavailable, UserError, plain
 from dida.protocols.clock import time_of_day
+from tests.support.buckets import FakeS3
 from tools.harness import seaweed
 from tools.harness.nodes import free_port
 
@@ -127,3 +128,20 @@ def test_refusals_of_s3_are_one_line(store, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     assert "SignatureDoesNotMatch" in refusal(Bucket(store.where).touch, "a")
     assert "403 Forbidden" in refusal(Bucket(store.where).open, "a")
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "advice"),
+    [
+        (301, b"", "AWS_REGION"),
+        (301, b"<Error><Code>PermanentRedirect</Code></Error>", "AWS_REGION"),
+        (400, b"<Error><Code>ExpiredToken</Code></Error>", "ExpiredToken"),
+        (403, b"", "s3:ListBucket"),
+    ],
+)
+def test_a_refusal_of_s3_says_what_to_check(monkeypatch, status, body, advice):
+    with FakeS3() as s3:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", s3.url)
+        s3.refusal = status, body
+        s3.listen()
+        assert advice in refusal(Bucket("s3://media").touch, "a")
