@@ -312,6 +312,8 @@ class Workers:
             self._forget(worker)
         self.look()
         for worker in self:
+            if not worker.there and now >= (worker.lost or worker.declared) + self.timing.gone_for:
+                self._forget_release(worker)
             if worker.link.client is not None and now >= worker.ping_at:
                 self._ping(worker)
             if worker.link.client is not None and now >= worker.operators_at - sooner:
@@ -403,12 +405,16 @@ class Workers:
             return False
         return worker.left or now >= (worker.lost or worker.declared) + self.timing.gone_for
 
+    def _forget_release(self, worker: Worker) -> None:
+        """Stop holding back the features that a worker is too old for."""
+        self._catalog.semantics.pop(worker.id, None)
+        self._catalog.without_blobs.discard(worker.id)
+
     def _forget(self, worker: Worker) -> None:
         worker.link.stop()
         del self._all[worker.id]
         self._policy.on_gone(worker.id)
-        self._catalog.semantics.pop(worker.id, None)
-        self._catalog.without_blobs.discard(worker.id)
+        self._forget_release(worker)
         self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
