@@ -28,7 +28,6 @@ from dida.blobs.references import (
     NO_STORE,
     PREFIX,
     Reference,
-    contents_of,
     digests_in,
     opened,
     packed,
@@ -178,18 +177,18 @@ def prepare(place: str) -> str:
 
 
 @lru_cache(maxsize=16)
-def store_at(location: str) -> FileStore:
-    """Return the store at a location that `prepare` has returned. Raises InvalidValue if that is empty."""
+def store_at(location: str, timed: bool = False) -> FileStore:
+    """Return the store at a location that `prepare` has returned. Raises InvalidValue if that is empty.
+
+    With `timed`, the calls of a directory have a deadline, as those of a bucket always do.
+    """
     if not location:
         raise InvalidValue(NO_STORE)
     if location.startswith("s3://"):
         return FileStore(_bucket(location))
     id, _, place = location.partition("@")
+    if timed:
+        from dida.blobs.timed import TimedFiles  # only clients need it
+
+        return FileStore(TimedFiles(Directory(place, id)))
     return FileStore(Directory(place, id))
-
-
-def save(location: str, text: str) -> str:
-    """Store what a text carries, and return it as a plain text."""
-    if contents := contents_of(text):
-        store_at(location).save(contents)
-    return str.__str__(text)

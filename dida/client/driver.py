@@ -16,7 +16,7 @@ from dida.client.conversation import Ask, Call, UseBlobs
 from dida.client.forks import PerProcess
 from dida.client.operations import Pause
 from dida.errors import DidaError, SpeaksHttp
-from dida.functions.large import in_thread, store_at
+from dida.functions.large import in_thread
 from dida.security.client import Access
 from dida.wire.messages import Reply
 
@@ -112,7 +112,9 @@ class Driver(ABC):
     def blob_store(self, location: str) -> BlobStore:
         """Return the store at a location, as this client can reach it."""
         if self._gateway is None:
-            return store_at(location)
+            from dida.blobs.store import store_at  # slow to import
+
+            return store_at(location, timed=True)
         from dida.client.gateway_blobs import GatewayStore  # slow to import
 
         return GatewayStore(self._gateway, self.access(), self._token)

@@ -1,0 +1,142 @@
+"""A directory whose calls have a deadline, for clients. Steps and flows have deadlines of their own.
+
+A system call on a hung network mount cannot be interrupted, so each call runs in a thread that can be left behind.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from threading import Thread
+from typing import Any, BinaryIO, TypeVar, cast
+
+from dida.blobs.files import Draft, Files
+from dida.errors import Unavailable
+
+T = TypeVar("T")
+
+TIMEOUT = 30.0
+"""Seconds for one call, besides the time for its bytes."""
+SLOWEST = 2**20
+"""Bytes per second."""
+MAX_STUCK = 8
+"""The most threads that are left behind. Further calls fail at once, until one of those returns."""
+
+
+class TimedFiles:
+    """The same files. A call that takes too long raises Unavailable."""
+
+    def __init__(self, files: Files) -> None:
+        self.where = files.where
+        self._files = files
+        self._stuck: list[Thread] = []
+
+    def call(self, work: Callable[[], T], size: int = 0) -> T:
+        """Return the result of a function that moves so many bytes."""
+        result: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                result.set_result(work())
+            except BaseException as problem:  # noqa: BLE001 - the caller raises it
+                result.set_exception(problem)
+
+        if sum(each.is_alive() for each in self._stuck) < MAX_STUCK:
+            (thread := Thread(target=run, daemon=True)).start()
+            if wait([result], TIMEOUT + size / SLOWEST).done:
+                return result.result()
+            self._stuck = [*filter(Thread.is_alive, self._stuck), thread]
+        raise Unavailable(f"the blob store {self.where} does not answer: check its mount")
+
+    @contextmanager
+    def draft(self) -> Iterator[Draft]:
+        stack = ExitStack()
+        draft = self.call(lambda: stack.enter_context(self._files.draft()))
+        try:
+            yield _Draft(self, draft)
+        finally:
+            with suppress(Unavailable):  # the sweep removes what is left
+                self.call(stack.close)
+
+    def write(self, name: str, data: bytes) -> None:
+        self.call(partial(self._files.write, name, data), len(data))
+
+    def touch(self, name: str) -> None:
+        self.call(partial(self._files.touch, name))
+
+    def sync(self) -> None:
+        self.call(self._files.sync)
+
+    def open(self, name: str) -> BinaryIO | None:
+        source = self.call(partial(self._files.open, name))
+        return source and cast(BinaryIO, _Reader(self, source))
+
+    def modified(self, name: str) -> float | None:
+        return self.call(partial(self._files.modified, name))
+
+    def listing(self) -> dict[str, float]:
+        return self.call(self._files.listing)
+
+    def delete(self, name: str) -> None:
+        self.call(partial(self._files.delete, name))
+
+
+class _Draft:
+    def __init__(self, files: TimedFiles, draft: Draft) -> None:
+        self._files = files
+        self._draft = draft
+        self._size = 0
+
+    def write(self, data: bytes, /) -> None:
+        self._size += len(data)
+        self._files.call(partial(self._draft.write, data), len(data))
+
+    def commit(self, name: str) -> None:
+        self._files.call(partial(self._draft.commit, name), self._size)
+
+
+class _Reader:
+    """It does not close its file while a read is stuck, because that would wait for the read."""
+
+    def __init__(self, files: TimedFiles, source: BinaryIO) -> None:
+        self._files = files
+        self._source = source
+        self._position = 0
+        self._is_stuck = False
+
+    def _call(self, work: Callable[[], T], size: int = 0) -> T:
+        try:
+            return self._files.call(work, size)
+        except Unavailable:
+            self._is_stuck = True
+            raise
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = self._call(partial(self._source.seek, offset, whence))
+        return self._position
+
+    def read(self, size: int) -> bytes:
+        def work() -> bytes:
+            self._source.seek(start)  # a read that was given up may have moved it
+            return self._source.read(size)
+
+        start = self._position
+        data = self._call(work, size)
+        self._position += len(data)
+        return data
+
+    def close(self) -> None:
+        if not self._is_stuck:
+            self._source.close()
+
+    def __enter__(self) -> _Reader:
+        return self
+
+    def __exit__(self, *failure: Any) -> None:
+        self.close()
