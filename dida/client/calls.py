@@ -72,7 +72,8 @@ def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:
     """Wait for a run and decode its output."""
     if (outcome := (yield from talk.ended(run, timeout))).reason:
         raise RunFailed(outcome)
-    return (run.result or codec(Any)).decode((yield from talk.loaded(outcome.output)), f"result of run {run.id}")
+    result = run.result or codec(Any)
+    return (yield from talk.output_of(outcome, lambda text: result.decode(text, f"result of run {run.id}")))
 
 
 def retry(talk: Conversation, run: Started, fresh: bool, continue_: bool, handle: R) -> Call[R]:

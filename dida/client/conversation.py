@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from itertools import chain, count, repeat
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -140,9 +141,15 @@ class UseBlobs(Struct, frozen=True):
     work: Callable[[BlobStore], Any]
 
 
+class Compute(Struct, frozen=True):
+    """Call a function that takes too long for an event loop. Its result is sent like a reply."""
+
+    work: Callable[[], Any]
+
+
 Operator = str | Callable[..., Any]
 """An operator's name, function or class."""
-Call = Generator[Ask | Pause | UseBlobs, Reply, T]
+Call = Generator[Ask | Pause | UseBlobs | Compute, Reply, T]
 """A call: it yields what to do, and returns the result."""
 
 
@@ -345,7 +352,9 @@ class Conversation:
             isinstance(input, list | tuple) and any(map(callable, input[:1]))
         ):
             return input  # `request` has the words for that
-        text = pack(input if isinstance(input, str) else encode(input, "the input"), "the input", MAX_ON_LINE)
+        text = input if isinstance(input, str) else encode(input, "the input")
+        work = partial(pack, text, "the input", MAX_ON_LINE)
+        text = work() if len(text) <= MAX_ON_LINE else cast(str, (yield Compute(work)))
         if not isinstance(text, Packed):
             return text
         whole = expanded(text) if (size := sum(each.size for each in text.contents)) < MAX_LINE else None
@@ -362,14 +371,26 @@ class Conversation:
             raise
         return str.__str__(text)
 
-    def loaded(self, output: str) -> Call[str]:
-        """Return an output, packed with its content if it is a reference."""
+    def loaded(self, output: str, convert: Callable[[str], Any] = expanded) -> Call[Any]:
+        """Return an output as `convert` reads it. A large one is fetched and converted off the event loop."""
         if value_reference(output):
-            return (yield from self.with_blobs(lambda store: store.load(output)))
+            return (yield from self.with_blobs(lambda store: convert(store.load(output))))
         if f'"{PREFIX}' in output:
             with suppress(DidaError):  # so that the driver knows the store when a handle is opened
                 yield from self.with_blobs(lambda store: None)
-        return output
+        return convert(output)
+
+    def output_of(self, outcome: Outcome, convert: Callable[[str], Any] = expanded) -> Call[Any]:
+        """Do the same for a successful run. An error names the run, so that nobody repeats it for its result."""
+        try:
+            return (yield from self.loaded(outcome.output, convert))
+        except InvalidValue:
+            raise
+        except DidaError as problem:
+            why = " ".join(problem.words)
+            problem.words = (f"run {outcome.id} has succeeded, but its result cannot be fetched: {why}",)
+            problem.object = {**problem.object, "run": outcome.id}
+            raise
 
     # --- runs -----------------------------------------------------------------------------------
 
@@ -476,7 +497,7 @@ class Conversation:
         outcome = yield from self.ended(run, timeout)
         if PREFIX not in outcome.output:
             return outcome
-        return replace(outcome, output=expanded((yield from self.loaded(outcome.output))))
+        return replace(outcome, output=(yield from self.output_of(outcome)))
 
     def ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
         """Wait for the end of a run. Raises timed-out if it has not ended after `timeout` seconds, unavailable if no
@@ -541,7 +562,7 @@ class Conversation:
             members["output_blob"] = members.pop("output")
             try:
                 if fetch:
-                    members["output"] = expanded((yield from self.loaded(outcome.output)))
+                    members["output"] = yield from self.loaded(outcome.output)
             except DidaError as problem:
                 members["output_problem"] = errors.plain(problem)
         return members

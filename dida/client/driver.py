@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from dida.addresses import Address, ProxiedAddress
 from dida.blobs.handle import StoreAccess, accesses
-from dida.client.conversation import Ask, Call, UseBlobs
+from dida.client.conversation import Ask, Call, Compute, UseBlobs
 from dida.client.forks import PerProcess
 from dida.client.operations import Pause
 from dida.errors import DidaError, SpeaksHttp
@@ -102,6 +102,8 @@ class Driver(ABC):
                 try:
                     if isinstance(step, UseBlobs):
                         given = await self._use_blobs(step)
+                    elif isinstance(step, Compute):
+                        given = await self.blocking(step.work)
                     else:
                         given = await (self.pause(step.seconds) if isinstance(step, Pause) else self._reply(step))
                 except DidaError as problem:

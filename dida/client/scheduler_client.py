@@ -17,7 +17,7 @@ from attrs import frozen
 from twisted.internet.defer import Deferred, succeed
 
 from dida.addresses import Address
-from dida.blobs.references import expanded, value_reference
+from dida.blobs.references import value_reference
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.filters import RunFilters, filtered
 from dida.client.sessions import RequestIds
@@ -153,7 +153,7 @@ class SchedulerClient:
         reply = await self.ask(Result(run, timeout=wait))
         state, text = reply.words[:2]
         if state == DONE and value_reference(text):
-            text = expanded(await self._driver.result(self._talk.loaded(text)))
+            text = await self._driver.result(self._talk.loaded(text))
         return RunResult(state, text, reply.object)
 
     async def cancel(self, run: str) -> bool:

@@ -13,7 +13,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from msgspec.structs import replace
 
-from dida.blobs.references import expanded
 from dida.client.results import RunStatus
 from dida.client.sync import Client
 from dida.django import api
@@ -137,7 +136,7 @@ def _with_large_values(client: Client, run: RunStatus) -> RunStatus:
     """Return a status with its whole input. Raises DidaError if that or its output is no longer in the blob store."""
     if "output_problem" in run:
         raise UserError(run["output_problem"])
-    return RunStatus(run, input=expanded(client._drive(client._talk.loaded(run.input))))
+    return RunStatus(run, input=client._drive(client._talk.loaded(run.input)))
 
 
 def _submit(client: Client, text: str, operator: str, queue: str) -> str:

@@ -13,7 +13,7 @@ from itertools import chain, count
 from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
-from dida.blobs.references import SETTING
+from dida.blobs.references import MAX_INLINE, SETTING, Packed
 from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.context import AsyncContext, Context
 from dida.functions.defaults import KeepDefaults
@@ -235,10 +235,16 @@ class FunctionOperator:
 
     async def _arguments(self, storage: Caller, text: str) -> Iterator[Mapping[str, Any]]:
         """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
-        values, defaults = self.signature.bind(text, self.link.form)
+        bind = partial(self.signature.bind, text, self.link.form)
+        values, defaults = await self._blocking(bind) if type(text) is Packed else bind()
         kept = defaults and await storage(KeepDefaults(defaults))
         again = (self.signature.bind(text, self.link.form, kept).values for _ in count())
         return chain([values], again) if kept == defaults else again
+
+    async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
+        """Large bytes are hashed off the event loop. Other values stay on it, where no task can change them meanwhile."""
+        encode = partial(self.signature.result.encode_large, result, "result", limit)
+        return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()
 
     def _call(
         self,
@@ -271,7 +277,7 @@ class FunctionOperator:
             nonlocal read
             read = tx.checks
             try:
-                output, stop = self.signature.result.encode_large(await call(tx), "result", MAX_ATOMIC_OUTPUT), False
+                output, stop = await self._encoded(await call(tx), MAX_ATOMIC_OUTPUT), False
             except Stop as end:
                 output, stop = end.output, True
             if not is_small(self.link, output, MAX_ATOMIC_OUTPUT):
@@ -323,7 +329,7 @@ class _AsyncOperator(FunctionOperator):
         except Wait as wait:
             raise InvalidValue(NOT_ATOMIC) from wait
         state.check_awaited()
-        return self.signature.result.encode_large(result, "result")
+        return await self._encoded(result)
 
 
 class _NoStorage(Storage):

@@ -7,7 +7,7 @@ import pytest
 
 import dida
 from dida.blobs import references
-from dida.scheduling.blobs import named_blobs
+from dida.scheduling.blobs import named_blobs, result_blobs
 
 BYTES = os.urandom(2**20)
 TEXT = "é" * 600_000
@@ -222,3 +222,37 @@ def test_a_status_never_has_a_reference_as_its_output(d):
     digest = references.parse(run.outcome(fetch=False).output).digest
     os.unlink(os.path.join(d.system.catalog.blobs.partition("@")[2], digest))
     assert "output" not in run.status() and digest in run.status()["output_problem"]
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_result_and_its_input_last_as_long_as_their_run(d, durable):
+    def digests(*texts):
+        return references.digests_in(" ".join(references.pack(text, "it") for text in texts))
+
+    @dida.operator
+    def longer(text: str) -> str:
+        return text + "+"
+
+    d.options(durable=durable).run(TEXT, [longer, longer]).result()
+    machine = d.system.durable.machine
+    assert result_blobs(machine) == digests(TEXT, TEXT + "++")
+    d.advance(8 * 86_400)
+    assert not result_blobs(machine) | named_blobs(machine)
+
+
+def test_a_failed_plain_run_keeps_what_its_retry_needs(d):
+    @dida.operator
+    def fails(data: bytes) -> None:
+        raise ValueError
+
+    assert d.run(BYTES, [reverse, fails]).outcome().state == "failed"
+    assert named_blobs(d.system.durable.machine) >= references.digests_in(references.pack_bytes(BYTES[::-1], "it"))
+
+
+def test_a_call_whose_result_cannot_be_fetched_names_its_run(d):
+    run = d.submit(same, TEXT + "gone")
+    digest = references.parse(run.outcome(fetch=False).output).digest
+    os.unlink(os.path.join(d.system.catalog.blobs.partition("@")[2], digest))
+    for read in (run.value, run.result):
+        with pytest.raises(dida.DidaError, match=f"run {run.id} has succeeded.*{digest}"):
+            read()
