@@ -98,7 +98,8 @@ class Flow:
     async def _call_one(
         self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any], since: float = inf
     ) -> Any:
-        input, result = encode_call(function, args, kwargs, self._replay.legacy)
+        with self._replay.converting:
+            input, result = encode_call(function, args, kwargs, self._replay.legacy)
         number, event = await self._call([function], input, args, kwargs, since)
         return self._replay.decode(number, event, result, f"result of {name_of(function)}")
 
@@ -110,7 +111,8 @@ class Flow:
         """
         if isinstance(operators, str) or not 0 < len(operators) <= MAX_OPERATORS:
             raise InvalidValue(f"flow.run takes a list of 1 to {MAX_OPERATORS} operators")
-        text = encode(input, "the input", self._replay.legacy)
+        with self._replay.converting:
+            text = encode(input, "the input", self._replay.legacy)
         _, event = await self._call(operators, Input(text), (input,), {})
         return expanded(event.value)
 
@@ -133,7 +135,9 @@ class Flow:
         return number, event
 
     def _compensation(self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Command:
-        text, form = self._replay.fitting(encode_call(function, args, kwargs, self._replay.legacy)[0])
+        with self._replay.converting:
+            input, _ = encode_call(function, args, kwargs, self._replay.legacy)
+        text, form = self._replay.fitting(input)
         return Command("owe", self._name(function), text, options=self._options, call=call_info([function], form))
 
     def _name(self, target: Target) -> str:
@@ -252,7 +256,9 @@ class Flow:
 
     def restart(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue as the same run with new arguments and an empty history. Unread signals and compensations stay."""
-        raise Restart(self._replay.fitting(self._definition.signature.encode(args, kwargs)))
+        with self._replay.converting:
+            input = self._definition.signature.encode(args, kwargs)
+        raise Restart(self._replay.fitting(input))
 
     def now(self) -> datetime:
         """Return the time, in UTC, of the event that last woke the flow."""

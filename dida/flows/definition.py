@@ -68,7 +68,8 @@ class FlowDefinition(Definition):
             for text in self._warnings:
                 warn(text)
             signature = self.legacy_signature if replay.legacy else self.signature
-            values, defaults = signature.bind(replay.input, start.form, start.defaults)
+            with replay.converting:
+                values, defaults = signature.bind(replay.input, start.form, start.defaults)
             replay.input = ""
             replay.keep_defaults(replay.events - 1, start, defaults)
             try:
@@ -76,7 +77,9 @@ class FlowDefinition(Definition):
             except Stop as end:
                 end.output = output_of(replay.pack(end.output, "the result"))
                 raise
-            return output_of(replay.pack(signature.result.encode_large(value, "result"), "the result"))
+            with replay.converting:
+                text = signature.result.encode_large(value, "result")
+            return output_of(replay.pack(text, "the result"))
 
         made = Replay(run, inspect.unwrap(self.function).__code__.co_filename, main, scheduled)
         made.input, made.references = input, lambda text: self.signature.references(text)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import cached_property, partial
 from itertools import takewhile
@@ -85,6 +85,8 @@ class Replay:
         """Finds those inside the input."""
         self.unsaved: dict[Reference, bytes] = {}
         """The blobs that must be stored before its commands are sent."""
+        self.converting: AbstractContextManager[object] = nullcontext()
+        """Entered while a value is encoded, hashed or decoded. That time is not the flow's own."""
         self.targets: dict[Any, None] = {}
         """The functions that it has called: tests run these, wherever they are defined."""
         self.runs_inline: Callable[[object], bool] = runs_inline
@@ -279,14 +281,16 @@ class Replay:
     def decode(self, number: int, event: Event, codec: Codec, what: str) -> Any:
         """Return the value of an event, which is the same in every replay. Raises InvalidValue."""
         recorded = read_defaults(event.defaults) if event.defaults else None
-        text = opened(event.value)
-        value, generated = codec.stabilize(codec.decode(text, what), text, recorded)
+        with self.converting:
+            text = opened(event.value)
+            value, generated = codec.stabilize(codec.decode(text, what), text, recorded)
         self.keep_defaults(number, event, defaults_text(generated))
         return value
 
     def pack(self, text: str, what: str) -> str:
         """Return an input or output as a command has it: if it is large, a reference. Raises InvalidValue."""
-        text = expanded(text) if self.legacy else pack(text, what)
+        with self.converting:
+            text = expanded(text) if self.legacy else pack(text, what)
         self.unsaved.update(contents_of(text))
         return str.__str__(text)
 

@@ -45,6 +45,8 @@ class Task:
     """Of the step's run. If it is flexible, waiting does not count as long as some thread can become free."""
     remote: bool = False
     """True if the call returns a Deferred for work in a thread of another process."""
+    extension: Callable[[], float] | None = None
+    """Asked when the call's time is up. It returns how many more seconds the call gets."""
     deadline: Deadline | None = None
     result: Deferred[Any] = field(factory=Deferred)
     started: bool = False
@@ -91,11 +93,17 @@ class Threads:
         return len(self._waiting)
 
     def run(
-        self, call: Callable[[], Any], limit: float, left: float, budget: Budget | None = None, remote: bool = False
+        self,
+        call: Callable[[], Any],
+        limit: float,
+        left: float,
+        budget: Budget | None = None,
+        remote: bool = False,
+        extension: Callable[[], float] | None = None,
     ) -> Deferred[Any]:
         """Return the result of `call` from a thread, or TimedOut if it takes more than `limit` seconds, or does not
-        end within `left` seconds. To cancel the Deferred gives the call up. `remote`: as in `Task`."""
-        task = Task(call, limit, self._reactor.seconds() + left, budget, remote)
+        end within `left` seconds. To cancel the Deferred gives the call up. The rest: as in `Task`."""
+        task = Task(call, limit, self._reactor.seconds() + left, budget, remote, extension)
         task.result = Deferred(lambda cancelled: self._give_up(task))
         self._waiting.append(task)
         self._dispatch()
@@ -115,6 +123,11 @@ class Threads:
         if not task.started and task.budget is not None and task.budget.flexible and self._busy > self.stuck:
             task.deadline = self._deadlines.add(max(1.0, task.budget.granted), partial(self._too_late, task))
             return
+        if task.started and task.extension is not None:
+            more = min(task.extension(), task.ends - self._reactor.seconds())
+            if more > 0:
+                task.deadline = self._deadlines.add(more, partial(self._too_late, task))
+                return
         self._give_up(task)
         task.result.callback(TimedOut(task.started))
 

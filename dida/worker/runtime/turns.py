@@ -7,6 +7,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from threading import Lock, get_ident
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -35,6 +36,29 @@ T = TypeVar("T")
 THREADS = 8
 STALL = 1.0
 """Seconds by which a timeout must be late for the worker to blame itself, and not the flow."""
+MAX_CONVERTING = 25.0
+"""The most seconds of a turn that are put down to encoding and decoding. With the limit, it fits the turn's deadline."""
+MIN_EXTENSION = 0.05
+
+
+class _Stopwatch:
+    """Adds up the time inside its `with` blocks. Another thread may read it."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._state: tuple[float, float | None] = 0.0, None
+        """The seconds of the blocks that have ended, and the start of the current one."""
+
+    @property
+    def seconds(self) -> float:
+        total, began = self._state
+        return total if began is None else total + self._now() - began
+
+    def __enter__(self) -> None:
+        self._state = self.seconds, self._now()
+
+    def __exit__(self, *failure: object) -> None:
+        self._state = self.seconds, None
 
 
 class Turns:
@@ -110,7 +134,17 @@ class Turns:
         return replay
 
     async def _bounded(self, replay: Replay, work: Callable[[], Any], deadline: float) -> Turned:
+        converting = _Stopwatch(self._now)
+
+        def time_left() -> float:
+            began = self._running.get(replay, (0, -inf))[1]
+            return began + self._limit + min(converting.seconds, MAX_CONVERTING) - self._now()
+
+        def extension() -> float:
+            return max(left, MIN_EXTENSION) if (left := time_left()) > 0 else 0.0
+
         def call() -> Any:
+            replay.converting = converting
             self._running[replay] = get_ident(), self._now()
             try:
                 return work()
@@ -118,17 +152,19 @@ class Turns:
                 with self._lock:
                     del self._running[replay]
 
-        result: Turned | TimedOut = await self._threads.run(call, self._limit, deadline)
+        result: Turned | TimedOut = await self._threads.run(call, self._limit, deadline, extension=extension)
         if not isinstance(result, TimedOut):
             return result
-        replay.closed = True
+        replay.closed, left = True, time_left()
         with self._lock:  # the thread cannot leave the call meanwhile
             if running := self._running.get(replay):
                 frames = list(traceback.walk_stack(sys._current_frames()[running[0]]))
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(running[0]), ctypes.py_object(Blocked))
-        if running is None or abs(self._now() - running[1] - self._limit) > STALL:
+        if running is None or abs(left) > STALL:
             raise Unavailable("the worker was too busy for the turn")
         where = place(reversed(frames), replay.file)
+        if converting.seconds >= MAX_CONVERTING:
+            return Turned(fatal=f"took over {MAX_CONVERTING:g} s to encode or decode values{where}: pass a dida.Blob")
         return Turned(
             fatal=f"ran for {self._limit:g} s without waiting{where}: end the loop, or move the work into an operator"
         )

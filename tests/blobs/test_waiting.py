@@ -1,0 +1,126 @@
+"""Large values hold up no event loop, use up no flow's time, and make no client wait forever."""
+
+import asyncio
+import hashlib
+import os
+import threading
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+from twisted.internet.defer import Deferred
+
+import dida
+from dida.blobs import timed
+from dida.blobs.references import pack
+from dida.blobs.store import prepare, store_at
+from dida.client.conversation import Conversation
+from dida.client.driver import Driver
+from dida.functions.attempt import call_operator
+from dida.functions.link import StepLink
+from dida.wire.flows import SEMANTICS, Event, Turn
+from dida.wire.messages import Ok
+from dida.worker.runtime.turns import MAX_CONVERTING, Turns
+from tests.worker.test_threads import Reactor
+from tools.harness.nodes import until
+
+BYTES = bytes(2**21)
+
+
+@pytest.fixture
+def location(tmp_path):
+    return prepare(str(tmp_path))
+
+
+@pytest.fixture
+def threads(monkeypatch):
+    """The threads in which anything is hashed."""
+    found, original = [], hashlib.sha256
+    monkeypatch.setattr(hashlib, "sha256", lambda *data: found.append(threading.current_thread()) or original(*data))
+    return found
+
+
+def test_an_async_step_decodes_and_hashes_off_its_loop(location, threads):
+    @dataclass
+    class Page:
+        text: str
+
+        def __post_init__(self):
+            threads.append(threading.current_thread())
+
+    async def render(page) -> bytes:
+        return BYTES
+
+    render.__annotations__["page"] = Page
+    store_at(location).save((input := pack(f'{{"text": "{"x" * 2**20}"}}', "it")).contents)
+    threads.clear()
+    kind, link = dida.operator(render).__dida__.kind, StepLink(blobs=location, room=2**19)
+    storage, meta = SimpleNamespace(call=None), SimpleNamespace(position=0)
+
+    async def attempt():
+        return await call_operator(kind, storage, link, meta, str(input), "")
+
+    assert asyncio.run(attempt()).startswith("dida-blob:bytes:")
+    assert len(threads) >= 2 and threading.current_thread() not in threads
+
+
+def test_an_async_client_hashes_off_its_loop(location, threads):
+    class Direct(Driver):
+        post = pause = None
+
+        async def ask(self, step):
+            return Ok((), {"location": location})
+
+    talk = Conversation(["localhost:1"], "test", lambda: 0.0)
+    talk.nodes.schedulers = list(talk.nodes.urls)
+    assert asyncio.run(Direct().result(talk.stored("x" * 2**21))).startswith("dida-blob:text:")
+    assert threads and threading.current_thread() not in threads
+
+
+def test_a_client_gives_up_on_a_directory_that_hangs(dida_client, location, tmp_path, monkeypatch):
+    dida_client.system.catalog.blobs = location
+    blob = dida_client.blobs.put(b"content")
+    monkeypatch.setattr(timed, "TIMEOUT", 0.01)
+    (marker := tmp_path / "dida-blobs").rename(tmp_path / "saved")
+    os.mkfifo(marker)  # opening it blocks, as on a hung mount
+    before = set(threading.enumerate())
+    for call in [blob.open, lambda: dida_client.blobs.put(b"more")] * timed.MAX_STUCK:
+        with pytest.raises(dida.DidaError, match="does not answer: check its mount"):
+            call()
+    assert len(stuck := set(threading.enumerate()) - before) == timed.MAX_STUCK
+
+    def released():
+        os.close(os.open(marker, os.O_RDWR))
+        return not any(each.is_alive() for each in stuck)
+
+    until("the calls return", released)
+    (tmp_path / "saved").replace(marker)
+    monkeypatch.undo()
+    assert blob.open().read() == b"content"
+
+
+@pytest.mark.parametrize(("seconds", "fatal"), [(20, ""), (MAX_CONVERTING + 6, "pass a dida.Blob")])
+def test_decoding_does_not_count_as_a_flows_own_time(seconds, fatal):
+    decoding, decoded = threading.Event(), threading.Event()
+
+    @dataclass
+    class Slow:
+        def __post_init__(self):
+            decoding.set()
+            decoded.wait(10)
+
+    async def reads(flow, value) -> None:
+        pass
+
+    reads.__annotations__["value"] = Slow
+    turns = Turns(reactor := Reactor(), None)
+    replay = dida.flow(reads).__dida__.replay("r1", "{}")
+    turn = Turn("r1", "reads", "1.0", 0, (Event("start", 0.0, semantics=SEMANTICS),))
+    results = []
+    Deferred.fromCoroutine(turns._bounded(replay, lambda: replay.take(turn), 40.0)).addBoth(results.append)
+    assert decoding.wait(10)
+    reactor.pump([0.25] * round(4 * seconds))
+    decoded.set()
+    reactor.until(lambda: results)
+    turns.stop()
+    assert fatal in results[0].fatal if fatal else [each.kind for each in results[0].commands] == ["return"]
