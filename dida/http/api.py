@@ -63,7 +63,7 @@ def _in_new_run(name: str, option: Option) -> Option:
 class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     """The body that starts a run: either `operators` or `application`."""
 
-    input: Text | dict[str, Any] | Annotated[list[Any], Meta(extra_json_schema={"items": {}})]
+    input: str | dict[str, Any] | Annotated[list[Any], Meta(extra_json_schema={"items": {}})]
     operators: Operators | UnsetType = UNSET
     application: Annotated[str, Meta(min_length=1, max_length=200)] | UnsetType = UNSET
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
@@ -149,7 +149,8 @@ def start_run(request: Exchange) -> Call[Response]:
         trace = ""  # as the standard wants it: who is served does not depend on it
     options = {name: value for name, value in options_of(body).items() if value}
     talk = with_options(request.talk, options) if options else request.talk
-    new = talk.request((yield from talk.stored(encode(body.input, "the input"))), operators, key, application)
+    input = request.stored_input or (yield from talk.stored(encode(body.input, "the input")))
+    new = talk.request(input, operators, key, application)
     new = msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     unique = "unique" in options  # then the scheduler also says `repeated` of an open run that holds the unique key
     may_be_replay = not unique or (key is not None and bool((yield from talk.runs(build(ListRuns, key=key)))["runs"]))
@@ -369,6 +370,7 @@ ROUTES = (
         "Start a run. `Prefer: wait=S` waits for the result; an `Idempotency-Key` makes retries safe.",
         start_run,
         body=NewRun,
+        large_input=True,
         statuses={
             200: "the outcome; without `Prefer`, the `existing` run with that `unique` key",
             201: "the run was started",

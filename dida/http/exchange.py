@@ -66,6 +66,8 @@ class Exchange:
     caller: Caller
     private: bool = False
     """True if it came with TLS or over loopback."""
+    stored_input: str = ""
+    """If the body was large, what stands for its `input`."""
 
 
 @frozen
@@ -93,6 +95,8 @@ class Route:
     """True if a body `X` may stand for `{"value": X}`."""
     upload: bool = False
     """True if the body is any bytes. The route gets them as a temporary file, which it closes."""
+    large_input: bool = False
+    """True if the body's `input` may be a large value."""
 
     @property
     def template(self) -> str:

@@ -24,7 +24,7 @@ ERRORS = {
     405: "method not allowed",
     409: "unknown outcome or lost update: retry with `id` as the Idempotency-Key",
     412: "`If-Match` failed",
-    413: "the body is longer than 1 MiB",
+    413: "the body is longer than 1 MiB, or than 256 MiB for a new run",
     415: "the body is not JSON",
     421: "unknown host name",
     429: "too many requests: retry later",

@@ -15,17 +15,19 @@ from io import BytesIO
 from typing import Any, cast
 from urllib.parse import parse_qsl, unquote
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore
 from twisted.internet.defer import TimeoutError as TookTooLong
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.protocol import connectionDone
 from twisted.internet.task import LoopingCall
+from twisted.internet.threads import deferToThread
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.http import HTTPChannel
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request, Site
 
+from dida.blobs.references import MAX_VALUE
 from dida.client.awaited import Drive
 from dida.client.conversation import Conversation
 from dida.errors import BadRequest, DidaError
@@ -38,6 +40,7 @@ from dida.http.events import RunEvents, StreamEvents
 from dida.http.exchange import JSON, Applications, Exchange, Response, Route, problem_response
 from dida.http.guard import Guard, lacking
 from dida.http.idempotency import retry_key
+from dida.http.large_body import split_input
 from dida.http.live import Live
 from dida.http.openapi import document
 from dida.http.pages import page
@@ -53,6 +56,10 @@ from dida.wire import grammar
 
 MAX_BODY = 2**20
 """The longest body of a request, in bytes."""
+MAX_LARGE_BODY = MAX_VALUE + MAX_BODY
+"""The same if its input may be a large value."""
+LARGE_BODIES = 2
+"""How many of those are in memory at a time. The others wait in their files."""
 MAX_CONNECTIONS = 1000
 MAX_OPEN = 500
 """The most requests that are answered at a time."""
@@ -123,12 +130,12 @@ class BoundedChannel(HTTPChannel):
         super().requestDone(request)
 
     def upload_route(self) -> Route | None:
-        """Return the route of the request that is coming in, if its body is an upload."""
+        """Return the route of the request that is coming in, if its body may be collected in a file."""
         path = self._path.partition(b"?")[0].decode("latin-1")
-        if not path.startswith("/v1/blobs"):
+        if not (path.startswith("/v1/blobs") or path == "/v1/runs"):
             return None
         found = match(self._command.decode("latin-1"), path, tuple(path[1:].split("/")))
-        return found[0] if not isinstance(found, Response) and found[0].upload else None
+        return found[0] if not isinstance(found, Response) and (found[0].upload or found[0].large_input) else None
 
     def extend_deadline(self) -> None:
         """Note that an upload has made progress."""
@@ -164,33 +171,50 @@ class BoundedRequest(Request):
     """The longest body that its client may send."""
     _refused = False
     upload: Upload | None = None
-    """Takes the body, if that may have any size."""
+    """Takes the body, if that is a blob or is longer than MAX_BODY."""
+    is_blob = False
 
     def gotLength(self, length: int | None) -> None:
         channel = cast(BoundedChannel, self.channel)
         self._most = channel.factory.most_from(self)
-        if route := channel.upload_route():
+        self.content = BytesIO()  # a file would be slower, and take descriptors
+        if (route := channel.upload_route()) and route.upload:
+            self.is_blob = True
             if refusal := channel.factory.admit_upload(self, route):
                 self._refuse(refusal)
-        elif length is not None and length > self._most:
+            return
+        if route and channel.is_known:
+            self._most = MAX_LARGE_BODY
+        self._make_room(length or 0)
+
+    def _make_room(self, length: int) -> None:
+        """Refuse a JSON body of that length, or move it to a file, if it is too long for memory."""
+        channel = cast(BoundedChannel, self.channel)
+        if length > self._most:
             self._refuse()
-        self.content = BytesIO()  # a file would be slower, and take descriptors
+        elif length > MAX_BODY and self.upload is None:
+            if refusal := channel.factory.admit_upload(self, channel.upload_route()):
+                self._refuse(refusal)
+                return
+            received, self.content = cast(BytesIO, self.content).getvalue(), BytesIO()
+            cast(Upload, self.upload).write(received)
 
     def handleContentChunk(self, data: bytes) -> None:
-        if self.upload is not None:
+        self._received += len(data)
+        if not (self.is_blob or self._refused):
+            self._make_room(self._received)
+        if self._refused:
+            return
+        if self.upload is None:
+            super().handleContentChunk(data)
+        else:
             cast(BoundedChannel, self.channel).extend_deadline()
             self.upload.write(data)
-            return
-        self._received += len(data)
-        if self._received > self._most and not self._refused:
-            self._refuse()
-        if not self._refused:
-            super().handleContentChunk(data)
 
     def _refuse(self, response: Response | None = None) -> None:
         self._refused = True
         self.requestHeaders.removeHeader("expect")
-        text = f"the body is longer than {MAX_BODY} bytes: upload large data with POST /v1/blobs"
+        text = f"the body is longer than {max(self._most, MAX_BODY)} bytes: upload large data with POST /v1/blobs"
         cast(Any, self.channel).refuse(response or problem_response(413, "line-too-long", text))
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
@@ -246,7 +270,7 @@ class Gateway(Site):
     def admit_upload(self, request: BoundedRequest, route: Route) -> Response | None:
         """Give a request, whose headers are here, a place for its body; or return the refusal."""
         try:
-            refusal = self.guard.refusal(request, route.method, upload=True)
+            refusal = self.guard.refusal(request, route.method, route.upload)
             refusal = refusal or lacking(route.permission, self.guard.caller(request).granted)
         except UnicodeDecodeError:
             refusal = problem_response(400, "bad-request", "a header is not UTF-8")
@@ -309,6 +333,7 @@ class _Api(Resource):
         self._open = 0
         self._streams = 0
         self._downloads = 0
+        self._large_bodies = DeferredSemaphore(LARGE_BODIES)
         self._live = Live(reactor, talk, drive)
         self._refusals = Refusals(reactor)
 
@@ -440,7 +465,7 @@ class _Api(Resource):
         method, raw = request.method.decode("latin-1"), request.path.decode("latin-1")
         if raw == "/healthz" and method in ("GET", "HEAD"):
             return Response(200, {**self._status(), "requests": self._requests})
-        if refusal := self._guard.refusal(request, method, request.upload is not None):
+        if refusal := self._guard.refusal(request, method, request.is_blob):
             return refusal
         if method in ("GET", "HEAD") and (found_page := page(raw)) is not None:
             return found_page
@@ -465,14 +490,19 @@ class _Api(Resource):
         talk.token = caller.token
         content = cast(Any, request.content).read()
         body: Any = {}
+        stored_input = ""
         if route.body is not None and (content or not route.optional_body):
             if headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
                 return problem_response(415, "bad-request", f"the body must be JSON: set Content-Type: {JSON}")
-            body = _json(content)
+            if request.upload is None:
+                body = _json(content)
+            else:
+                async with self._large_bodies:
+                    body, stored_input = await self._store_input(talk, request.upload)
             if route.bare_value and not (isinstance(body, dict) and body.keys() == {"value"}):
                 body = {"value": body}
         parameters = exchange.parsed(route.query, query, "query")
-        if request.upload is not None:
+        if request.upload is not None and route.upload:
             body = await request.upload.take()
         elif route.upload:
             raise BadRequest(f"write the path as {route.template}, without escapes")
@@ -487,8 +517,14 @@ class _Api(Resource):
             self._applications,
             caller,
             is_private(request.transport) and (self._guard.gate is not None or PROXIED.isdisjoint(headers)),
+            stored_input,
         )
         return await self._drive(route.answer(asked))
+
+    async def _store_input(self, talk: Conversation, upload: Upload) -> tuple[Any, str]:
+        """Return a large body without its input, and what stands for that."""
+        body, input = await deferToThread(split_input, await upload.take())
+        return body, await self._drive(talk.stored(input))
 
 
 def _headers(request: Request) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import json
 import os
 from hashlib import sha256
 from random import Random
@@ -17,11 +18,16 @@ from tools.harness.secured import SECURED
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(SECURED, reason="test_protected_gateway.py has TLS")]
 CODE = """
+import hashlib
 import dida
 
 @dida.operator
 def reverse(data: bytes) -> bytes:
     return data[::-1]
+
+@dida.operator
+def tail(data: bytes, skip: int = 0) -> str:
+    return hashlib.sha256(data[skip:]).hexdigest()
 
 @dida.operator
 def inflate(file: dida.Blob) -> bytes:
@@ -128,3 +134,32 @@ def test_damage_is_never_a_complete_response(url, http, folder, size):
         file.unlink()
         with pytest.raises(dida.DidaError, match="is not in the blob store of"):
             d.blobs.open(blob)
+
+
+@pytest.mark.parametrize("chunked", [False, True])
+@pytest.mark.parametrize("form", ["text", "object"])
+def test_a_run_takes_a_large_input(http, chunked, form):
+    data = base64.b64encode(CONTENT).decode()
+    body = json.dumps({"input": data if form == "text" else {"data": data, "skip": 1}, "operators": ["tail"]}).encode()
+    headers = {"Prefer": "wait=20", "Content-Type": "application/json", "Idempotency-Key": f"{chunked}-{form}"}
+    for replayed in (None, "true"):
+        content = iter([body[:1000], body[1000:]]) if chunked else body
+        response = http.post("runs", content=content, headers=headers)
+        assert response.json()["output"] == sha256(CONTENT[form == "object" :]).hexdigest()
+        assert response.headers.get("Idempotent-Replayed") == replayed
+
+
+@pytest.mark.parametrize(
+    ("status", "body"),
+    [
+        (400, b'{"input": "LONG'),
+        (400, b'["LONG"]'),
+        (400, b'{"input": "\xffLONG", "operators": ["tail"]}'),
+        (400, b'{"input": ["\xffLONG"], "operators": ["tail"]}'),
+        (400, b'{"input": "LONG", "operators": ["tail"], "unknown": 1}'),
+        (413, b'{"input": "", "operators": ["LONG"]}'),
+    ],
+)
+def test_a_large_body_is_checked_like_a_small_one(http, status, body):
+    content, headers = body.replace(b"LONG", b"x" * 2**21), {"Content-Type": "application/json"}
+    assert http.post("runs", content=content, headers=headers).status_code == status

@@ -100,3 +100,9 @@ def test_too_many_requests_at_once(port: _Port, monkeypatch: pytest.MonkeyPatch)
     channel.dataReceived(b"GET /v1/nodes HTTP/1.1\r\nHost: x\r\n\r\n")
     assert transport.value().startswith(b"HTTP/1.1 429 ")
     assert b"Retry-After: 1\r\n" in transport.value()
+
+
+def test_a_run_over_the_limit_of_a_value_is_refused_by_its_length(port: _Port) -> None:
+    channel, transport = port.connect()
+    channel.dataReceived(b"POST /v1/runs HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (258 * 2**20))
+    assert transport.value().startswith(b"HTTP/1.1 413 ")

@@ -1,0 +1,34 @@
+"""The body that starts a run, when it is too long to be parsed on the reactor. Its input goes to the blob store."""
+
+from __future__ import annotations
+
+from typing import IO, Any
+
+import msgspec
+
+from dida.errors import BadRequest, LineTooLong
+from dida.functions.json_text import read_exactly
+from dida.text import without_bom
+
+MAX_REST = 2**20
+"""The most bytes of its other members."""
+
+
+def split_input(file: IO[bytes]) -> tuple[Any, str]:
+    """Return a body with an empty `input`, and the text of the real one, which never becomes objects. It blocks."""
+    try:
+        with file:
+            file.seek(0)
+            members = msgspec.json.decode(without_bom(file.read()), type=dict[str, msgspec.Raw])
+        input = members.pop("input", b"")
+        if sum(len(name) + len(raw) for name, raw in members.items()) > MAX_REST:
+            raise LineTooLong(f"apart from its input, the body is longer than {MAX_REST} bytes")
+        rest = read_exactly(msgspec.json.encode(members)) | {"input": ""}
+        match bytes(memoryview(input)[:1]):
+            case b'"':
+                return rest, msgspec.json.decode(input, type=str)
+            case b"[" | b"{":
+                return rest, msgspec.json.format(input, indent=-1).decode()
+    except (ValueError, RecursionError) as problem:
+        raise BadRequest(f"invalid JSON: {problem}") from None
+    raise BadRequest("invalid body: input must be a string, an object or an array")
