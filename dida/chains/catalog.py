@@ -164,9 +164,9 @@ class Catalog:
         return [id for id in workers if (known := self._lists.get(id)) and name in known.flows]
 
     @property
-    def usable_blobs(self) -> str:
-        """The location for new blobs. There is none while a worker would take a reference for the value itself."""
-        return "" if self.without_blobs else self.blobs
+    def blob_store(self) -> dict[str, object]:
+        """The reply to `blobs`. New values are paused while a worker would take a reference for the value itself."""
+        return {"location": self.blobs, **({"paused": True} if self.without_blobs else {})}
 
     def common_semantics(self) -> int:
         """Return the rules for a flow that starts now: the newest that every worker knows."""

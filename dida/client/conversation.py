@@ -336,15 +336,18 @@ class Conversation:
 
     # --- blobs ----------------------------------------------------------------------------------
 
-    def with_blobs(self, work: Callable[[BlobStore], T]) -> Call[T]:
-        """Return the result of a function of the blob store. Raises InvalidValue if there is no store."""
+    def with_blobs(self, work: Callable[[BlobStore], T], new_value: bool = False) -> Call[T]:
+        """Return the result of a function of the blob store. Raises InvalidValue if there is no store.
+
+        For a `new_value`, there is none until all workers know references.
+        """
         try:
-            location = (yield from self.ask_leader(FindBlobs())).object["location"]
+            found = (yield from self.ask_leader(FindBlobs())).object
         except errors.UnknownVerb:
-            location = ""
-        if not location:
+            found = {}
+        if not found.get("location") or (new_value and found.get("paused")):
             raise InvalidValue(NO_STORE)
-        return cast(T, (yield UseBlobs(location, work)))
+        return cast(T, (yield UseBlobs(found["location"], work)))
 
     def stored(self, input: object) -> Call[Any]:
         """Return a run's input as it is sent: if it is large, a reference. One that fits a line needs no store."""
@@ -361,7 +364,7 @@ class Conversation:
         if whole is not None and size_on_line(whole) <= MAX_ON_LINE and not value_reference(whole):
             return whole
         try:
-            yield from self.with_blobs(lambda store: store.save(text.contents))
+            yield from self.with_blobs(lambda store: store.save(text.contents), new_value=True)
         except DidaError as problem:
             if whole is not None and not value_reference(whole):
                 with suppress(errors.LineTooLong):

@@ -225,7 +225,7 @@ class ClientVerbs(NodeCommands, ABC):
         return self._router.route(request, lambda request: Ok((), self.machine.context.activity.report(self._now())))
 
     def cmd_blobs(self, request: FindBlobs) -> Answer:
-        return ok(location=self.runs.catalog.usable_blobs)
+        return Ok((), self.runs.catalog.blob_store)
 
     def cmd_workers(self, request: ListWorkers) -> Answer:
         loads = self.runs.policy.loads

@@ -155,7 +155,7 @@ class LocalSystem(Driver):
             case ListWorkers():
                 return Ok((), {"workers": [{"id": "w1", "url": str(ADDRESS.address), "reachable": True}]})
             case FindBlobs():
-                return Ok((), {"location": self.catalog.usable_blobs})
+                return Ok((), self.catalog.blob_store)
             case System():
                 return whole([ADDRESS], [NodeAddress("sc1", ADDRESS.address)])
             case Status():

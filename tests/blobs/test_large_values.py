@@ -210,7 +210,9 @@ def test_a_failed_compensation_keeps_its_blobs_although_its_flow_has_succeeded(d
 
 def test_an_older_worker_delays_large_values_but_stored_ones_stay_readable(d):
     run = d.options(delay=5).submit(length, Film("Up", d.blobs.put(b"x"), BYTES))
+    (earlier := d.submit(reverse, BYTES)).outcome(fetch=False)
     d.system.catalog.without_blobs.add("w2")
+    assert earlier.value() == BYTES[::-1]
     assert run.value() == 1 + len(BYTES)
     with pytest.raises(dida.DidaError, match="upgrade any older node"):
         d.call(reverse, BYTES)
