@@ -32,6 +32,8 @@ def _delaying() -> Iterator[None]:
         yield
     except DidaError as problem:
         raise Unavailable(plain(problem)) from None
+    except MemoryError:
+        raise Unavailable("the worker has too little memory for the flow's large values") from None
 
 
 def fetch(replay: Replay, turn: Turn) -> Turn:

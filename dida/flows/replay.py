@@ -30,6 +30,7 @@ from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.definition import Stop, is_atomic, runs_inline
 from dida.functions.encoding import Codec
+from dida.functions.exception_groups import drop_tracebacks
 from dida.functions.large import Members, no_members
 from dida.functions.link import separate_decimal_context
 from dida.functions.signature import Input
@@ -189,6 +190,7 @@ class Replay:
         self._settle()
         if self._root is not None and self._root.code is None:
             self._finish(self._end_of(self._root))
+            drop_tracebacks(self._root.error)
 
     def _settle(self) -> None:
         """Run the tasks until all are waiting. Only then does one get a signal, so the oldest signal wins any race."""

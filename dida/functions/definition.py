@@ -242,7 +242,7 @@ class FunctionOperator:
         return chain([values], again) if kept == defaults else again
 
     async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
-        """Large bytes are hashed off the event loop. Other values stay on it, where no task can change them meanwhile."""
+        """Large bytes are hashed off the event loop. Other values stay on it, so that no task changes them."""
         encode = partial(self.signature.result.encode_large, result, "result", limit)
         return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()
 

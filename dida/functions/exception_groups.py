@@ -14,3 +14,13 @@ def leaves(problem: BaseException) -> list[BaseException]:
         else:
             found.append(each)
     return sorted(found, key=lambda each: not isinstance(each, NonRetryable | InvalidValue))
+
+
+def drop_tracebacks(problem: BaseException | None) -> None:
+    """Free the variables of the code that has failed. They may be large, and would wait for the garbage collector."""
+    waiting = [problem]
+    while waiting:
+        if (each := waiting.pop()) is not None and each.__traceback__ is not None:
+            BaseException.with_traceback(each, None)
+            waiting += each.__cause__, each.__context__
+            waiting += each.exceptions if isinstance(each, BaseExceptionGroup) else ()

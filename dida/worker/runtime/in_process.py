@@ -17,6 +17,7 @@ from dida.chains.texts import NotAnOutput, Raised, output_of, raised
 from dida.chains.worker.effects import StepFailed
 from dida.errors import DidaError
 from dida.functions.definition import Stop, is_final
+from dida.functions.exception_groups import drop_tracebacks
 from dida.protocols.shortage import Lacking, lack_of
 from dida.worker.code.loading import BrokenFile, FolderMissing
 from dida.worker.code.source import Code
@@ -98,7 +99,10 @@ def check_origin(code: Code, name: str, path: str) -> None:
 
 def split_result(result: Any) -> tuple[Any, BaseException | None]:
     """Return the result of an operator and its exception. Does not raise: GeneratorExit would end a coroutine here."""
-    return (None, result.value) if isinstance(result, Failure) else (result, None)
+    if not isinstance(result, Failure):
+        return result, None
+    result.tb = None  # the exception has it too, until `outcome_of` drops it
+    return None, result.value
 
 
 def outcome_of(kind: type[Any], policy: ExecutionPolicy, output: Any, problem: BaseException | None) -> Any:
@@ -113,6 +117,7 @@ def outcome_of(kind: type[Any], policy: ExecutionPolicy, output: Any, problem: B
     hint = about_await(problem, described.text)
     if not policy.loop:
         hint = hint or about_asyncio(problem, described.text)
+    drop_tracebacks(problem)
     raise has_raised(described, is_final(kind, problem), hint)
 
 

@@ -220,6 +220,7 @@ class Threads:
                 except BaseException:  # noqa: BLE001 - SystemExit, too, must not end the thread in silence
                     result = Failure()
                 self._done.append((task, result))
+                del task, result  # an idle thread must not hold large values
                 if not self._told:
                     self._told = True
                     self._reactor.callFromThread(self._collect)

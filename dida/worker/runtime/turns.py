@@ -37,7 +37,7 @@ THREADS = 8
 STALL = 1.0
 """Seconds by which a timeout must be late for the worker to blame itself, and not the flow."""
 MAX_CONVERTING = 25.0
-"""The most seconds of a turn that are put down to encoding and decoding. With the limit, it fits the turn's deadline."""
+"""The most seconds of a turn that count as encoding and decoding. The turn must still meet its deadline."""
 MIN_EXTENSION = 0.05
 
 
