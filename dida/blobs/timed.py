@@ -45,7 +45,10 @@ class TimedFiles:
                 result.set_exception(problem)
 
         if sum(each.is_alive() for each in self._stuck) < MAX_STUCK:
-            (thread := Thread(target=run, daemon=True)).start()
+            try:
+                (thread := Thread(target=run, daemon=True)).start()
+            except RuntimeError:  # there are no threads left, or the interpreter is shutting down
+                return work()
             if wait([result], TIMEOUT + size / SLOWEST).done:
                 return result.result()
             self._stuck = [*filter(Thread.is_alive, self._stuck), thread]

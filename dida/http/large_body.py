@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import IO, Any
 
 import msgspec
@@ -18,17 +19,21 @@ def split_input(file: IO[bytes]) -> tuple[Any, str]:
     """Return a body with an empty `input`, and the text of the real one, which never becomes objects. It blocks."""
     try:
         with file:
-            file.seek(0)
-            members = msgspec.json.decode(without_bom(file.read()), type=dict[str, msgspec.Raw])
-        input = members.pop("input", b"")
-        if sum(len(name) + len(raw) for name, raw in members.items()) > MAX_REST:
-            raise LineTooLong(f"apart from its input, the body is longer than {MAX_REST} bytes")
-        rest = read_exactly(msgspec.json.encode(members)) | {"input": ""}
-        match bytes(memoryview(input)[:1]):
-            case b'"':
-                return rest, msgspec.json.decode(input, type=str)
-            case b"[" | b"{":
-                return rest, msgspec.json.format(input, indent=-1).decode()
+            rest, input = _members(file)
+        if input.startswith('"'):
+            return rest, json.loads(input)  # msgspec crashes if there is no memory for a string
+        if input.startswith(("[", "{")):
+            return rest, msgspec.json.format(input, indent=-1)
     except (ValueError, RecursionError) as problem:
         raise BadRequest(f"invalid JSON: {problem}") from None
     raise BadRequest("invalid body: input must be a string, an object or an array")
+
+
+def _members(file: IO[bytes]) -> tuple[Any, str]:
+    """Return the same, with the input as JSON."""
+    file.seek(0)
+    members = msgspec.json.decode(without_bom(file.read()), type=dict[str, msgspec.Raw])
+    input = members.pop("input", b"")
+    if sum(len(name) + len(raw) for name, raw in members.items()) > MAX_REST:
+        raise LineTooLong(f"apart from its input, the body is longer than {MAX_REST} bytes")
+    return read_exactly(msgspec.json.encode(members)) | {"input": ""}, str(input, "utf-8")

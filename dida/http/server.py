@@ -8,6 +8,7 @@ The module is a little long because a request meets all bounds here.
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
@@ -334,6 +335,8 @@ class _Api(Resource):
         self._streams = 0
         self._downloads = 0
         self._large_bodies = DeferredSemaphore(LARGE_BODIES)
+        self._has_garbage = False
+        """True after a large body has failed: its traceback holds copies of it, in reference cycles."""
         self._live = Live(reactor, talk, drive)
         self._refusals = Refusals(reactor)
 
@@ -380,6 +383,9 @@ class _Api(Resource):
                     response = conditional(headers, response)
             except DidaError as problem:
                 response = exchange.response_to(problem, retry_key(problem, _headers(request).get("idempotency-key")))
+            except MemoryError:
+                text = "the gateway has too little memory for so large a value: use /v1/blobs, which streams it"
+                response = problem_response(503, "unavailable", text)
             except CancelledError:
                 raise
             except UnicodeDecodeError:
@@ -523,8 +529,15 @@ class _Api(Resource):
 
     async def _store_input(self, talk: Conversation, upload: Upload) -> tuple[Any, str]:
         """Return a large body without its input, and what stands for that."""
-        body, input = await deferToThread(split_input, await upload.take())
-        return body, await self._drive(talk.stored(input))
+        if self._has_garbage:
+            self._has_garbage = False
+            gc.collect()
+        try:
+            body, input = await deferToThread(split_input, await upload.take())
+            return body, await self._drive(talk.stored(input))
+        except Exception:
+            self._has_garbage = True
+            raise
 
 
 def _headers(request: Request) -> dict[str, str]:

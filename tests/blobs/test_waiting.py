@@ -87,7 +87,8 @@ def test_a_client_gives_up_on_a_directory_that_hangs(dida_client, location, tmp_
     for call in [blob.open, lambda: dida_client.blobs.put(b"more")] * timed.MAX_STUCK:
         with pytest.raises(dida.DidaError, match="does not answer: check its mount"):
             call()
-    assert len(stuck := set(threading.enumerate()) - before) == timed.MAX_STUCK
+    stuck = set(threading.enumerate()) - before
+    assert len(stuck) == timed.MAX_STUCK
 
     def released():
         os.close(os.open(marker, os.O_RDWR))
