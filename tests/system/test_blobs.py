@@ -57,15 +57,18 @@ def held(system):
 @pytest.mark.parametrize("text", ["x" * 400_000, '"' * 500_000], ids=["plain", "escaped"])
 def test_outputs_that_fit_a_line_only_singly_go_to_the_store(d, durable, text):
     assert d.options(durable=durable).run(text, ["same"] * 4).result().output == text
+    d.delete_runs(all=True)  # else their results stay in the store
 
 
 def test_a_waiting_flow_keeps_its_blobs_and_waits_for_a_damaged_one(system, d):
     run, digest = d.submit("holds", "a"), sha256(b"a" * 2_000_000).hexdigest()
     until("it has the value", lambda: run.published("made"))
     kept = d.blobs.put(b"kept", keep=True)
+    (done := d.options(durable=True).submit("make", "r")).result()
+    lasting = {sha256(content).hexdigest() for content in (b"kept", b"r" * 2_000_000)}
     d.blobs.put(b"unused")
     system.crash("leader")
-    until("the others are swept", lambda: held(system) == {digest, sha256(b"kept").hexdigest()}, 60)
+    until("the others are swept", lambda: held(system) == {digest, *lasting}, 60)
     (system.folder / "blobs" / digest).write_bytes(b"b" * 2_000_000)
     for worker in ("w1", "w2"):
         system.crash(worker)
@@ -73,6 +76,9 @@ def test_a_waiting_flow_keeps_its_blobs_and_waits_for_a_damaged_one(system, d):
     until("its status says why it waits", lambda: "is damaged" in str(run.status()), 60)
     assert d.blobs.put(b"a" * 2_000_000).size == 2_000_000
     assert run.value(60) == 2_000_000
+    until("its blob is swept", lambda: held(system) == lasting, 60)
+    assert d.find(done.id).result().output == done.result().output
+    d.delete_runs(all=True)
     until("only the kept one is left", lambda: held(system) == {sha256(b"kept").hexdigest()}, 60)
     assert kept.open().read() == b"kept"
 
