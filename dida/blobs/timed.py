@@ -14,6 +14,7 @@ from threading import Thread
 from typing import Any, BinaryIO, TypeVar, cast
 
 from dida.blobs.files import Draft, Files
+from dida.blobs.reader import CHUNK
 from dida.errors import Unavailable
 
 T = TypeVar("T")
@@ -108,6 +109,8 @@ class _Reader:
         self._files = files
         self._source = source
         self._position = 0
+        self._ahead = memoryview(b"")
+        """What follows the position. It spares short reads a thread each."""
         self._is_stuck = False
 
     def _call(self, work: Callable[[], T], size: int = 0) -> T:
@@ -121,16 +124,25 @@ class _Reader:
         return self._position
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = self._call(partial(self._source.seek, offset, whence))
+        if whence == io.SEEK_CUR:
+            offset, whence = self._position + offset, io.SEEK_SET
+        self._position, self._ahead = self._call(partial(self._source.seek, offset, whence)), memoryview(b"")
         return self._position
 
-    def read(self, size: int) -> bytes:
+    def read(self, size: int = -1) -> bytes:
+        if size < 0:
+            return b"".join(iter(partial(self.read, CHUNK), b""))
+
         def work() -> bytes:
             self._source.seek(start)  # a read that was given up may have moved it
-            return self._source.read(size)
+            return self._source.read(max(size, CHUNK))
 
         start = self._position
-        data = self._call(work, size)
+        if size <= len(self._ahead):
+            data, self._ahead = bytes(self._ahead[:size]), self._ahead[size:]
+        else:
+            whole = self._call(work, size)
+            data, self._ahead = whole[:size], memoryview(whole[size:])
         self._position += len(data)
         return data
 

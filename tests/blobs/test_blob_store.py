@@ -20,9 +20,9 @@ GRACE = 100.0
 CONTENT = os.urandom(3 * 2**20 + 5)
 
 
-@pytest.fixture
-def store(tmp_path):
-    return store_at(prepare(str(tmp_path)))
+@pytest.fixture(params=["direct", "timed"])
+def store(tmp_path, request):
+    return store_at(prepare(str(tmp_path)), timed=request.param == "timed")
 
 
 def put(store, content, token=""):
@@ -74,6 +74,8 @@ def test_a_stream_can_be_read_in_any_order(store):
         made.writestr("a", CONTENT)
     assert zipfile.ZipFile(store.open(put(store, archive.getvalue()))).read("a") == CONTENT
     assert store.open(put(store, b"")).read() == b""
+    with store.open(put(store, CONTENT)) as stream:
+        assert b"".join(iter(lambda: stream.read(1000), b"")) == CONTENT
 
 
 def test_a_missing_blob_says_why_it_may_be(store):
