@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from dida.addresses import Address, ProxiedAddress
 from dida.blobs.handle import StoreAccess, accesses
-from dida.client.conversation import Ask, Call, UseBlobs
+from dida.client.conversation import Ask, Call, Compute, UseBlobs
 from dida.client.forks import PerProcess
 from dida.client.operations import Pause
 from dida.errors import DidaError, SpeaksHttp
-from dida.functions.large import in_thread, store_at
+from dida.functions.large import in_thread
 from dida.security.client import Access
 from dida.wire.messages import Reply
 
@@ -102,6 +102,8 @@ class Driver(ABC):
                 try:
                     if isinstance(step, UseBlobs):
                         given = await self._use_blobs(step)
+                    elif isinstance(step, Compute):
+                        given = await self.blocking(step.work)
                     else:
                         given = await (self.pause(step.seconds) if isinstance(step, Pause) else self._reply(step))
                 except DidaError as problem:
@@ -112,7 +114,9 @@ class Driver(ABC):
     def blob_store(self, location: str) -> BlobStore:
         """Return the store at a location, as this client can reach it."""
         if self._gateway is None:
-            return store_at(location)
+            from dida.blobs.store import store_at  # slow to import
+
+            return store_at(location, timed=True)
         from dida.client.gateway_blobs import GatewayStore  # slow to import
 
         return GatewayStore(self._gateway, self.access(), self._token)

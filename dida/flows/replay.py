@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
 from functools import cached_property, partial
 from itertools import takewhile
@@ -30,6 +30,7 @@ from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.definition import Stop, is_atomic, runs_inline
 from dida.functions.encoding import Codec
+from dida.functions.exception_groups import drop_tracebacks
 from dida.functions.large import Members, no_members
 from dida.functions.link import separate_decimal_context
 from dida.functions.signature import Input
@@ -85,6 +86,8 @@ class Replay:
         """Finds those inside the input."""
         self.unsaved: dict[Reference, bytes] = {}
         """The blobs that must be stored before its commands are sent."""
+        self.converting: AbstractContextManager[object] = nullcontext()
+        """Entered while a value is encoded, hashed or decoded. That time is not the flow's own."""
         self.targets: dict[Any, None] = {}
         """The functions that it has called: tests run these, wherever they are defined."""
         self.runs_inline: Callable[[object], bool] = runs_inline
@@ -187,6 +190,7 @@ class Replay:
         self._settle()
         if self._root is not None and self._root.code is None:
             self._finish(self._end_of(self._root))
+            drop_tracebacks(self._root.error)
 
     def _settle(self) -> None:
         """Run the tasks until all are waiting. Only then does one get a signal, so the oldest signal wins any race."""
@@ -279,14 +283,16 @@ class Replay:
     def decode(self, number: int, event: Event, codec: Codec, what: str) -> Any:
         """Return the value of an event, which is the same in every replay. Raises InvalidValue."""
         recorded = read_defaults(event.defaults) if event.defaults else None
-        text = opened(event.value)
-        value, generated = codec.stabilize(codec.decode(text, what), text, recorded)
+        with self.converting:
+            text = opened(event.value)
+            value, generated = codec.stabilize(codec.decode(text, what), text, recorded)
         self.keep_defaults(number, event, defaults_text(generated))
         return value
 
     def pack(self, text: str, what: str) -> str:
         """Return an input or output as a command has it: if it is large, a reference. Raises InvalidValue."""
-        text = expanded(text) if self.legacy else pack(text, what)
+        with self.converting:
+            text = expanded(text) if self.legacy else pack(text, what)
         self.unsaved.update(contents_of(text))
         return str.__str__(text)
 
