@@ -239,6 +239,8 @@ class RunRecord:
             return None
         near = self.chain[max(0, step.position - 1) : step.position + 1]
         when = max((lost_at[each.worker] for each in near if each.worker in lost_at), default=self.resent)
+        if self.sealed and not self.adopted and self.started > when + SLACK:  # all of it happened after the loss
+            return None
         return when if when > self.resent and when >= self.progress - DOUBT else None
 
 

@@ -165,6 +165,15 @@ def test_a_worker_dies_before_it_has_handed_on() -> None:
     )
 
 
+def test_a_run_that_began_after_a_worker_was_lost_is_not_sent_twice() -> None:
+    """Its steps can only have gone to the worker's next process."""
+    runs = table()
+    run = start(runs, now=2.0)
+    assert recovery.doubtful_runs(runs, {"w1": 1.0, "w2": 1.0}, 3.0) == []
+    reported.on_completed(runs, run.id, 0, 3.5)
+    assert recovery.doubtful_runs(runs, {"w1": 1.0, "w2": 1.0}, 9.0) == []
+
+
 def test_a_run_that_goes_back() -> None:
     """Lost updates make steps unconfirmed that were confirmed; in whatever order that is told, the counts are right."""
     for told in (["returned", "completed"], ["completed", "returned"]):
