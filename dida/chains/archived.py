@@ -20,7 +20,7 @@ MAX_VALUE = 4096
 MAX_CHILDREN = 1000
 """The most calls and waits of a flow in an entry, and the most steps or records."""
 MAX_ENTRY = 2**17
-"""The most bytes of an entry's detail. A larger one has its values and lists cut further."""
+"""The most bytes of an entry's detail. A larger one has its lists, and the values in them, cut further."""
 RECENT = 600.0
 """Seconds after its end for which a run's timestamp is passed on. An old one may name storage nodes that are gone."""
 _TOP = ("top", "")
@@ -81,12 +81,23 @@ def search(request: ListRuns, first: Position | None) -> Search:
     return Search(terms, endings, min(first or (end, ""), (end, "")), last)
 
 
-def _shortened(value: Any, length: int, items: int) -> Any:
-    if isinstance(value, str) and len(value) > length:
-        return f"{value[:length]}… [cut from {len(value):,} characters]"
+def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE) -> Any:
+    """Cut lists to so many `items`, the texts in them to `length` characters, and other texts to `most`."""
+    if isinstance(value, str) and len(value) > most:
+        return f"{value[:most]}… [cut from {len(value):,} characters]"
     if isinstance(value, dict):
-        return {name: each if name == "tags" else _shortened(each, length, items) for name, each in value.items()}
-    return [_shortened(each, length, items) for each in value[:items]] if isinstance(value, list) else value
+        return {name: _shortened(each, length, items, most) for name, each in value.items()}
+    if isinstance(value, list):
+        return [_shortened(each, length, items, length) for each in _first(value, items)]
+    return value
+
+
+def _first(values: list[Any], count: int) -> list[Any]:
+    """Return so many values, in their order. The failed calls of a tree take the place of earlier ones."""
+    if len(values) <= count:
+        return values
+    failed = {at for at, each in enumerate(values) if isinstance(each, dict) and each.get("phase") == FAILED}
+    return [values[at] for at in sorted(sorted(range(len(values)), key=lambda at: at not in failed)[:count])]
 
 
 def entry_of(run: RunView, generation: int, ended: float, keyed: bool, tree: Mapping[str, Any] | None = None) -> Entry:
@@ -96,7 +107,9 @@ def entry_of(run: RunView, generation: int, ended: float, keyed: bool, tree: Map
     detail, length, items = whole, MAX_VALUE, MAX_CHILDREN
     while len(detail) > (MAX_VALUE if detail is whole else MAX_ENTRY):
         members = _shortened(original := msgspec.json.decode(whole), length, items)
-        detail = _encode(members | {"cut": members != original, "cut_text": len(reply.words[1]) > length})
+        detail = _encode(members | {"cut": members != original, "cut_text": len(reply.words[1]) > MAX_VALUE})
+        if not items:
+            break
         length, items = (length // 4, items) if length > 64 else (length, items // 2)
     parent = run.durable.parent if run.durable else ""
     written = dict.fromkeys(it.key for step in run.steps for it in step.records if it.how not in run.READS)

@@ -10,6 +10,7 @@ from dida.disk.history import NEWEST, Archive
 from dida.errors import NoSuchRun, Unavailable
 from dida.records import Access
 from dida.versions import Version
+from dida.wire.durable import Tree
 from dida.wire.history import DELETED, Entry
 from dida.wire.runs import ListRuns, Result
 from tools.harness.history import order
@@ -112,3 +113,21 @@ def test_a_damaged_file_is_named(tmp_path):
     (tmp_path / "history.sqlite").write_text("no database" * 100)
     with pytest.raises(Unavailable, match=r"history\.sqlite: file is not a database"):
         Archive(tmp_path, 1, 1).open()
+
+
+def test_a_large_tree_costs_neither_the_output_nor_the_failed_calls():
+    call = {"kind": "call", "name": "pay", "run": "r0-" + "x" * 14, "input": "i" * 80, "start": NOW, "end": NOW}
+    calls = [call | {"number": n, "phase": "failed" if n >= 900 else "done"} for n in range(1000)]
+    step = Step("a", "w1", "o" * 3000, 1.0, NOW)
+    run = RunView("r1-a", NOW, "done", "done", "i" * 3000, [Assignment("a", 0, "w1", "", 0)], [step])
+    entry = archived.entry_of(run, 0, NOW, False, {"children": calls})
+    assert len(entry.detail.encode()) <= archived.MAX_ENTRY
+    reply = archived.answer(entry, Result("r1-a"), NOW)
+    assert (reply.words[1], reply.object["input"]) == ("o" * 3000, "i" * 3000)
+    assert len(archived.answer(entry, Tree("r1-a", limit=1000, phase="failed"), NOW).object["children"]) == 100
+
+
+def test_cutting_ends_when_nothing_is_left_to_cut():
+    after = {f"stream-{n}": n for n in range(20_000)}
+    run = RunView("r1-a", NOW, "done", "done", "", [Assignment("a", 0, "w1", "", 0)], [], after=after)
+    assert archived.entry_of(run, 0, NOW, False).id == "r1-a"
