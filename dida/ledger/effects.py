@@ -72,6 +72,8 @@ class Changed(Struct, frozen=True):
 
     job: Job
     phase: str
+    inline: bool = False
+    """True for the end of an inline step, which has never had a row of its own."""
 
 
 class CommittedStep(Struct, frozen=True):

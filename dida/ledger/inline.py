@@ -59,7 +59,7 @@ def finish(jobs: Jobs, child: Job, step: Step, result: Event, journalled: bool) 
     jobs.table.remove_held(child)
     jobs.deactivate(child)
     jobs.families.remove(child)
-    jobs.table.effects.append(Changed(child, DONE))
+    jobs.table.effects.append(Changed(child, DONE, inline=True))
     if step.warnings:
         jobs.flows.warn(jobs.all[child.parent], step.warnings)
     jobs.flows.on_child_ended(jobs.all[child.parent], child, result)

@@ -268,7 +268,7 @@ class SchedulerNode(ClientVerbs):
             self._router.on_role()
             return
         if self._archiver is not None:
-            self._archiver.add(event.run)
+            self._archiver.add(event.run, event.inline)
         if self._on_end is not None or event.run.id in self.results:
             self.results.call(event.run.id, view := self.machine.view_of(event.run))
             if self._on_end is not None:

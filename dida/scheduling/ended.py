@@ -68,11 +68,11 @@ class Ended:
         return Entry(run.id, position(run.start, run.id)[0], 0, _generation(run), round(_end(run) * 1000))
 
     def entry(self, run: RunRecord | Job, late: bool = False) -> Entry | None:
-        """Return the entry of a run that has ended now, or earlier (`late`). An inline step is only in its flow's."""
+        """Return the entry of a run that has ended now, or earlier (`late`)."""
         if isinstance(run, RunRecord):
             return entry_of(RunView.of(run), 0, _end(run) if late else max(_end(run), self.wall()), keyed=True)
         term, calls = self._machine.term, None
-        if term is None or (run.parent and run.id not in self._jobs and not run.option("tags")):
+        if term is None:
             return None
         if run.id in term.ledger.jobs.flows.histories:
             calls = tree(term.ledger.jobs, run, Tree(run.id, limit=MAX_CHILDREN - 100))

@@ -32,6 +32,19 @@ def pay(ctx: dida.Context, text: str) -> str:
 async def buy(flow: dida.Flow, text: str) -> str:
     flow.tag(stage="paying")
     return await flow.call(pay, text)
+
+@dida.operator(inline=True)
+def note(text: str) -> str:
+    return text
+
+@dida.flow
+async def notes(flow: dida.Flow) -> None:
+    await flow.call(note, "x")
+
+@dida.flow
+async def spread(flow: dida.Flow, count: int) -> None:
+    for _ in range(count):
+        await flow.options(queue="slow").call(pay, "x")
 """
 
 
@@ -181,3 +194,16 @@ def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_pa
         expect(page.get_by_text("This run is archived")).to_be_visible(timeout=30_000)
         expect(page.get_by_role("link", name="region=eu")).to_be_visible()
         expect(page.get_by_role("alert")).to_have_count(0)
+
+
+def test_the_calls_of_a_flow_are_archived_although_the_ledger_is_full(tmp_path, stack):
+    """A full ledger drops a successful call at once. An inline step is only in its flow's tree."""
+    d = System(tmp_path, stack).connect()
+    for _ in range(35):
+        d.options(durable=True).call("pay", "filler")
+    d.set_queue("slow", concurrency=5)
+    (flow := d.submit("spread", 3)).value()
+    assert [each.get("parent") for each in d.runs(queue="slow").runs] == [flow.id] * 3
+    (inline := d.options(tags={"waits": "until inline steps are allowed"}).submit("notes")).value()
+    assert [each["inline"] for each in inline.children().children] == [True]
+    assert ids(d, operator="note") == []
