@@ -185,9 +185,14 @@ class Election:
         living = {member.replica for member in self._context.storage.living}
         self.environment.shared_commits = bool(self._sharing) and living <= self._sharing
 
+    @property
+    def has_older(self) -> bool:
+        """True if another scheduler is known to be of release 0.2."""
+        return any(understands is False for understands, _ in self._understanding.values())
+
     def check_upgraded(self, feature: str) -> None:
         """Raise BadRequest if another scheduler is too old for a feature, and NotLeading while that is not known."""
-        if any(understands is False for understands, _ in self._understanding.values()):
+        if self.has_older:
             raise BadRequest(NEEDS_UPGRADE.format(feature))
         if not self.environment.upgraded:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")

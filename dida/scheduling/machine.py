@@ -30,6 +30,7 @@ from dida.scheduling.verification import Verifier
 from dida.wire.durable import Retry, Retryable, Signal, Tree
 from dida.wire.live import NEEDS_DURABLE, AboutLiveRun, AskFlow, Emit, ListOutdated, Once, ReadPublished, ReadStream
 from dida.wire.messages import No, Ok, Request, verb_of
+from dida.wire.options import options_of
 from dida.wire.runs import Cancel, Run
 
 Answer = Ok | Work[Ok] | Work[Ok | No]
@@ -77,6 +78,8 @@ class SchedulerMachine:
             self.election.ledger()
             return self.requests.submit(request)
         self.election.check_code()
+        if self.election.has_older and options_of(request)["tags"]:
+            self.election.check_upgraded("tags")
         if obstacle:
             raise Unavailable(obstacle)
         return self.plain.start(request)

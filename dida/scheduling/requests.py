@@ -14,7 +14,7 @@ from dida.scheduling.election import LEADER_CHANGED, Election, NotLeading
 from dida.scheduling.plain import PlainRuns
 from dida.scheduling.tasks import Work, checked
 from dida.timestamps import covers
-from dida.wire.durable import Retry, Signal
+from dida.wire.durable import ChangeSchedule, Retry, Signal
 from dida.wire.messages import Ok, Request
 from dida.wire.options import options_of
 from dida.wire.runs import Run
@@ -49,7 +49,10 @@ class LedgerRequests:
 
     def change(self, request: Request) -> Work[Ok]:
         """Apply a request to the ledger."""
-        if (reply := self._election.guarded(self._election.ledger().answer, request)) is None:
+        ledger = self._election.ledger()
+        if isinstance(request, ChangeSchedule) and options_of(request)["tags"]:
+            self._election.check_upgraded("tags")
+        if (reply := self._election.guarded(ledger.answer, request)) is None:
             raise DidaError(INTERNAL, "a bug at the scheduler; its log has the details")
         return (yield from self.committed(request, reply))
 

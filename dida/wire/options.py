@@ -26,8 +26,9 @@ Priority = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]
 ClientId = Annotated[str, Meta(max_length=200)]
 """A name that a client gives; empty if it gives none."""
 MAX_TAGS = 20
+_TagKey = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.:-]+$(?!\n)", max_length=100)]
 Tags = Annotated[
-    dict[Annotated[str, Meta(pattern="^[A-Za-z0-9_.:-]+$", max_length=100)], Annotated[str, Meta(max_length=200)]],
+    dict[_TagKey, Annotated[str, Meta(max_length=200)]],
     Meta(max_length=MAX_TAGS),
 ]
 
