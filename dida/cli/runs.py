@@ -357,20 +357,19 @@ def runs(url: str | None, form: str, **filters: Any) -> None:
 
 
 @runs.command("delete")
+@click.argument("ids", nargs=-1, metavar="[RUN]...")
 @with_filters
 @with_key
 @click.option("--all", "all_", is_flag=True, help="delete every ended run; needed if there is no filter")
 @asks
-def delete_runs(all_: bool, url: str | None, form: str, **filters: Any) -> None:
-    """Erase the ended runs that match the filters (verb: delete-runs)."""
+def delete_runs(ids: tuple[str, ...], all_: bool, url: str | None, form: str, **filters: Any) -> None:
+    """Erase ended runs, by their ids or by filters (verb: delete-runs)."""
     from dida.console.tables import counted
 
-    if not all_ and all(value in (None, {}) for value in filters.values()):
-        raise click.UsageError("expected a filter, or --all to delete every ended run")
-    request = selection(**filters)
-    names = ("state", "phase", "queue", "application", "operator", "since", "until", "tags", "key")
+    if not (ids or all_ or any(filters.values())):
+        raise click.UsageError("expected a filter, the ids of runs, or --all to delete every ended run")
     with system(url) as d:
-        deleted = d.delete_runs(all=all_, **{name: getattr(request, name) for name in names})
+        deleted = d.delete_runs(*ids, all=all_, **filters)
     emit(form, {"deleted": deleted}, lambda page: [f"deleted {counted(deleted, 'run')}"], [str(deleted)])
 
 

@@ -207,14 +207,14 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         return self._talk.runs(filtered(self._talk, request, filters))
 
     @driven
-    def delete_runs(self, *, all: bool = False, **filters: Unpack[RunFilters]) -> Call[int]:
-        """Erase the ended runs that match the filters of `runs`, or `all` ended runs, and return their number.
+    def delete_runs(self, *runs: str, all: bool = False, **filters: Unpack[RunFilters]) -> Call[int]:
+        """Erase ended runs by their ids, by the filters of `runs`, or `all` of them, and return their number.
 
         The calls of a flow go with it. It needs the admin role.
         """
         if filters.keys() & {"limit", "start"}:
             raise TypeError("delete_runs has no pages: narrow it with since and until, not limit or start")
-        return self._talk.delete_runs(deletion(filtered(self._talk, None, filters), all))
+        return self._talk.delete_runs(deletion(filtered(self._talk, None, filters), all, runs))
 
     @driven
     def upgrade(self, run: str | None = None, *, all: bool = False, dry_run: bool = False) -> Call[list[UpgradeInfo]]:

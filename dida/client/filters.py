@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from math import inf
 from typing import Any, Literal, TypedDict
 
 from msgspec.structs import asdict
@@ -53,7 +54,9 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
     if not isinstance(since, int | float):
         given |= {"since": None, "age": parse_duration(since, "since") if isinstance(since, str) else since}
     for name in ("since", "until"):
-        if isinstance(time := given.get(name), int | float) and 0 < time < EARLIEST_TIME:
+        if (time := given.get(name)) == inf:  # JSON would turn it into no filter
+            raise BadRequest(f"invalid {name} inf: give a Unix time or an age")
+        if isinstance(time, int | float) and 0 < time < EARLIEST_TIME:
             raise BadRequest(f"invalid {name} {time}: a number is a Unix time; for an age, write '{time:g}s'")
     if not isinstance(until := given.get("until", 0), int | float):
         given |= {"until": None, "min_age": parse_duration(until, "until") if isinstance(until, str) else until}
@@ -62,7 +65,7 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
     return build(ListRuns, **members)
 
 
-def deletion(request: ListRuns, all: bool) -> DeleteRuns:
-    """Return the request that deletes the runs of a listing, on all of its pages. Raises BadRequest."""
+def deletion(request: ListRuns, all: bool, runs: Sequence[str]) -> DeleteRuns:
+    """Return the request that deletes those `runs`, or all pages of a listing. Raises BadRequest."""
     members = {name: value for name, value in asdict(request).items() if name not in ("from_", "limit")}
-    return build(DeleteRuns, **members, all=all)
+    return build(DeleteRuns, **members, all=all, runs=runs)

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from dida.blobs.references import PREFIX, digests_in
 from dida.chains.archived import Search, term
 from dida.chains.records import SHORT
 from dida.errors import BadRequest, Unavailable
@@ -31,6 +32,8 @@ SAMPLE = 2000
 """The most entries that are counted to find the rarest term of a search."""
 AT_ONCE = 5000
 """The most entries of one ending that expire in one call."""
+MAX_CALLS = 5000
+"""The most calls on one level of flows that are deleted at once."""
 NEWEST = 100
 """Successes that stay in an archive which is full of failures, so that listings still show what is happening."""
 
@@ -189,10 +192,11 @@ class Archive:
         with self._reading() as db:
             return msgspec.json.decode(db.execute(_MISSING, {"entries": _json(entries)}).fetchone()[0], type=list[str])
 
-    def get(self, name: str) -> Entry | None:
+    def get(self, name: str, detail: bool = True) -> Entry | None:
         """Return the entry with that id or short id. It may be a tombstone."""
         last = name + "~" * (len(name.partition("-")[2]) == SHORT)
-        query = f"SELECT {_ENTRY.format('detail')} FROM runs WHERE id BETWEEN ? AND ? ORDER BY id = ? DESC, place DESC"  # noqa: S608
+        entry = _ENTRY.format("detail" if detail else "''")
+        query = f"SELECT {entry} FROM runs WHERE id BETWEEN ? AND ? ORDER BY id = ? DESC, place DESC"  # noqa: S608
         with self._reading() as db:
             found = db.execute(query, (name, last, name)).fetchone()
             return msgspec.json.decode(found[0], type=Entry) if found else None
@@ -215,16 +219,43 @@ class Archive:
         sample = f"SELECT count(*), min(place) FROM (SELECT place {_RANGE} ORDER BY place DESC LIMIT {SAMPLE})"  # noqa: S608
         return terms if len(terms) == 1 else sorted(terms, key=lambda it: db.execute(sample, (it, *bounds)).fetchone())
 
-    def descendants(self, ids: Sequence[str]) -> dict[str, int]:
-        """Return the ids and places of the calls of those flows, of their calls, and so on."""
-        query = "SELECT id, place FROM terms WHERE term IN (SELECT value FROM json_each(?))"
+    def descendants(self, ids: Sequence[str]) -> tuple[dict[str, int], bool]:
+        """Return the ids and places of the calls of those flows, of their calls, and so on; and if those are all.
+
+        Of too many it returns a part that includes its own calls, so the rest is still found once that is deleted.
+        """
+        calls = "SELECT id, place FROM terms WHERE term IN (SELECT value FROM json_each(?)) LIMIT ?"
+        query = f"SELECT json_group_object(id, place) FROM ({calls})"  # noqa: S608
         found: dict[str, int] = {}
+        complete = True
         with self._reading() as db:
             while ids:
-                level = dict(db.execute(query, (_json([term("parent", id) for id in ids]),)))
+                (text,) = db.execute(query, (_json([term("parent", id) for id in ids]), MAX_CALLS)).fetchone()
+                if len(level := msgspec.json.decode(text, type=dict[str, int])) == MAX_CALLS:
+                    found, complete = {}, False
                 ids = list(level.keys() - found.keys())
                 found |= level
-        return found
+        return found, complete
+
+    def lost_flows(self) -> list[str]:
+        """Return the ids of the flows of which it has only calls. It reads every entry, apart from tombstones."""
+        query = f"""
+        SELECT json_group_array(DISTINCT parent)
+        FROM (SELECT json_extract(summary, '$.parent') AS parent FROM runs WHERE ending BETWEEN 0 AND {DELETED - 1})
+        WHERE parent != '' AND NOT EXISTS (SELECT 1 FROM runs WHERE id = parent AND +ending != {DELETED})
+        """  # noqa: S608
+        with self._reading() as db:
+            return msgspec.json.decode(db.execute(query).fetchone()[0], type=list[str])
+
+    def blobs(self, ids: Sequence[str]) -> dict[str, float]:
+        """Return the hashes of the blobs that those runs name, each with the end of the last one."""
+        query = "SELECT ended, detail FROM runs WHERE id IN (SELECT value FROM json_each(?)) AND instr(detail, ?)"
+        uses: dict[str, float] = {}
+        with self._reading() as db:
+            for ended, detail in db.execute(query, (_json(ids), PREFIX)):
+                for digest in digests_in(detail):
+                    uses[digest] = max(uses.get(digest, 0.0), ended / 1000)
+        return uses
 
     def cursors(self) -> dict[str, int]:
         """Return how far it has copied other archives: those that it has last copied from."""

@@ -216,6 +216,10 @@ def delete_runs(request: Exchange) -> Call[Response]:
     return Response(200, {"deleted": (yield from request.talk.delete_runs(build(DeleteRuns, **_filters(request))))})
 
 
+def delete_run(request: Exchange) -> Call[Response]:
+    return Response(200, {"deleted": (yield from request.talk.delete_runs(build(DeleteRuns, runs=request.words)))})
+
+
 def list_runs(request: Exchange) -> Call[Response]:
     found = yield from request.talk.runs(build(ListRuns, **_filters(request)))
     return Response(200, {"runs": found["runs"], **_cursor(found.get("next"))})
@@ -403,6 +407,14 @@ ROUTES = (
         WaitQuery,
         headers={"Prefer": "^return=minimal$"},
         statuses={200: "its state"},
+    ),
+    Route(
+        "DELETE",
+        "/v1/runs/*",
+        "Erase an ended run.",
+        delete_run,
+        statuses={200: "1, or 0 if it was deleted before"},
+        admin=True,
     ),
     Route(
         "GET",

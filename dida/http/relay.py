@@ -20,6 +20,7 @@ from dida.pcs.messages import Output
 from dida.permissions import Permission
 from dida.wire import durable, grammar, messages, runs
 from dida.wire.deployments import LOOPBACK_ONLY, Deploy, Install, ListDeployments, Upload
+from dida.wire.history import DeleteRuns
 from dida.wire.live import LIVE
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import Error, Reply, System, vocabulary
@@ -30,7 +31,7 @@ VERBS = vocabulary(
     *(messages.Create, messages.Delete, messages.ListRecords, messages.Versions, messages.WatchKey),
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
     *(messages.Commit, messages.Watch, messages.Crash, Output),
-    runs.FindBlobs,
+    *(runs.FindBlobs, DeleteRuns),
     *durable.DURABLE,
     *(*LIVE, ReadLogs),
     *(Upload, Install, Deploy, ListDeployments),

@@ -363,6 +363,7 @@ RESPONSES: dict[str, Any] = {
     "POST /v1/runs": {200: Run, 201: AcceptedRun, 202: AcceptedRun},
     "GET /v1/runs": RunList,
     "DELETE /v1/runs": DeletedRuns,
+    "DELETE /v1/runs/*": DeletedRuns,
     "GET /v1/runs/*": Run,
     "POST /v1/runs/*/cancel": Cancellation,
     "POST /v1/runs/*/retry": AcceptedRun,

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from dida.blobs.references import digests_in
 from dida.chains import archived
 from dida.chains.archived import Position
 from dida.chains.run_index import listed, matches
@@ -114,19 +113,21 @@ class History:
         return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
 
     async def delete(self, request: DeleteRuns) -> Ok:
-        """Erase a page of ended runs with their calls: first from memory, so that no retry can open them again."""
-        page = await self.listing(replace(request, limit=min(request.limit, MAX_PAGE)))
-        if "warning" in page:
-            raise Unavailable(page["warning"])
+        """Erase a page of ended runs with their calls: first from memory, so that no retry can open them again.
+
+        If they have too many calls, it erases a part of those, and the client asks for the same page again.
+        """
+        page = await self._to_delete(request)
         places = self._ended.deletable(page["runs"])
-        calls = await self.archiver.read(self.archiver.archive.descendants, list(places)) if self.archiver else {}
-        calls |= self._ended.descendants(places)
-        uses = await self.archiver.read(_blobs_in, self.archiver, [*places, *calls]) if self.archiver else {}
+        orphans = request.is_everything and "next" not in page
+        calls, complete = await self._archived_calls(list(places), orphans)
+        uses = await self.archiver.read(self.archiver.archive.blobs, [*places, *calls]) if self.archiver else {}
         if self._machine.election.active:
             self._machine.election.ledger()
         if any(map(self._ended.is_open, places)):
             return await self.delete(request)  # one was retried meanwhile, and needs its calls
-        erased = places | {id: place for id, place in calls.items() if not self._ended.is_open(id)}
+        calls = {id: place for id, place in calls.items() if not self._ended.is_open(id)}
+        erased = places | calls | self._ended.descendants(places, orphans and self.archiver is None)
         uses |= last_uses(self._machine, erased)
         self._ended.erase(erased)
         if erased and self._machine.term is not None:
@@ -136,15 +137,34 @@ class History:
                 await saving
         if self.archiver is not None:
             now = round(self._ended.wall() * 1000)
-            await self.archiver.spread([Entry(id, place, DELETED, 0, now) for id, place in erased.items()])
+            inner_first = reversed((erased if complete else calls).items())  # a call is found through its flow
+            await self.archiver.spread([Entry(id, place, DELETED, 0, now) for id, place in inner_first])
         await self._sweeper.erase(uses)
-        return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}))
+        if not complete:
+            return Ok((), {"deleted": 0, "next": request.from_})
+        return Ok((), {"deleted": len(places)} | {name: page[name] for name in ("next", "warning") if name in page})
 
+    async def _to_delete(self, request: DeleteRuns) -> dict[str, Any]:
+        """Return the listing of the runs that a request names or matches."""
+        entries: Sequence[Entry | None] = [None] * len(request.runs)
+        page = {} if request.runs else await self.listing(replace(request, limit=min(request.limit, MAX_PAGE)))
+        if (archiver := self.archiver) is not None:
+            if "warning" in page and archiver.problem:
+                raise Unavailable(page["warning"])
+            await archiver.flush()
+            if archiver.problem:
+                raise Unavailable(f"archived runs cannot be deleted: {archiver.problem}")
+            if request.runs:
+                entries = await archiver.read(lambda: [archiver.archive.get(name, False) for name in request.runs])
+        named = zip(request.runs, entries, strict=True)
+        return page or {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}
 
-def _blobs_in(archiver: Archiver, ids: Iterable[str]) -> dict[str, float]:
-    """Return the blobs that archived runs name, each with the end of the last one. It blocks."""
-    uses: dict[str, float] = {}
-    for entry in filter(None, map(archiver.archive.get, ids)):
-        for digest in digests_in(entry.detail):
-            uses[digest] = max(uses.get(digest, 0.0), entry.ended / 1000)
-    return uses
+    async def _archived_calls(self, flows: list[str], orphans: bool) -> tuple[dict[str, int], bool]:
+        """As `Archive.descendants`. `orphans`: also the calls that have outlasted their flows, as failures do."""
+        if (archiver := self.archiver) is None:
+            return {}, True
+        calls, complete = await archiver.read(archiver.archive.descendants, flows)
+        if not (complete and orphans):
+            return calls, complete
+        lost = [id for id in await archiver.read(archiver.archive.lost_flows) if self._ended.get(id) is None]
+        return await archiver.read(archiver.archive.descendants, [*flows, *lost])

@@ -6,15 +6,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from heapq import merge
 from typing import Any
 
-from dida.chains.archived import MAX_CHILDREN, Position, entry_of, position
+from dida.chains.archived import MAX_CHILDREN, Position, entry_of, listed, position
 from dida.chains.run_record import RunRecord
-from dida.chains.run_view import RunView
+from dida.chains.run_view import RunView, summary
+from dida.errors import BadRequest, NoSuchRun
 from dida.ledger.rows import DONE, ENDED, Job
 from dida.ledger.tree import tree
 from dida.scheduling.machine import SchedulerMachine
 from dida.scheduling.tasks import Work
 from dida.wire.durable import Tree
-from dida.wire.history import DeleteRuns, Entry
+from dida.wire.history import DELETED, DeleteRuns, Entry
 from dida.wire.messages import Ok
 from dida.wire.runs import GOING_ON, ListRuns
 
@@ -94,14 +95,39 @@ class Ended:
                 wanted = isinstance(run, RunRecord) or (term is not None and term.views.may_match(run, request))
                 yield at, self._machine.view_of(run) if wanted else None
 
-    def descendants(self, ids: Collection[str]) -> dict[str, int]:
-        """Return the ids and places of the calls of those flows in the ledger, of their calls, and so on."""
-        family, found = set(ids), {}
-        for job in self._jobs.values():  # parents come first
-            if job.parent in family:
+    def descendants(self, ids: Collection[str], orphans: bool) -> dict[str, int]:
+        """Return the ids and places of the ended calls of those flows in the ledger, of their calls, and so on.
+
+        `orphans`: also those whose flows have left the ledger.
+        """
+        family, found, term, jobs = set(ids), dict[str, int](), self._machine.term, self._jobs
+        if term is None or not (orphans or any(id in term.ledger.jobs.flows.histories for id in ids)):
+            return found
+        for job in jobs.values():  # parents come first
+            if (job.parent in family or (orphans and job.parent and job.parent not in jobs)) and job.phase in ENDED:
                 family.add(job.id)
                 found[job.id] = position(job.start, job.id)[0]
         return found
+
+    def named(self, name: str, entry: Entry | None = None) -> list[Mapping[str, Any]]:
+        """Return the listing of a run that is to be deleted by its id; it is empty if its `entry` is a tombstone.
+
+        Raises NoSuchRun, and BadRequest if the run has to stay.
+        """
+        found: Mapping[str, Any]
+        if (entry is None or self.get(entry.id)) and (run := self._runs.shown(entry.id if entry else name)):
+            found = summary(run)
+        elif entry is None:
+            raise NoSuchRun(name)
+        elif entry.ending == DELETED:
+            return []
+        else:
+            found = listed(entry, None)
+        if self.is_open(found["run"]):
+            raise BadRequest(f"run {found['run']} has not ended: cancel it first")
+        if self.is_open(parent := found.get("parent", "")):
+            raise BadRequest(f"run {found['run']} is a call of the open flow {parent}: cancel that first")
+        return [found]
 
     def deletable(self, page: Iterable[Mapping[str, Any]]) -> dict[str, int]:
         """Return the ids and places of the listed runs that have ended, except for the calls of open flows."""
@@ -110,9 +136,11 @@ class Ended:
 
     def delete(self, request: DeleteRuns) -> Work[Ok]:
         """Answer `delete-runs` for a scheduler that has no disk."""
-        page: Mapping[str, Any] = self._runs.listing(request, self._runs.cursor(request.from_))
+        page: Mapping[str, Any] = {"runs": [run for name in request.runs for run in self.named(name)]}
+        if not request.runs:
+            page = self._runs.listing(request, self._runs.cursor(request.from_))
         places = self.deletable(page["runs"])
-        self.erase(places | self.descendants(places))
+        self.erase(places | self.descendants(places, request.is_everything and "next" not in page))
         reply = Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}))
         return (yield from self._machine.requests.committed(request, reply)) if self._machine.term else reply
 

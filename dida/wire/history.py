@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dida.permissions import Permission
-from dida.wire.messages import Request
+from dida.wire.messages import Name, Request
 from dida.wire.runs import GOING_ON, ListRuns
 
 ENDINGS = ("done", "cancelled", "failed")
@@ -36,17 +36,33 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
 
 class DeleteRuns(ListRuns, frozen=True):
     usage: ClassVar[str] = "delete-runs"
-    about: ClassVar[str] = "erase a page of the ended runs that match the filters of `runs`; without one, {all: true}"
+    about: ClassVar[str] = "erase ended runs: a page of those that match the filters of `runs`, {all: true}, or {runs}"
     permission: ClassVar[Permission] = Permission.ADMIN
     strict: ClassVar[bool] = True
     all: bool = False
+    runs: Annotated[tuple[Name, ...], Meta(max_length=1000)] = ()
+    """Whole or short ids, in place of filters."""
+
+    @property
+    def has_filter(self) -> bool:
+        """False if it would match nearly every run, as the empty name of an application does."""
+        names = (self.state, self.phase, self.queue, self.operator, self.application, self.key, self.record)
+        return any((*names, self.tags, self.since)) or {self.age, self.until, self.min_age} != {None}
+
+    @property
+    def is_everything(self) -> bool:
+        """True if it deletes all ended runs."""
+        return self.all and not self.has_filter and self.application is None and self.record is None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.state == GOING_ON or self.phase not in (None, *ENDINGS):
             raise ValueError("only ended runs can be deleted: cancel the others first")
-        filters = (self.state, self.phase, self.queue, self.operator, self.application, self.key, self.record)
-        if not (self.all or self.tags) and {*filters, self.since, self.age, self.until, self.min_age} == {None}:
+        if self.runs and (self.all or self.has_filter or self.application is not None):
+            raise ValueError("give either the ids of runs or filters, not both")
+        if vague := [name for name in self.runs if "-" not in name]:
+            raise ValueError(f"{vague[0]!r} may mean several runs: give the id as dida runs lists it")
+        if not (self.all or self.runs or self.has_filter):
             raise ValueError("no filter was given: give one, or use all to delete every ended run")
 
 

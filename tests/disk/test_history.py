@@ -131,3 +131,18 @@ def test_cutting_ends_when_nothing_is_left_to_cut():
     after = {f"stream-{n}": n for n in range(20_000)}
     run = RunView("r1-a", NOW, "done", "done", "", [Assignment("a", 0, "w1", "", 0)], [], after=after)
     assert archived.entry_of(run, 0, NOW, False).id == "r1-a"
+
+
+def test_a_large_family_is_found_in_parts_that_leave_no_call_without_its_flow(archive, monkeypatch):
+    monkeypatch.setattr("dida.disk.history.MAX_CALLS", 4)
+    family = [order(0, NOW)]
+    for n in range(1, 40):
+        family.append(order(n, NOW, family[(n - 1) // 3].id))
+    (it := archive()).put(family)
+    complete = False
+    while not complete:
+        calls, complete = it.descendants([family[0].id])
+        assert 0 < len(calls) <= 3 * 4
+        it.put([Entry(id, place, DELETED, 0, 0) for id, place in calls.items()])
+        assert it.lost_flows() == []
+    assert found(it, operator="ship") == [family[0].id]

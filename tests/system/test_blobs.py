@@ -4,7 +4,10 @@ import os
 from hashlib import sha256
 
 import pytest
+from click.testing import CliRunner
 
+from dida.cli.runs import show
+from dida.errors import DidaError
 from tests.support.apps import write
 from tools.harness.nodes import until
 from tools.harness.systems import DurableSystem, despite_outages
@@ -86,3 +89,23 @@ def test_deleting_a_run_erases_the_blobs_that_no_other_run_names(tmp_path):
             d.options(tags={"customer": customer}, durable=durable).call("make", letter)
         d.delete_runs(tags={"customer": "7"})
         until("only the shared one is left", lambda: held(system) == {sha256(b"s" * 2_000_000).hexdigest()})
+
+
+def test_an_archived_run_has_its_large_output_for_as_long_as_the_blob_lives(tmp_path):
+    write(tmp_path, {"tasks.py": TASKS})
+    system = DurableSystem(tmp_path, "s1 w1 sc1", worker="--modules tasks", scheduler="--blobs blobs --keep-runs 2")
+    with system, system.connect() as d:
+        until("the worker has its operators", lambda: despite_outages(d.operators))
+        run, digest = d.submit("make", "a").outcome().id, sha256(b"a" * 2_000_000).hexdigest()
+        for _ in range(3):
+            d.call("same", "filler")
+        assert d.find(run).status()["archived"]
+        assert d.find(run).result().output == d.submit("make", "a").result().output
+
+        (tmp_path / "blobs" / digest).unlink()
+        assert "expired" in d.find(run).status().output_problem
+        with pytest.raises(DidaError, match="expired"):
+            d.find(run).result()
+        shown = CliRunner().invoke(show, [run, "--url", str(d._talk.nodes.schedulers[0])])
+        assert shown.exit_code == 0
+        assert digest[:20] in shown.output

@@ -241,6 +241,25 @@ def test_http_roles(system):
     assert ask(f"POST /v1/runs/{run['run']}/retry") == [401, 403, 200, 400]
 
 
+def test_only_an_admin_deletes_runs(system):
+    tls = str(system.folder / ".dida/tls")
+    first, second = (cli("run a echo --tag erase=me --detach") for _ in range(2))
+    for run in (first, second):
+        cli("show", run, "--wait", "30")
+    for url in (*(node["url"] for node in schedulers()), system.gateway):
+        for token in (system.viewer, system.runner):
+            with dida.connect(url, tls=tls, token=token) as d, pytest.raises(dida.errors.Forbidden):
+                d.delete_runs(tags={"erase": "me"})
+    for line in (f"DELETE /v1/runs/{first}", "DELETE /v1/runs?tag=erase=me"):
+        assert [system.ask(line, token)[0] for token in ("", system.viewer, system.runner)] == [401, 403, 403]
+        status, body = system.ask(line, system.admin)
+        assert (status, json.loads(body)) == (200, {"deleted": 1})
+    assert system.ask("DELETE /v1/runs/r0-absent", system.admin)[0] == 404
+    for url in (*(node["url"] for node in schedulers()), system.gateway):
+        with dida.connect(url, tls=tls, token=system.admin) as d:
+            assert d.delete_runs(d.submit("echo", "a").outcome().id) == 1
+
+
 def test_roles_hold_at_the_leader_the_standby_and_the_gateway(system):
     async def check(url, tls):
         async with await dida.aio.connect(url, tls=tls, token=system.runner) as d:

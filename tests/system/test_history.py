@@ -11,10 +11,12 @@ from contextlib import ExitStack, suppress
 import pytest
 
 import dida
-from dida.disk.history import Archive
+from dida.chains.records import short_id
+from dida.disk.history import MAX_CALLS, Archive
 from dida.errors import NoSuchRun, Unavailable
+from dida.protocols.clock import time_of_day
 from tools.harness.clusters import StorageCluster
-from tools.harness.history import fill
+from tools.harness.history import fill, order
 from tools.harness.netcat import object_of
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 
@@ -40,6 +42,11 @@ def note(text: str) -> str:
 @dida.flow
 async def notes(flow: dida.Flow) -> None:
     await flow.call(note, "x")
+
+@dida.flow
+async def holds(flow: dida.Flow) -> None:
+    await flow.options(queue="slow").call(pay, "x")
+    await flow.signal("go")
 
 @dida.flow
 async def spread(flow: dida.Flow, count: int) -> None:
@@ -207,3 +214,38 @@ def test_the_calls_of_a_flow_are_archived_although_the_ledger_is_full(tmp_path, 
     (inline := d.options(tags={"waits": "until inline steps are allowed"}).submit("notes")).value()
     assert [each["inline"] for each in inline.children().children] == [True]
     assert ids(d, operator="note") == []
+
+
+def test_archived_and_recent_runs_are_deleted_by_their_ids(tmp_path, stack):
+    fill(tmp_path / "sc1", "sc1", 3)
+    d = (system := System(tmp_path, stack)).connect()
+    d.set_queue("slow", concurrency=5)
+    *old, kept = ids(d)
+    plain, flow = d.submit("pay", "x").outcome().id, d.submit("spread", 2).outcome().id
+    held = d.submit("holds")
+    until("its call has ended", lambda: held.children().counts.get("done"))
+    call = held.children().children[0]["run"]
+    assert "is a call of the open flow" in system.dida("runs", "delete", plain, call)
+    assert "r0-absent" in system.dida("runs", "delete", plain, "r0-absent")
+    assert system.dida("runs", "delete", old[0], short_id(old[1]), plain, flow) == "deleted 4 runs\n"
+    assert d.delete_runs(plain) == 0, "a request whose reply was lost is sent again"
+    assert (ids(d), ids(d, queue="slow")) == ([held.id, kept], [call])
+    until("the standby has a copy", lambda: system.has_copied("sc2", "sc1"))
+    system.replace("sc1", "sc2")
+    assert ids(d) == [held.id, kept]
+    with pytest.raises(NoSuchRun):
+        d.find(plain).status()
+    assert system.dida("runs", "delete", "--since", "10000d") == "deleted 1 run\n"
+
+
+def test_deleting_all_takes_large_flows_and_the_calls_of_expired_flows(tmp_path, stack):
+    fill(tmp_path / "sc1", "sc1", 0)
+    now = time_of_day()
+    flow, archive = order(0, now), Archive(tmp_path / "sc1", 0, 0)
+    calls = [order(n, now, flow.id) for n in range(1, MAX_CALLS + 500)]
+    inner = [order(-n, now, each.id) for n, each in enumerate(calls[::100], 1)]
+    archive.put([flow, *calls, *inner, order(10**6, now, "r0-expired")])
+    archive.close()
+    d = System(tmp_path, stack).connect()
+    assert d.delete_runs(all=True) == 1
+    assert ids(d, operator="ship") == []

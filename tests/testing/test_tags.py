@@ -3,6 +3,7 @@
 import pytest
 
 import dida
+from dida.chains.records import short_id
 from dida.errors import BadRequest, NoSuchRun
 from dida.scheduling.effects import AskScheduler
 from dida.wire.messages import Ok
@@ -77,3 +78,29 @@ def test_tags_are_refused_while_a_scheduler_would_drop_them(dida_client, monkeyp
             dida_client.options(tags={"a": "b"}, durable=durable).submit(echo, "a")
     with pytest.raises(BadRequest, match="tags needs a newer release"):
         dida_client.set_schedule("tagged", "a", echo, every="1h", tags={"a": "b"})
+
+
+def test_runs_are_deleted_by_their_ids(dida_client):
+    d = dida_client
+    (flow := d.options(key="k").submit(tagging, 0)).value()
+    plain, other = (d.submit(echo, "plain").outcome().id for _ in range(2))
+    waiting = d.options(delay="1d").submit(echo, "open").id
+    with pytest.raises(BadRequest, match="has not ended: cancel it first"):
+        d.delete_runs(plain, waiting)
+    with pytest.raises(NoSuchRun, match="r9-unknown"):
+        d.delete_runs(plain, "r9-unknown")
+    with pytest.raises(BadRequest, match="may mean several runs"):
+        d.delete_runs(plain.partition("-")[0])
+    for more in ({"all": True}, {"state": "done"}):
+        with pytest.raises(BadRequest, match="not both"):
+            d.delete_runs(plain, **more)
+    assert d.delete_runs(short_id(flow.id), plain, plain) == 2
+    assert set(ids(d)) == set(ids(d, operator="echo")) == {waiting, other}
+
+
+@pytest.mark.parametrize("filters", [{"app": ""}, {"since": 0}, {"tags": {}}, {"since": float("inf")}])
+def test_a_filter_that_an_unset_variable_leaves_deletes_nothing(dida_client, filters):
+    dida_client.call(echo, "a")
+    with pytest.raises(BadRequest):
+        dida_client.delete_runs(**filters)
+    assert len(ids(dida_client)) == 1

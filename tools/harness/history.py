@@ -16,7 +16,7 @@ from dida.wire.history import Entry
 BATCH = 20_000
 
 
-def order(number: int, start: float) -> Entry:
+def order(number: int, start: float, parent: str = "") -> Entry:
     """Return the entry of a successful run with the tags `order=NUMBER` and `region=eu`."""
     run = RunView(
         computed(str(number), "", (), ""),
@@ -26,7 +26,7 @@ def order(number: int, start: float) -> Entry:
         f"order {number}",
         [Assignment("ship", 0, "w1", "", 0)],
         [Step("ship", "w1", "shipped", 1.0, start)],
-        durable=Durable("done", "default"),
+        durable=Durable("done", "default", parent=parent),
         tags={"order": str(number), "region": "eu"},
     )
     return entry_of(run, 0, start, keyed=False)
