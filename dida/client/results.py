@@ -74,10 +74,11 @@ class RunStatus(_Members):
 
 
 class RunPage(_Members):
-    """Runs, newest first. `next` is where the following page begins."""
+    """Runs, newest first. `next` is where the following page begins, and `warning` says why runs may be missing."""
 
     runs: list[RunInfo]
     next: str | None
+    warning: str | None
     dropped: int
 
 

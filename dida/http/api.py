@@ -222,7 +222,8 @@ def delete_run(request: Exchange) -> Call[Response]:
 
 def list_runs(request: Exchange) -> Call[Response]:
     found = yield from request.talk.runs(build(ListRuns, **_filters(request)))
-    return Response(200, {"runs": found["runs"], **_cursor(found.get("next"))})
+    warning = {"warning": found.warning} if found.warning else {}
+    return Response(200, {"runs": found["runs"], **_cursor(found.get("next")), **warning})
 
 
 def cancel_run(request: Exchange) -> Call[Response]:

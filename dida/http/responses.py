@@ -129,7 +129,7 @@ class RunSummary(RunInfo, _RunLabels):
     """A run in a listing; `input`, `operators` and `reason` may be truncated."""
 
 
-class RunList(_Paged):
+class RunList(_Paged, _Warned):
     runs: list[RunSummary]
 
 

@@ -38,6 +38,7 @@ MAX_PENDING = 2**26
 MAX_REQUESTS = 1000
 """The most requests that wait for a batch, and the most that wait for a query."""
 BUSY = "too many requests are waiting for the history: try again"
+INCOMPLETE = "archived runs may be missing: the scheduler has not finished copying the history from {}"
 INTERVAL = 1.0
 """Seconds between two rounds of copying and trimming."""
 PULL_TIMEOUT = 10.0
@@ -68,8 +69,21 @@ class Archiver:
         self._behind = True
         self._reads = 0
         self._pulling: set[Address] = set()
+        self._copied: dict[Address, bool] = {}
+        """For each scheduler whose first copy has begun, whether that has finished."""
         self._next_round = float("-inf")
         self._closing = self._stopped = False
+
+    @property
+    def incomplete(self) -> str:
+        """The warning that searches lack runs, until the first copy of another archive has finished."""
+        source = next((each for each, finished in self._copied.items() if not finished), None)
+        return INCOMPLETE.format(source) if source else ""
+
+    @property
+    def is_copying(self) -> bool:
+        """True if it is `incomplete`, and the scheduler that has the rest is running."""
+        return not all(self._copied.get(each, True) for each in self._others())
 
     def start(self) -> None:
         """Start the threads."""
@@ -179,6 +193,8 @@ class Archiver:
     async def _catch_up(self) -> None:
         self._behind = False
         await self._in(self._writer, self.archive.open)
+        if self._name not in ("", self.archive.name):
+            self._copied.clear()
         self._name, runs = self.archive.name, self._ended.all()
         for at in range(0, len(runs), BATCH):
             if self._closing:
@@ -200,10 +216,13 @@ class Archiver:
                     if not isinstance(reply, Ok):
                         return
                     page = reply.object
+                    if page["more"] and page["entries"]:
+                        self._copied.setdefault(other, False)
                     if page["cursor"] != request.cursors.get(page["archive"], 0):
                         entries = grammar.structure({"entries": page["entries"]}, PushHistory).entries
                         await self.put(entries, page["archive"], page["cursor"])
                     if not page["more"]:
+                        self._copied[other] = True
                         return
         finally:
             self._pulling.discard(other)

@@ -112,6 +112,11 @@ class History:
         page = [found[at] for at in order if following is None or at > following]
         return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
 
+    @property
+    def warning(self) -> dict[str, str]:
+        """The member of a reply which says that the archive is still being copied, if it is."""
+        return {"warning": self.archiver.incomplete} if self.archiver and self.archiver.incomplete else {}
+
     async def delete(self, request: DeleteRuns) -> Ok:
         """Erase a page of ended runs with their calls: first from memory, so that no retry can open them again.
 
@@ -142,18 +147,20 @@ class History:
         await self._sweeper.erase(uses)
         if not complete:
             return Ok((), {"deleted": 0, "next": request.from_})
-        return Ok((), {"deleted": len(places)} | {name: page[name] for name in ("next", "warning") if name in page})
+        return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}) | self.warning)
 
     async def _to_delete(self, request: DeleteRuns) -> dict[str, Any]:
         """Return the listing of the runs that a request names or matches."""
         entries: Sequence[Entry | None] = [None] * len(request.runs)
         page = {} if request.runs else await self.listing(replace(request, limit=min(request.limit, MAX_PAGE)))
         if (archiver := self.archiver) is not None:
-            if "warning" in page and archiver.problem:
+            if "warning" in page:
                 raise Unavailable(page["warning"])
             await archiver.flush()
             if archiver.problem:
                 raise Unavailable(f"archived runs cannot be deleted: {archiver.problem}")
+            if archiver.is_copying:
+                raise Unavailable(f"{archiver.incomplete}: try again later")
             if request.runs:
                 entries = await archiver.read(lambda: [archiver.archive.get(name, False) for name in request.runs])
         named = zip(request.runs, entries, strict=True)

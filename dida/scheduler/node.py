@@ -289,7 +289,7 @@ class SchedulerNode(ClientVerbs):
         """The problems of this scheduler, and what to do."""
         history = self._archiver and self._archiver.problem and f"ended runs are not archived: {self._archiver.problem}"
         notes = self.storage_client.replicas.unknown and NO_STORAGE, self._unsaveable(), self._sweeper.problem, history
-        return [note for note in notes if note]
+        return [note for note in (*notes, *self._history.warning.values()) if note]
 
     def _other_schedulers(self) -> list[Address]:
         return [each.address for each in self.election.schedulers if each != self.me]

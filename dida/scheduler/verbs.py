@@ -184,7 +184,7 @@ class ClientVerbs(NodeCommands, ABC):
             self.election.ledger()
         if self._history.archiver is not None:
             listing = self._history.listing(request.at(self.election.environment.wall()))
-            return Deferred.fromCoroutine(listing).addCallback(lambda members: Ok((), members))
+            return Deferred.fromCoroutine(listing).addCallback(lambda members: Ok((), self._history.warning | members))
         if not request.from_:
             return self._listed(request, None)
         if first := self.runs.cursor(request.from_):

@@ -3,18 +3,22 @@
 import json
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
 import urllib.request
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
+from click.testing import CliRunner
 
 import dida
 from dida.chains.records import short_id
+from dida.cli.main import main
 from dida.disk.history import MAX_CALLS, Archive
 from dida.errors import NoSuchRun, Unavailable
 from dida.protocols.clock import time_of_day
+from dida.wire.history import DELETED
 from tools.harness.clusters import StorageCluster
 from tools.harness.history import fill, order
 from tools.harness.netcat import object_of
@@ -94,6 +98,18 @@ class System:
         shutil.rmtree(self.folder / id)
         until("the standby leads", lambda: self.nodes[successor].status().get("leading"), 40)
         self.start(id)
+
+    def over_http(self, path):
+        """Start a gateway, and return its response."""
+        port, scheduler = self.ports["http"], f"127.0.0.1:{self.ports['sc2']}"
+        words = ("dida-http", "--id", "h1", "--url", f"127.0.0.1:{port}", "--scheduler", scheduler)
+        self.stack.callback(NodeProcess(*words, folder=self.folder, port=port).end)
+
+        def get():
+            with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}{path}") as response:
+                return json.load(response)
+
+        return until("the gateway answers", get)
 
     def dida(self, *words):
         command = [sys.executable, "-m", "dida.cli.main", *words, "--url", f"127.0.0.1:{self.ports['sc2']}"]
@@ -182,16 +198,7 @@ def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_pa
     assert system.dida("runs", "--tag", "order=123", "--since", "30d", "-o", "value").split() == [run]
 
     port = system.ports["http"]
-    words = ("dida-http", "--id", "h1", "--url", f"127.0.0.1:{port}", "--scheduler", f"127.0.0.1:{system.ports['sc2']}")
-    stack.callback(NodeProcess(*words, folder=tmp_path, port=port).end)
-
-    def get():
-        try:
-            return json.load(urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/runs?tag=order=123&tag=region=eu"))
-        except OSError:
-            return None
-
-    assert [each["run"] for each in until("the gateway answers", get)["runs"]] == [run]
+    assert [each["run"] for each in system.over_http("/v1/runs?tag=order=123&tag=region=eu")["runs"]] == [run]
     with chromium() as browser:
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{port}/runs")
@@ -249,3 +256,48 @@ def test_deleting_all_takes_large_flows_and_the_calls_of_expired_flows(tmp_path,
     d = System(tmp_path, stack).connect()
     assert d.delete_runs(all=True) == 1
     assert ids(d, operator="ship") == []
+
+
+def test_searches_warn_and_deletions_wait_until_the_archive_is_copied(tmp_path, stack):
+    def change_a_row(terms):
+        with closing(sqlite3.connect(tmp_path / "sc2/history.sqlite")) as db, db:
+            db.execute(f"UPDATE runs SET terms = {terms} WHERE number = 2000")
+
+    fill(tmp_path / "sc2", "sc2", 3000)
+    change_a_row("'?' || terms")  # the copy cannot get past it
+    d = (system := System(tmp_path, stack)).connect()
+    until("the copy has begun", lambda: ids(d, tags={"order": "1"}))
+    assert "not finished copying" in d.runs().warning
+    assert "not finished copying" in system.dida("runs")
+    assert "not finished copying" in system.over_http("/v1/runs")["warning"]
+    assert any("not finished copying" in note for note in system.nodes["sc1"].status()["notes"])
+    assert "error unavailable" in system.nodes["sc1"].ask('delete-runs {"tags": {"order": "2999"}}')
+    change_a_row("substr(terms, 2)")
+    until("the copy is complete", lambda: not d.runs().warning)
+    assert d.delete_runs(tags={"order": "2999"}) == 1
+
+
+def test_a_restored_archive_copies_what_has_happened_since_its_backup(tmp_path, stack):
+    def offline(*words):
+        return CliRunner().invoke(main, [*map(str, words)]).output
+
+    fill(tmp_path / "sc1", "sc1", 3)
+    d = (system := System(tmp_path, stack)).connect()
+    folder, file = tmp_path / "sc1", tmp_path / "history.backup"
+    assert "saved 3 archived runs of sc1" in offline("backup", folder, file)
+    assert "exists" in offline("backup", folder, file)
+    assert "in use" in offline("restore", file, folder)
+    deleted, *kept = ids(d)
+    d.delete_runs(deleted)
+    newer = d.submit("pay", "x").outcome().id
+    assert ids(d) == [newer, *kept]
+    until("the standby has a copy", lambda: system.has_copied("sc2", "sc1"))
+
+    system.nodes["sc1"].kill()
+    assert "move it away" in offline("restore", file, folder)
+    shutil.rmtree(folder)
+    assert "3 archived runs" in offline("restore", file, folder)
+    archive = Archive(folder, 0, 0)
+    assert [archive.get(run).ending for run in (deleted, *kept)] == [0, 0, 0]
+    system.start("sc1")
+    until("it has the later changes", lambda: archive.get(newer) and archive.get(deleted).ending == DELETED)

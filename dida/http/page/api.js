@@ -76,7 +76,7 @@ export async function tell(node, line) {
 export async function* listRuns(filter, most, signal) {
   for (let cursor = "", left = most; cursor !== undefined && left > 0; ) {
     const page = await get(`v1/runs${search({ ...filter, limit: Math.min(left, 1000), cursor })}`, signal);
-    yield page.runs;
+    yield page;
     [cursor, left] = [page.cursor, left - page.runs.length];
   }
 }

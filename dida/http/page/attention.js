@@ -18,7 +18,7 @@ export const schedulerNotes = (nodes) =>
 export function inProgress(signal) {
   async function sample(phase) {
     const runs = [];
-    for await (const page of listRuns({ state: "going on", phase }, SAMPLE, signal)) runs.push(...page);
+    for await (const page of listRuns({ state: "going on", phase }, SAMPLE, signal)) runs.push(...page.runs);
     return runs;
   }
   return polled(signal, 3000, async () => {

@@ -132,16 +132,18 @@ export default function runs(main, { query, signal }) {
       loading?.abort();
       loading = new AbortController();
       const [ending, asOf, wanted] = [AbortSignal.any([signal, loading.signal]), performance.now(), settings()];
+      let warning = "";
       try {
         for (const each of listings(wanted)) for await (const page of listRuns(each, KEPT, ending)) {
-          learn(page.map((run) => ({ ...run, key: each.key })), asOf); // a gateway with roles stores keys under the caller's name
+          warning ||= page.warning;
+          learn(page.runs.map((run) => ({ ...run, key: each.key })), asOf); // a gateway with roles stores keys under the caller's name
           show();
         }
         const matches = matcher(wanted); // a run that is no longer listed has moved on during a gap in the stream
         for (const run of known.values()) if (run.asOf < asOf && matches(run)) known.delete(run.run);
         show();
         behind.hidden = true;
-        render(error);
+        render(error, warning && h("p", { className: "message warning" }, `Warning: ${warning}`));
       } catch (caught) {
         if (ending.aborted) return;
         render(error, problem(caught));
