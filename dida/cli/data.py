@@ -17,12 +17,16 @@ _FOLDER = click.argument("folder", type=click.Path(exists=True, file_okay=False,
 @_FOLDER
 @click.argument("file", type=click.Path(path_type=Path))
 def backup(folder: Path, file: Path) -> None:
-    """Back up a storage node's data FOLDER to FILE.
+    """Back up a storage node's data FOLDER, or a scheduler's history, to FILE.
 
     The node can keep running.
     """
-    from dida.disk import archive
+    from dida.disk import archive, history_backup
+    from dida.disk.folder import owner_id
 
+    if scheduler := owner_id(folder, "scheduler"):
+        say(f"saved {history_backup.backup(folder, scheduler, file):,} archived runs of {scheduler} in {file}")
+        return
     saved = archive.backup(folder, file)
     say(f"saved {saved.records:,} records of {saved.id} in {file}")
     _also(saved.ledger)
@@ -48,11 +52,18 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     """Restore the backup in FILE to a new data FOLDER.
 
     Start one node with it, and the rest of its group with empty directories. In a project, FOLDER is the node's
-    directory under the data directory, such as data/s1.
+    directory under the data directory, such as data/s1. A history is restored to the FOLDER of a stopped scheduler.
     """
-    from dida.disk import archive
+    from dida.disk import archive, history_backup
+    from dida.disk.folder import owner_id
     from dida.pcs.launch import data_folder
 
+    if scheduler := history_backup.scheduler_of(file):
+        if replica is not None:
+            raise UserError(f"{file} is the history of a scheduler, which has no replica number: leave out --replica")
+        id = id or owner_id(folder, "scheduler") or scheduler
+        say(f"{folder} has {history_backup.restore(file, folder, id):,} archived runs, for scheduler {id}")
+        return
     root = _project_data(folder)
     if root is not None and os.path.realpath(root) == os.path.realpath(folder):
         target = data_folder(str(folder), id or archive.owner_of(file)["id"])

@@ -81,7 +81,7 @@ def ledger_of(store: Store) -> tuple[str, ...]:
 
 
 @contextmanager
-def _explained(path: Path) -> Iterator[None]:
+def explained(path: Path) -> Iterator[None]:
     """Turn errors of files into errors of the user."""
     try:
         yield
@@ -116,7 +116,7 @@ def backup(folder: Path, file: Path) -> Saved:
         raise UserError(f"{file} exists: choose another name")
     if not file.absolute().parent.is_dir():
         raise UserError(f"there is no folder {file.parent}")
-    with _explained(folder):
+    with explained(folder):
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
     older = _older(ghost)
     _save(ghost, owner, file)
@@ -138,7 +138,7 @@ def _save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
     if ghost.state.transactions:  # `restore` copies this into the identity; so do older releases, which then refuse it
         owner = owner | {"format": TRANSACTIONS_FORMAT}
     new = file.with_name(f"{file.name}.new")
-    with _explained(file):
+    with explained(file):
         new.unlink(missing_ok=True)
         new.touch(0o600)
         _settle(ghost)
@@ -166,7 +166,7 @@ def _settle(ghost: Ghost) -> None:
 
 def owner_of(file: Path) -> dict[str, Any]:
     """Return the identity of the node that a backup is from; UserError if the file is not a backup."""
-    with _explained(file), closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)) as connection:
+    with explained(file), closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True)) as connection:
         try:
             owner: dict[str, Any] = json.loads(
                 connection.execute("SELECT value FROM state WHERE what = 'owner'").fetchone()[0]
@@ -180,14 +180,14 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
     """Make the data folder of a node that begins with a backup, alone; by default of the node that it is from."""
     owner = owner_of(file)
     check_format(file, owner.get("format", FORMAT))
-    with _explained(file), loaded(file, Config(), NOBODY, 0.0) as whole:
+    with explained(file), loaded(file, Config(), NOBODY, 0.0) as whole:
         store = whole.recovery.ghost.state.store
         records, ledger = len(store), ledger_of(store)
     id, replica = id or owner["id"], owner["replica"] if replica is None else replica
     if folder.is_dir() and any(path.name != OF_THE_DISK for path in folder.iterdir()):
         raise UserError(f"{folder} is not empty: name a new folder")
     made = DataFolder(str(folder), "storage", **(owner | {"id": id, "replica": replica}))
-    with _explained(folder):
+    with explained(folder):
         # the log begins elsewhere, so that nobody begins without the checkpoint, or with a part of it
         (folder / FIRST).rename(path_of(folder, ALIGNMENT))
         sync_folder(folder)
@@ -213,7 +213,7 @@ def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
 def create(folder: Path, id: str, replica: int, cluster: str) -> None:
     """Make the data folder of a node that begins an empty group alone. Unlike `--begin`, that can happen only once."""
     folder.parent.mkdir(parents=True, exist_ok=True)
-    with _explained(folder), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
+    with explained(folder), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
         made = DataFolder(f"{between}/new", "storage", id, replica=replica, cluster=cluster)
         checkpoint = Checkpoint(made.path, Config(), NOBODY, 0.0)
         checkpoint.save_rest(0)
@@ -228,7 +228,7 @@ def create(folder: Path, id: str, replica: int, cluster: str) -> None:
 def show(folder: Path) -> dict[str, Any]:
     """Return whose a folder is, and what is in it. UserError if something is damaged."""
     owner = _identity(folder)
-    with _explained(folder):
+    with explained(folder):
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
     view, noted = ghost.view, ghost.noted
     found = {
@@ -248,7 +248,7 @@ def freshness(folder: Path) -> tuple[bool, tuple[int, int]]:
     """Return a key by which the stopped node of a group that has the newest records sorts last."""
     if _identity(folder).get("shard", "1 of 1") != "1 of 1":
         raise UserError(f"{folder} has only a part of the records (replication-factor), and each server needs them all")
-    with _explained(folder):
+    with explained(folder):
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
     return not _older(ghost), ghost.view.rank[:2] if ghost.view is not None else (0, 0)
 
@@ -258,7 +258,7 @@ def force(folder: Path) -> tuple[Saved, Path]:
     folder = folder.resolve()
     owner = _identity(folder)
     held = DataFolder(str(folder), "storage", owner["id"])
-    with _explained(folder.parent), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
+    with explained(folder.parent), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
         file, new = Path(between, "backup"), Path(between, "new")
         saved = backup(folder, file)
         restore(file, new)

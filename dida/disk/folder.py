@@ -38,9 +38,14 @@ def check_format(path: Path | str, found: object) -> None:
 
 def storage_id(path: Path) -> str | None:
     """Return the id of the storage node that owns a directory; None if it has no readable identity of one."""
+    return owner_id(path, "storage")
+
+
+def owner_id(path: Path, role: str) -> str | None:
+    """Do the same for a node of any role."""
     try:
         found = json.loads((path / IDENTITY).read_bytes())
-        return str(found["id"]) if found["role"] == "storage" else None
+        return str(found["id"]) if found["role"] == role else None
     except (OSError, ValueError, LookupError, TypeError):
         return None
 

@@ -124,6 +124,9 @@ class Archive:
                     db.executescript(_SCHEMA.format(token_hex(8)))
                 elif found != FORMAT:
                     raise sqlite3.DataError("it was written by a later release")
+                if not db.execute("SELECT name FROM identity").fetchone():  # it is a restored backup
+                    with db:
+                        db.execute("INSERT INTO identity VALUES (?)", (token_hex(8),))
                 (self.name,) = db.execute("SELECT name FROM identity").fetchone()
             except sqlite3.Error:
                 db.close()

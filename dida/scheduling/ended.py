@@ -116,7 +116,7 @@ class Ended:
         """
         found: Mapping[str, Any]
         if (entry is None or self.get(entry.id)) and (run := self._runs.shown(entry.id if entry else name)):
-            found = summary(run)
+            found = dict[str, Any](summary(run))
         elif entry is None:
             raise NoSuchRun(name)
         elif entry.ending == DELETED:
