@@ -117,6 +117,7 @@ def test_responses_have_only_the_declared_members(url):
         ask(f"POST /v1/{path}/pause")
         ask(f"POST /v1/{path}/resume")
         ask(f"DELETE /v1/{path}")
+    assert ask(f"DELETE /v1/runs/{run}")["deleted"]
     assert ask("DELETE /v1/runs?operator=Fails")["deleted"]
     assert not wrong, "\n".join(sorted(wrong))
     assert covered == JSON_ROUTES
