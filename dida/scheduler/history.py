@@ -151,20 +151,21 @@ class History:
 
     async def _to_delete(self, request: DeleteRuns) -> dict[str, Any]:
         """Return the listing of the runs that a request names or matches."""
+        request = replace(request, limit=min(request.limit, MAX_PAGE))
         entries: Sequence[Entry | None] = [None] * len(request.runs)
-        page = {} if request.runs else await self.listing(replace(request, limit=min(request.limit, MAX_PAGE)))
         if (archiver := self.archiver) is not None:
-            if "warning" in page:
-                raise Unavailable(page["warning"])
             await archiver.flush()
             if archiver.problem:
                 raise Unavailable(f"archived runs cannot be deleted: {archiver.problem}")
             if archiver.is_copying:
                 raise Unavailable(f"{archiver.incomplete}: try again later")
-            if request.runs:
-                entries = await archiver.read(lambda: [archiver.archive.get(name, False) for name in request.runs])
+            if not request.runs:  # unlike `listing`, this also has the earlier runs of a key that is in use
+                return await self._merged(archiver, request)
+            entries = await archiver.read(lambda: [archiver.archive.get(name, False) for name in request.runs])
+        elif not request.runs:
+            return await self.listing(request)
         named = zip(request.runs, entries, strict=True)
-        return page or {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}
+        return {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}
 
     async def _archived_calls(self, flows: list[str], orphans: bool) -> tuple[dict[str, int], bool]:
         """As `Archive.descendants`. `orphans`: also the calls that have outlasted their flows, as failures do."""

@@ -11,8 +11,10 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 import dida
+from dida.chains.archived import term
 from dida.chains.records import short_id
 from dida.cli.main import main
 from dida.disk.history import MAX_CALLS, Archive
@@ -301,3 +303,13 @@ def test_a_restored_archive_copies_what_has_happened_since_its_backup(tmp_path, 
     assert [archive.get(run).ending for run in (deleted, *kept)] == [0, 0, 0]
     system.start("sc1")
     until("it has the later changes", lambda: archive.get(newer) and archive.get(deleted).ending == DELETED)
+
+
+def test_deleting_by_key_takes_every_run_that_has_had_the_key(tmp_path, stack):
+    fill(tmp_path / "sc1", "sc1", 0)
+    old, archive = order(1, time_of_day() - 7 * 86_400), Archive(tmp_path / "sc1", 0, 0)
+    archive.put([replace(old, terms=[*old.terms, term("key", "k")])])
+    archive.close()
+    d = System(tmp_path, stack).connect()
+    d.options(key="k", durable=True).call("pay", "x")
+    assert (d.delete_runs(key="k"), ids(d)) == (2, [])
