@@ -129,7 +129,7 @@ class RunSummary(RunInfo, _RunLabels):
     """A run in a listing; `input`, `operators` and `reason` may be truncated."""
 
 
-class RunList(_Paged):
+class RunList(_Paged, _Warned):
     runs: list[RunSummary]
 
 
@@ -363,6 +363,7 @@ RESPONSES: dict[str, Any] = {
     "POST /v1/runs": {200: Run, 201: AcceptedRun, 202: AcceptedRun},
     "GET /v1/runs": RunList,
     "DELETE /v1/runs": DeletedRuns,
+    "DELETE /v1/runs/*": DeletedRuns,
     "GET /v1/runs/*": Run,
     "POST /v1/runs/*/cancel": Cancellation,
     "POST /v1/runs/*/retry": AcceptedRun,

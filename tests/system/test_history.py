@@ -3,18 +3,26 @@
 import json
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
 import urllib.request
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
 
 import dida
-from dida.disk.history import Archive
+from dida.chains.archived import term
+from dida.chains.records import short_id
+from dida.cli.main import main
+from dida.disk.history import MAX_CALLS, Archive
 from dida.errors import NoSuchRun, Unavailable
+from dida.protocols.clock import time_of_day
+from dida.wire.history import DELETED
 from tools.harness.clusters import StorageCluster
-from tools.harness.history import fill
+from tools.harness.history import fill, order
 from tools.harness.netcat import object_of
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 
@@ -32,6 +40,24 @@ def pay(ctx: dida.Context, text: str) -> str:
 async def buy(flow: dida.Flow, text: str) -> str:
     flow.tag(stage="paying")
     return await flow.call(pay, text)
+
+@dida.operator(inline=True)
+def note(text: str) -> str:
+    return text
+
+@dida.flow
+async def notes(flow: dida.Flow) -> None:
+    await flow.call(note, "x")
+
+@dida.flow
+async def holds(flow: dida.Flow) -> None:
+    await flow.options(queue="slow").call(pay, "x")
+    await flow.signal("go")
+
+@dida.flow
+async def spread(flow: dida.Flow, count: int) -> None:
+    for _ in range(count):
+        await flow.options(queue="slow").call(pay, "x")
 """
 
 
@@ -74,6 +100,18 @@ class System:
         shutil.rmtree(self.folder / id)
         until("the standby leads", lambda: self.nodes[successor].status().get("leading"), 40)
         self.start(id)
+
+    def over_http(self, path):
+        """Start a gateway, and return its response."""
+        port, scheduler = self.ports["http"], f"127.0.0.1:{self.ports['sc2']}"
+        words = ("dida-http", "--id", "h1", "--url", f"127.0.0.1:{port}", "--scheduler", scheduler)
+        self.stack.callback(NodeProcess(*words, folder=self.folder, port=port).end)
+
+        def get():
+            with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}{path}") as response:
+                return json.load(response)
+
+        return until("the gateway answers", get)
 
     def dida(self, *words):
         command = [sys.executable, "-m", "dida.cli.main", *words, "--url", f"127.0.0.1:{self.ports['sc2']}"]
@@ -162,16 +200,7 @@ def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_pa
     assert system.dida("runs", "--tag", "order=123", "--since", "30d", "-o", "value").split() == [run]
 
     port = system.ports["http"]
-    words = ("dida-http", "--id", "h1", "--url", f"127.0.0.1:{port}", "--scheduler", f"127.0.0.1:{system.ports['sc2']}")
-    stack.callback(NodeProcess(*words, folder=tmp_path, port=port).end)
-
-    def get():
-        try:
-            return json.load(urllib.request.urlopen(f"http://127.0.0.1:{port}/v1/runs?tag=order=123&tag=region=eu"))
-        except OSError:
-            return None
-
-    assert [each["run"] for each in until("the gateway answers", get)["runs"]] == [run]
+    assert [each["run"] for each in system.over_http("/v1/runs?tag=order=123&tag=region=eu")["runs"]] == [run]
     with chromium() as browser:
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{port}/runs")
@@ -181,3 +210,106 @@ def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_pa
         expect(page.get_by_text("This run is archived")).to_be_visible(timeout=30_000)
         expect(page.get_by_role("link", name="region=eu")).to_be_visible()
         expect(page.get_by_role("alert")).to_have_count(0)
+
+
+def test_the_calls_of_a_flow_are_archived_although_the_ledger_is_full(tmp_path, stack):
+    """A full ledger drops a successful call at once. An inline step is only in its flow's tree."""
+    d = System(tmp_path, stack).connect()
+    for _ in range(35):
+        d.options(durable=True).call("pay", "filler")
+    d.set_queue("slow", concurrency=5)
+    (flow := d.submit("spread", 3)).value()
+    assert [each.get("parent") for each in d.runs(queue="slow").runs] == [flow.id] * 3
+    (inline := d.options(tags={"waits": "until inline steps are allowed"}).submit("notes")).value()
+    assert [each["inline"] for each in inline.children().children] == [True]
+    assert ids(d, operator="note") == []
+
+
+def test_archived_and_recent_runs_are_deleted_by_their_ids(tmp_path, stack):
+    fill(tmp_path / "sc1", "sc1", 3)
+    d = (system := System(tmp_path, stack)).connect()
+    d.set_queue("slow", concurrency=5)
+    *old, kept = ids(d)
+    plain, flow = d.submit("pay", "x").outcome().id, d.submit("spread", 2).outcome().id
+    held = d.submit("holds")
+    until("its call has ended", lambda: held.children().counts.get("done"))
+    call = held.children().children[0]["run"]
+    assert "is a call of the open flow" in system.dida("runs", "delete", plain, call)
+    assert "r0-absent" in system.dida("runs", "delete", plain, "r0-absent")
+    assert system.dida("runs", "delete", old[0], short_id(old[1]), plain, flow) == "deleted 4 runs\n"
+    assert d.delete_runs(plain) == 0, "a request whose reply was lost is sent again"
+    assert (ids(d), ids(d, queue="slow")) == ([held.id, kept], [call])
+    until("the standby has a copy", lambda: system.has_copied("sc2", "sc1"))
+    system.replace("sc1", "sc2")
+    assert ids(d) == [held.id, kept]
+    with pytest.raises(NoSuchRun):
+        d.find(plain).status()
+    assert system.dida("runs", "delete", "--since", "10000d") == "deleted 1 run\n"
+
+
+def test_deleting_all_takes_large_flows_and_the_calls_of_expired_flows(tmp_path, stack):
+    fill(tmp_path / "sc1", "sc1", 0)
+    now = time_of_day()
+    flow, archive = order(0, now), Archive(tmp_path / "sc1", 0, 0)
+    calls = [order(n, now, flow.id) for n in range(1, MAX_CALLS + 500)]
+    inner = [order(-n, now, each.id) for n, each in enumerate(calls[::100], 1)]
+    archive.put([flow, *calls, *inner, order(10**6, now, "r0-expired")])
+    archive.close()
+    d = System(tmp_path, stack).connect()
+    assert d.delete_runs(all=True) == 1
+    assert ids(d, operator="ship") == []
+
+
+def test_searches_warn_and_deletions_wait_until_the_archive_is_copied(tmp_path, stack):
+    def change_a_row(terms):
+        with closing(sqlite3.connect(tmp_path / "sc2/history.sqlite")) as db, db:
+            db.execute(f"UPDATE runs SET terms = {terms} WHERE number = 2000")
+
+    fill(tmp_path / "sc2", "sc2", 3000)
+    change_a_row("'?' || terms")  # the copy cannot get past it
+    d = (system := System(tmp_path, stack)).connect()
+    until("the copy has begun", lambda: ids(d, tags={"order": "1"}))
+    assert "not finished copying" in d.runs().warning
+    assert "not finished copying" in system.dida("runs")
+    assert "not finished copying" in system.over_http("/v1/runs")["warning"]
+    assert any("not finished copying" in note for note in system.nodes["sc1"].status()["notes"])
+    assert "error unavailable" in system.nodes["sc1"].ask('delete-runs {"tags": {"order": "2999"}}')
+    change_a_row("substr(terms, 2)")
+    until("the copy is complete", lambda: not d.runs().warning)
+    assert d.delete_runs(tags={"order": "2999"}) == 1
+
+
+def test_a_restored_archive_copies_what_has_happened_since_its_backup(tmp_path, stack):
+    def offline(*words):
+        return CliRunner().invoke(main, [*map(str, words)]).output
+
+    fill(tmp_path / "sc1", "sc1", 3)
+    d = (system := System(tmp_path, stack)).connect()
+    folder, file = tmp_path / "sc1", tmp_path / "history.backup"
+    assert "saved 3 archived runs of sc1" in offline("backup", folder, file)
+    assert "exists" in offline("backup", folder, file)
+    assert "in use" in offline("restore", file, folder)
+    deleted, *kept = ids(d)
+    d.delete_runs(deleted)
+    newer = d.submit("pay", "x").outcome().id
+    assert ids(d) == [newer, *kept]
+    until("the standby has a copy", lambda: system.has_copied("sc2", "sc1"))
+
+    system.nodes["sc1"].kill()
+    assert "move it away" in offline("restore", file, folder)
+    shutil.rmtree(folder)
+    assert "3 archived runs" in offline("restore", file, folder)
+    archive = Archive(folder, 0, 0)
+    assert [archive.get(run).ending for run in (deleted, *kept)] == [0, 0, 0]
+    system.start("sc1")
+    until("it has the later changes", lambda: archive.get(newer) and archive.get(deleted).ending == DELETED)
+
+
+def test_deleting_by_key_takes_every_run_that_has_had_the_key(tmp_path, stack):
+    fill(tmp_path / "sc1", "sc1", 0)
+    old, archive = order(1, time_of_day() - 7 * 86_400), Archive(tmp_path / "sc1", 0, 0)
+    archive.put([replace(old, terms=[*old.terms, term("key", "k")])])
+    archive.close()
+    d = System(tmp_path, stack).connect()
+    d.options(key="k", durable=True).call("pay", "x")
+    assert (d.delete_runs(key="k"), ids(d)) == (2, [])
