@@ -23,6 +23,8 @@ from dida.wire.runs import GOING_ON, ListRuns
 
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
+MAX_DETAILS = 50
+"""The same for a search by record, which reads each run's steps."""
 
 
 class History:
@@ -66,8 +68,7 @@ class History:
             await self.archiver.flush()
         if self._machine.election.active:
             self._machine.election.ledger()
-        keyed = request.key is not None and self._runs.listing(ListRuns(key=request.key), None)["runs"]
-        if self.archiver is not None and not (self.archiver.problem or keyed):
+        if self.archiver is not None and not self.archiver.problem:
             return await self._merged(self.archiver, request)
         if (first := self._runs.cursor(request.from_) if request.from_ else None) is None and request.from_:
             raise NoSuchRun(request.from_)
@@ -85,11 +86,14 @@ class History:
     async def _merged(self, archiver: Archiver, request: ListRuns) -> dict[str, Any]:
         """Look at the open runs first: one that ends meanwhile is then found twice, and not missed."""
         search = archived.search(request, await self._first(archiver, request.from_) if request.from_ else None)
-        limit = min(request.limit, MAX_PAGE)
+        limit = min(request.limit, MAX_PAGE if request.record is None else MAX_DETAILS)
         found: dict[Position, dict[str, Any]] = {}
         unseen: list[Position] = []
-        may_be_open = request.state in (None, GOING_ON) and request.phase not in ENDINGS and request.key is None
-        if may_be_open and not isinstance(request, DeleteRuns):
+        may_be_open = request.state in (None, GOING_ON) and request.phase not in ENDINGS
+        if request.key is not None:  # it may also name a run that its submission has joined
+            held: Any = self._runs.listing(request, None)["runs"]
+            found = {at: it for it in held if (at := archived.position(it["start"], it["run"])) <= search.first}
+        elif may_be_open and not isinstance(request, DeleteRuns):
             for looked, (at, run) in enumerate(self._ended.open_runs(request, search.first)):
                 if at[0] < search.last:
                     break
@@ -159,10 +163,8 @@ class History:
                 raise Unavailable(f"archived runs cannot be deleted: {archiver.problem}")
             if archiver.is_copying:
                 raise Unavailable(f"{archiver.incomplete}: try again later")
-            if not request.runs:  # unlike `listing`, this also has the earlier runs of a key that is in use
-                return await self._merged(archiver, request)
             entries = await archiver.read(lambda: [archiver.archive.get(name, False) for name in request.runs])
-        elif not request.runs:
+        if not request.runs:
             return await self.listing(request)
         named = zip(request.runs, entries, strict=True)
         return {"runs": [run for name, entry in named for run in self._ended.named(name, entry)]}

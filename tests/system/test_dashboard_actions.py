@@ -197,7 +197,7 @@ def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
     page.get_by_text("3 of ").wait_for()
     page.get_by_role("link", name="Operators").click()
     expect(page.get_by_role("row", name="upload")).to_contain_text("3 (50%)")
-    expect(page.get_by_role("row", name="current")).to_contain_text("/s")
+    expect(page.get_by_role("row").filter(has=page.get_by_text("current", exact=True))).to_contain_text("/s")
     check_accessibility(page)
 
 

@@ -305,11 +305,12 @@ def test_a_restored_archive_copies_what_has_happened_since_its_backup(tmp_path, 
     until("it has the later changes", lambda: archive.get(newer) and archive.get(deleted).ending == DELETED)
 
 
-def test_deleting_by_key_takes_every_run_that_has_had_the_key(tmp_path, stack):
+def test_a_key_finds_and_deletes_every_run_that_has_had_it(tmp_path, stack):
     fill(tmp_path / "sc1", "sc1", 0)
     old, archive = order(1, time_of_day() - 7 * 86_400), Archive(tmp_path / "sc1", 0, 0)
     archive.put([replace(old, terms=[*old.terms, term("key", "k")])])
     archive.close()
     d = System(tmp_path, stack).connect()
-    d.options(key="k", durable=True).call("pay", "x")
+    (new := d.options(key="k", durable=True).submit("pay", "x")).result()
+    assert ([run.run for run in d.runs(key="k").runs], d.find(key="k").id) == ([new.id, old.id], new.id)
     assert (d.delete_runs(key="k"), ids(d)) == (2, [])
