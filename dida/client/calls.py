@@ -197,8 +197,8 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         - `state`: "running" (not ended), "done" or "failed".
         - `phase`, `queue`, `operator`: as the options of `dida runs`.
         - `app` or `application`: the name of an application or schedule.
-        - `since`: a maximum age, such as "10m" or a timedelta; or a Unix time.
-        - `until`: a minimum age, or a Unix time.
+        - `since`: a maximum age, such as "10m" or a timedelta; or a date, a datetime or a Unix time.
+        - `until`: a minimum age, or such a time.
         - `tags`: tags that the run must all have.
         - `key`: an idempotency key.
         - `record`: the key of a record that the run has changed.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
+from datetime import date, datetime, time
 from math import inf
 from typing import Any, Literal, TypedDict
 
@@ -10,13 +12,15 @@ from msgspec.structs import asdict
 
 from dida.client.conversation import Conversation, Operator
 from dida.client.results import Phase
-from dida.errors import BadRequest
+from dida.errors import BadRequest, shown
 from dida.wire.history import DeleteRuns
 from dida.wire.runs import ListRuns
-from dida.wire.settings import Duration, build, parse_duration
+from dida.wire.settings import Duration, build, seconds_of
 
 EARLIEST_TIME = 10**9
 """A smaller number is not meant as a Unix time, but as an age."""
+AGES = {"since": "age", "until": "min_age"}
+"""The members of a listing that take a time, each with the one that takes an age in its place."""
 
 
 class RunFilters(TypedDict, total=False):
@@ -28,13 +32,34 @@ class RunFilters(TypedDict, total=False):
     app: str | None
     application: str | None
     operator: Operator | None
-    since: Duration | None
-    until: Duration | None
+    since: Duration | date | None
+    until: Duration | date | None
     tags: Mapping[str, str] | None
     key: str | None
     record: str | None
     limit: int | None
     start: str | None
+
+
+def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, float | None]:
+    """Return the members for `since` or `until`, given an age, a date or a Unix time. Raises BadRequest."""
+    if isinstance(value, str) and re.match(r"\d{4}-", value):
+        try:
+            value = datetime.fromisoformat(value)
+        except ValueError:
+            raise BadRequest(
+                f"invalid {flag or name} {shown(str(value))}: write a date as 2026-12-01 or 2026-12-01T09:30"
+            ) from None
+    if isinstance(value, date):
+        moment = value if isinstance(value, datetime) else datetime.combine(value, time())
+        return {name: moment.timestamp() if moment.year >= 1971 else 0.0}
+    if not isinstance(value, int | float):
+        return {name: None, AGES[name]: seconds_of(value, flag or name)}
+    if value == inf:  # JSON would turn it into no filter
+        raise BadRequest(f"invalid {name} inf: give a Unix time or an age")
+    if 0 < value < EARLIEST_TIME:
+        raise BadRequest(f"invalid {name} {value}: a number is a Unix time; for an age, write '{value:g}s'")
+    return {name: value}
 
 
 def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) -> ListRuns:
@@ -50,16 +75,8 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
         given["application"] = given.pop("app")
     if callable(given.get("operator")):
         (given["operator"],) = talk.names([given["operator"]])
-    since = given.get("since", 0)
-    if not isinstance(since, int | float):
-        given |= {"since": None, "age": parse_duration(since, "since") if isinstance(since, str) else since}
-    for name in ("since", "until"):
-        if (time := given.get(name)) == inf:  # JSON would turn it into no filter
-            raise BadRequest(f"invalid {name} inf: give a Unix time or an age")
-        if isinstance(time, int | float) and 0 < time < EARLIEST_TIME:
-            raise BadRequest(f"invalid {name} {time}: a number is a Unix time; for an age, write '{time:g}s'")
-    if not isinstance(until := given.get("until", 0), int | float):
-        given |= {"until": None, "min_age": parse_duration(until, "until") if isinstance(until, str) else until}
+    for name in given.keys() & AGES:
+        given |= time_filter(name, given[name])
     members = asdict(request or ListRuns()) | given
     members["from"] = members.pop("start", members.pop("from_"))
     return build(ListRuns, **members)

@@ -21,6 +21,7 @@ from dida import errors
 from dida.blobs.references import value_reference
 from dida.client.calls import with_options
 from dida.client.conversation import Call
+from dida.client.filters import AGES, time_filter
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
 from dida.functions.encoding import encode
@@ -89,10 +90,10 @@ class RunFilterQuery(Query):
     queue: Name | None = None
     operator: Name | None = None
     application: Annotated[str, Meta(max_length=200)] | None = None
-    since: Annotated[float, Meta(ge=0, le=1e12)] | None = None
-    """Runs that began at this Unix time, in seconds, or later."""
-    until: Annotated[float, Meta(ge=0, le=1e12)] | None = None
-    """Runs that began before this Unix time."""
+    since: float | Annotated[str, Meta(max_length=50)] | None = None
+    """Runs that began then or later: an age such as `30d`, an ISO date or time, or a Unix time in seconds."""
+    until: float | Annotated[str, Meta(max_length=50)] | None = None
+    """Runs that began before then."""
     tag: list[Annotated[str, Meta(pattern="^[A-Za-z0-9_.:-]+=", max_length=301)]] = []
     """Runs with this tag, as `KEY=VALUE`. It may be repeated."""
     record: Annotated[str, Meta(max_length=2000)] | None = None
@@ -210,7 +211,20 @@ def _filters(request: Exchange) -> dict[str, Any]:
     filters["tags"] = dict(pair.split("=", 1) for pair in filters.pop("tag"))
     if len(filters["tags"]) < len(set(request.query.tag)):
         raise BadRequest("invalid query: a run has one value for each tag: give each key only once")
+    for name in AGES:
+        filters |= {} if filters[name] is None else _time_filter(name, filters[name], request.query)
     return filters
+
+
+def _time_filter(name: str, text: float | str, query: RunFilterQuery) -> dict[str, float | None]:
+    try:
+        number = float(text)
+    except ValueError:
+        return time_filter(name, text)
+    if not 0 <= number <= 1e12:
+        raise BadRequest(f"invalid query: {name} must be a Unix time in seconds, an age or a date")
+    is_released = name == "since" and isinstance(query, RunsQuery)  # it has always taken any Unix time
+    return {name: number} if is_released else time_filter(name, number)
 
 
 def delete_runs(request: Exchange) -> Call[Response]:

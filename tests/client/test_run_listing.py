@@ -1,7 +1,7 @@
 """Every client finds a run behind any number of newer ones, and takes the filters as keywords."""
 
 import asyncio
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import httpx
 import pytest
@@ -52,7 +52,8 @@ def test_filters_are_keywords(d):
     assert inputs(d.runs(app="shop")) == inputs(d.runs(application="shop")) == ["old"]
     assert inputs(d.runs(ListRuns(state="failed"), operator=check, limit=1)) == ["bad"]
     start = d.runs(state="failed").runs[0].start
-    for since in ("10m", timedelta(minutes=10), start):
+    moment = datetime.fromtimestamp(start - 1, UTC)
+    for since in ("10m", timedelta(minutes=10), start, moment, moment.isoformat()):
         assert sorted(inputs(d.runs(since=since))) == ["bad", "later"]
 
 
@@ -61,6 +62,7 @@ def test_filters_are_keywords(d):
     [
         ({"state": "faild"}, BadRequest, "going on, done, failed"),
         ({"since": 600}, BadRequest, "Unix time.*'600s'"),
+        ({"until": "2026-13-01"}, BadRequest, "write a date as"),
         ({"app": "a", "application": "b"}, TypeError, "only one"),
         ({"stat": "failed"}, TypeError, "no filter stat"),
     ],

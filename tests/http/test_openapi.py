@@ -118,6 +118,9 @@ def test_responses_have_only_the_declared_members(url):
         ask(f"POST /v1/{path}/resume")
         ask(f"DELETE /v1/{path}")
     assert ask(f"DELETE /v1/runs/{run}")["deleted"]
+    assert ask("GET /v1/runs?since=30d&until=2999-01-01")["runs"]
+    assert ask("GET /v1/runs?since=7")["runs"]
+    assert not ask("GET /v1/runs?until=1d")["runs"]
     assert ask("DELETE /v1/runs?operator=Fails")["deleted"]
     assert not wrong, "\n".join(sorted(wrong))
     assert covered == JSON_ROUTES
