@@ -73,7 +73,7 @@ class BlobStore(ABC):
         if (source := self.stream(reference)) is None:
             raise MissingBlob(
                 f"the blob {reference.digest} is not in {self.where}: if it has expired, raise --blob-grace"
-                " or store it with keep=True"
+                " or store it with keep=True; after a restore, copy the blobs back"
             )
         return io.BufferedReader(VerifyingReader(source, reference, self.where), CHUNK // 16)
 
@@ -160,7 +160,21 @@ def chunks_of(source: Source) -> Iterator[bytes]:
         source = io.BytesIO(source)
     if not hasattr(source, "read") or not isinstance(source.read(0), bytes):
         raise InvalidValue(f'a blob is made of bytes or a binary file, not {type(source).__name__}: open(path, "rb")')
+    if hasattr(source, "multiple_chunks"):  # Django's files, which its own storages also read from the start
+        with suppress(OSError):
+            source.seek(0)
+    if _is_used_up(source):
+        raise InvalidValue("the file is at its end, so the blob would be empty: call its seek(0) first")
     return iter(lambda: source.read(CHUNK), b"")
+
+
+def _is_used_up(source: BinaryIO) -> bool:
+    with suppress(OSError, AttributeError):  # a pipe, for example
+        if source.seekable() and (position := source.tell()):
+            is_at_end = not source.read(1)
+            source.seek(position)
+            return is_at_end
+    return False
 
 
 def _bucket(url: str) -> Files:

@@ -18,6 +18,10 @@ from dida.functions.annotations import is_model, type_name
 MAX_DEPTH = 800
 """The most levels of arrays and objects. Python's recursion limit leaves room for little more."""
 TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep: flatten it"
+BINARY_FIELD = (
+    ': pydantic writes a field of bytes as text, unless its model has ConfigDict(ser_json_bytes="base64",'
+    ' val_json_bytes="base64")'
+)
 MASK = "**********"
 """What pydantic writes in place of a secret."""
 SCALARS = frozenset({str, int, bool, type(None)})
@@ -77,7 +81,8 @@ def to_json(value: Any, what: str) -> str:
     except RecursionError:
         raise InvalidValue(f"cannot encode {what}: it contains itself, or {TOO_DEEP}") from None
     except (TypeError, ValueError, msgspec.EncodeError) as problem:
-        raise InvalidValue(f"cannot encode {what}: {problem}") from None
+        advice = BINARY_FIELD if "invalid utf-8" in str(problem) else ""
+        raise InvalidValue(f"cannot encode {what}: {problem}{advice}") from None
 
 
 def is_plain(value: Any, data: Any) -> bool:
@@ -92,6 +97,8 @@ def unsupported(kind: Any) -> str:
     """Return why the values of a type cannot travel."""
     if hasattr(kind, "__await__"):
         return f"{type_name(kind)} has no JSON form: put await before the call"
+    if hasattr(kind, "read") and hasattr(kind, "seek"):
+        return f"{type_name(kind)} has no JSON form: store the file with blobs.put, and pass the dida.Blob"
     advice = "call its tolist()" if hasattr(kind, "tolist") else ""
     return f"{type_name(kind)} has no JSON form: " + (
         advice or "use a dataclass, an attrs class, a pydantic model or a built-in type"

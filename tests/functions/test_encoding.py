@@ -1,6 +1,7 @@
 """Typed values survive the trip through text, and bad ones are named."""
 
 import enum
+import io
 import math
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -13,7 +14,7 @@ import pydantic
 import pytest
 
 from dida.errors import InvalidValue
-from dida.functions.encoding import codec
+from dida.functions.encoding import codec, encode
 
 
 @dataclass
@@ -112,3 +113,17 @@ def test_a_decoded_dataclass_keeps_its_defaults_when_it_is_encoded_again():
     lines = codec(dict[str, list[Line]])
     decoded = lines.decode('{"a": [{"item": "tea"}]}', "input")
     assert lines.encode(decoded, "result") == '{"a":[{"item":"tea","count":1}]}'
+
+
+def test_binary_data_in_the_wrong_place_is_refused_with_advice():
+    class Text(pydantic.BaseModel):
+        data: bytes
+
+    class Binary(Text, ser_json_bytes="base64", val_json_bytes="base64"):
+        pass
+
+    with pytest.raises(InvalidValue, match='ser_json_bytes="base64"'):
+        codec(Text).encode(Text(data=b"\x9c"), "it")
+    assert codec(Binary).decode(codec(Binary).encode(Binary(data=b"\x9c"), "it"), "it").data == b"\x9c"
+    with pytest.raises(InvalidValue, match="store the file with blobs"):
+        encode(io.BytesIO(), "it")
