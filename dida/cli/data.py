@@ -31,6 +31,8 @@ def backup(folder: Path, file: Path) -> None:
     say(f"saved {saved.records:,} records of {saved.id} in {file}")
     _also(saved.ledger)
     _warn(saved.id, saved.older)
+    if any((blobs := folder.parent / "blobs").glob("*.lease")):
+        warn(f"the backup does not have the large values and files in {blobs}: copy that directory too")
 
 
 def _also(ledger: tuple[str, ...]) -> None:

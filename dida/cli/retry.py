@@ -67,6 +67,8 @@ def retry(
 def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[RunInfo]:
     from msgspec.structs import replace
 
+    archived: list[str] = []
+
     @cache
     def compensations(flow: str) -> list[str]:
         try:
@@ -77,6 +79,7 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
     def can_be_retried(run: RunInfo) -> bool:
         """A flow's call is retried through its flow, unless it is parked or a compensation."""
         if run.archived:
+            archived.append(run.run)
             return False
         return "parent" not in run or run.phase == "parked" or run.run in compensations(run["parent"])
 
@@ -85,6 +88,8 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
     while page.next and (limit is None or len(found) < limit):
         page = d.runs(replace(request, from_=page.next))
         found += filter(can_be_retried, page.runs)
+    if archived:
+        warn(f"archived runs, such as {archived[0]}, are too old to retry and are left out: start them again")
     return found[:limit]
 
 

@@ -81,8 +81,8 @@ with_filters = _options(
     click.option("--queue", help="filter by queue"),
     click.option("--app", help="filter by application or schedule"),
     click.option("--operator", help="filter by operator"),
-    click.option("--since", help="maximum age: 90s, 10m, 1h, 2d"),
-    click.option("--until", help="minimum age"),
+    click.option("--since", help="maximum age (90s, 10m, 1h, 2d), or a date (2026-12-01)"),
+    click.option("--until", help="minimum age, or a date"),
     click.option(
         "--tag", "tags", metavar="KEY=VALUE", multiple=True, callback=_pairs, help="filter by tag; repeatable"
     ),
@@ -331,13 +331,14 @@ def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
 
 def selection(app: str | None, since: str | None, until: str | None, state: str | None, **filters: Any) -> ListRuns:
     """Return the request for the runs that match the options of `with_filters`."""
+    from dida.client.filters import time_filter
     from dida.protocols.clock import time_of_day
     from dida.wire.runs import ListRuns
-    from dida.wire.settings import build, parse_duration
+    from dida.wire.settings import build
 
-    begun = None if since is None else max(0.0, time_of_day() - parse_duration(since, "--since"))
-    before = None if until is None else max(0.0, time_of_day() - parse_duration(until, "--until"))
-    return build(ListRuns, application=app, since=begun, until=before, state=state, **filters)
+    for name, text in {"since": since, "until": until}.items():
+        filters |= {} if text is None else time_filter(name, text, f"--{name}")
+    return build(ListRuns, application=app, state=state, **filters).at(time_of_day())
 
 
 @click.group(invoke_without_command=True)
@@ -370,6 +371,10 @@ def delete_runs(ids: tuple[str, ...], all_: bool, url: str | None, form: str, **
         raise click.UsageError("expected a filter, the ids of runs, or --all to delete every ended run")
     with system(url) as d:
         deleted = d.delete_runs(*ids, all=all_, **filters)
+        if not (ids or filters["state"] or filters["phase"]) and (
+            left := d.runs(**filters | {"state": "running"}).runs
+        ):
+            warn(f"runs that are still open stay, such as {left[0].run}: cancel them, and delete again")
     emit(form, {"deleted": deleted}, lambda page: [f"deleted {counted(deleted, 'run')}"], [str(deleted)])
 
 

@@ -169,6 +169,9 @@ class Archive:
             if source:
                 db.execute("REPLACE INTO cursors VALUES (?, ?)", (source, cursor))
             (found,) = db.execute(_TOMBSTONES, (_json([each.id for each in entries]),)).fetchone()
+        if any(each.ending == DELETED for each in entries):
+            with self._errors():
+                db.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log still has the pages of the deleted runs
         return msgspec.json.decode(found, type=dict[str, int])
 
     def trim(self, now: float) -> None:

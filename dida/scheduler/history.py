@@ -58,8 +58,10 @@ class History:
             if self.archiver.problem:  # clients must still learn that a plain run is lost, and start it again
                 return None
             raise
-        if entry is None or entry.ending == DELETED:
+        if entry is None:
             return None
+        if entry.ending == DELETED:
+            raise NoSuchRun(entry.id, "it was deleted: if it had an idempotency key, start a new run with another one")
         return archived.answer(entry, request, self._ended.wall())
 
     async def listing(self, request: ListRuns) -> dict[str, Any]:

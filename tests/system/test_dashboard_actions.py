@@ -141,7 +141,8 @@ def test_superseded_items_and_gaps_are_marked(system, visit):
     expect(page.get_by_role("group", name="Stream")).to_have_text("3 stutters attempt 2")
     (run := durable.submit("floods", 200)).result(30)
     expect(visit(f"/runs/{run.id}").locator("section[data-key=Stream]")).to_contain_text(
-        re.compile(r"Gaps?: \d+ items")
+        re.compile(r"Gaps?: \d+ items"),
+        timeout=30_000,  # the browser lays out four million characters
     )
 
 

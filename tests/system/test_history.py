@@ -160,10 +160,20 @@ def test_live_and_archived_runs_are_one_list(tmp_path, stack):
     with pytest.raises(NoSuchRun, match="only the beginning"):
         d.find(long).value()
     assert "too old to retry" in system.dida("retry", old)
+    assert "too old to retry and are left out" in system.dida("retry", "--failed", "--dry-run")
+    assert system.dida("runs", "--key", "k", "--since", "2020-01-01", "-o", "value").split() == [flow]
+    assert system.dida("runs", "--until", "2020-01-01", "-o", "value") == ""
 
     until("the standby has what has left the ledger", lambda: system.has_copied("sc2", "sc1"))
     assert "expected a filter" in system.dida("runs", "delete")
-    assert system.dida("runs", "delete", "--tag", "customer=7") == "deleted 3 runs\n"
+    said, warning = system.dida("runs", "delete", "--tag", "customer=7").splitlines()
+    assert (f"still open stay, such as {waiting}" in warning, said) == (True, "deleted 3 runs")
+    with pytest.raises(NoSuchRun, match="it was deleted"):
+        d.find(flow).status()
+    assert not any(
+        b"stage" in file.read_bytes() and flow.encode() in file.read_bytes()
+        for file in (tmp_path / "sc1").glob("history*wal")
+    )
     last = d.options(durable=True, tags={"last": "one"}).submit("pay", "x").outcome().id
     system.replace("sc1", "sc2")
     assert ids(d, tags={"customer": "7"}) == [waiting]
@@ -244,7 +254,7 @@ def test_archived_and_recent_runs_are_deleted_by_their_ids(tmp_path, stack):
     assert ids(d) == [held.id, kept]
     with pytest.raises(NoSuchRun):
         d.find(plain).status()
-    assert system.dida("runs", "delete", "--since", "10000d") == "deleted 1 run\n"
+    assert system.dida("runs", "delete", "--since", "10000d").startswith("deleted 1 run\n")
 
 
 def test_deleting_all_takes_large_flows_and_the_calls_of_expired_flows(tmp_path, stack):
