@@ -79,6 +79,8 @@ class Flow:
         except msgspec.ValidationError as problem:
             names = ", ".join(FlowOptions.__annotations__)
             raise InvalidValue(f"invalid flow.options: {problem}; the options are {names}") from None
+        if options.get("tags"):
+            self._replay.outputs.require("tags")
         return Flow(self._replay, self._definition, checked, undo)
 
     @overload

@@ -58,9 +58,13 @@ class Outputs:
         """True while the flow reacts to an event for at least the second time, or is being discarded."""
         return self._closed or (self._progress is not None and self._event < self._progress.reached[0])
 
-    def _is_new(self, feature: str) -> bool:
+    def require(self, feature: str) -> None:
+        """Make the flow wait if the schedulers are too old for a feature."""
         if self._progress is None:
             self.refused = self.refused or feature
+
+    def _is_new(self, feature: str) -> bool:
+        self.require(feature)
         return not self.is_replaying
 
     def emit(self, value: str) -> None:

@@ -179,6 +179,12 @@ def test_nothing_new_is_stored_while_a_scheduler_is_too_old(d, monkeypatch):
     run = d.submit(talks)
     assert "flow.emit needs a newer release" in run.status().waiting_for
 
+    @dida.flow
+    async def tags_a_call(flow) -> None:
+        await flow.options(tags={"a": "b"}).call(double, 1)
+
+    assert "tags needs a newer release" in d.submit(tags_a_call).status().waiting_for
+
 
 def counting(run):
     """Return the values of the items that are not superseded."""
