@@ -6,7 +6,7 @@ read, so no wake-up depends on the feed being complete.
 
 from __future__ import annotations
 
-from os.path import commonprefix
+from itertools import takewhile
 
 from dida.errors import DidaError
 from dida.ledger.leadership import POLL
@@ -52,8 +52,8 @@ class RecordWatch:
 
     def _prefix(self) -> str:
         keys = self._waiters.keys.keys()
-        prefix: str = commonprefix([keys[0], keys[-1]]) if keys else ""  # noqa: RUF071 - these are no paths
-        return prefix
+        pairs = zip(keys[0], keys[-1], strict=False) if keys else ()
+        return "".join(first for first, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
     def _watch(self, group: int) -> Work[None]:
         waiters = self._waiters

@@ -151,6 +151,7 @@ def test_tokens_hold_on_every_server(cluster):
         try:
             return urllib.request.urlopen(request, context=context, timeout=10).status
         except urllib.error.HTTPError as problem:
+            problem.close()
             return problem.code
 
     until("the other server knows it", lambda: status(cluster.second) == 200)

@@ -43,7 +43,8 @@ def watched_import(descriptor: int, seconds: float) -> Iterator[None]:
 
 def place_in(dump: bytes, directory: str) -> str:
     """Return the innermost line of a dump that is in the directory, as "FILE line N"; empty if there is none."""
-    last_thread = dump.decode(errors="replace").rpartition("(most recent call first)")[2]  # the main one comes last
+    python = dump.decode(errors="replace").partition("C stack trace (most")[0]  # Python 3.14 adds that
+    last_thread = python.rpartition("(most recent call first)")[2]  # the main one comes last
     for escaped, line in _FRAME.findall(last_thread):
         with suppress(UnicodeError):
             if is_own_file(path := escaped.encode().decode("unicode_escape"), [directory]):
