@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from weakref import WeakSet
 
 from dida.blobs.references import PREFIX, Reference, parse
-from dida.errors import DidaError, InvalidValue
+from dida.errors import DidaError, InvalidValue, Unavailable
 
 if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
@@ -58,13 +58,14 @@ class Blob:
         """
         if (store := current_store.get()) is not None:
             return store().open(reference_of(self))
-        problem: DidaError = InvalidValue(NO_CLIENT)
+        problems: list[DidaError] = []
         for find in [each.find for each in accesses if each.find]:
             try:
                 return find().open(reference_of(self))
             except DidaError as caught:
-                problem = caught
-        raise problem
+                problems.append(caught)
+        # The store that cannot be reached may be the one that has it.
+        raise max(problems, key=lambda it: isinstance(it, Unavailable), default=InvalidValue(NO_CLIENT))
 
 
 def reference_of(blob: Blob) -> Reference:
