@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from datetime import date, datetime, time
+from datetime import date
 from math import inf
 from typing import Any, Literal, TypedDict
 
@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from dida.client.conversation import Conversation, Operator
 from dida.client.results import Phase
 from dida.errors import BadRequest, shown
+from dida.protocols.clock import unix_time
 from dida.wire.history import DeleteRuns
 from dida.wire.runs import ListRuns
 from dida.wire.settings import Duration, build, seconds_of
@@ -43,16 +44,12 @@ class RunFilters(TypedDict, total=False):
 
 def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, float | None]:
     """Return the members for `since` or `until`, given an age, a date or a Unix time. Raises BadRequest."""
-    if isinstance(value, str) and re.match(r"\d{4}-", value):
+    if isinstance(value, date) or (isinstance(value, str) and re.match(r"\d{4}-", value)):
         try:
-            value = datetime.fromisoformat(value)
-        except ValueError:
-            raise BadRequest(
-                f"invalid {flag or name} {shown(str(value))}: write a date as 2026-12-01 or 2026-12-01T09:30"
-            ) from None
-    if isinstance(value, date):
-        moment = value if isinstance(value, datetime) else datetime.combine(value, time())
-        return {name: moment.timestamp() if moment.year >= 1971 else 0.0}
+            return {name: unix_time(value)}
+        except (ValueError, OverflowError):
+            advice = "write a date as 2026-12-01 or 2026-12-01T09:30"
+            raise BadRequest(f"invalid {flag or name} {shown(str(value))}: {advice}") from None
     if not isinstance(value, int | float):
         return {name: None, AGES[name]: seconds_of(value, flag or name)}
     if value == inf:  # JSON would turn it into no filter

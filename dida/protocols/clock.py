@@ -7,7 +7,7 @@ is set back, every wait gets longer.
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from typing import Any, TypeVar
 
 _BOOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -55,3 +55,12 @@ def time_of_day() -> float:
 def utc() -> datetime:
     """Return the time of day in UTC, for what has a date of expiry."""
     return datetime.fromtimestamp(time_of_day(), UTC)
+
+
+def unix_time(moment: str | date) -> float:
+    """Return the seconds since 1970 of a date, a time or their ISO text, by default in this machine's time zone.
+
+    Raises ValueError.
+    """
+    parsed = datetime.fromisoformat(moment if isinstance(moment, str) else moment.isoformat())
+    return max(0.0, parsed.timestamp())
