@@ -106,13 +106,17 @@ def test_only_binary_sources_are_taken(source):
 
 
 def test_a_file_that_was_read_is_not_stored_as_empty():
-    from django.core.files import File
-
     file = io.BytesIO(b"abc")
     assert file.read(1) + b"".join(chunks_of(file)) == b"abc"
     with pytest.raises(InvalidValue, match=r"seek\(0\)"):
         chunks_of(file)
-    assert (list(chunks_of(File(file))), list(chunks_of(io.BytesIO()))) == ([b"abc"], [])
+    assert list(chunks_of(io.BytesIO())) == []
+
+
+def test_a_django_upload_is_read_from_its_start():
+    file = pytest.importorskip("django.core.files", reason="make lowest has no Django").File(io.BytesIO(b"abc"))
+    file.read()
+    assert list(chunks_of(file)) == [b"abc"]
 
 
 def test_the_sweep_leaves_what_is_named_kept_or_new(store, tmp_path):
