@@ -127,6 +127,8 @@ async def test_all_that_a_process_prints(printing: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_process_that_is_given_up_takes_its_children_along(printing: Stage, tmp_path: Path) -> None:
     """At its time-out an isolated operator is killed with the processes that it has started."""
+    printing.put(ISOLATED.format(name="First", body="return ''"), "first.py")
+    assert isinstance(await outcome(printing, "First@w1"), Ended)  # the first one also waits for the fork server
     body = (
         "import subprocess; child = subprocess.Popen(['sleep', '60']); "
         f"open({str(tmp_path / 'pid')!r}, 'w').write(str(child.pid)); print('begun'); child.wait()"
