@@ -75,6 +75,11 @@ groups:
         expr: dida_disk_full == 1
         annotations:
           summary: "the disk of {{ $labels.node }} is full: it refuses writes until there is room"
+      - alert: SchedulerFault
+        expr: dida_scheduler_fault == 1
+        for: 5m
+        annotations:
+          summary: "{{ $labels.node }} has a problem with its {{ $labels.part }}: dida status says why"
       - alert: ThreadsStuck
         expr: dida_stuck_threads > 0
         for: 5m

@@ -159,3 +159,16 @@ tests:
       - {eval_time: 12m, alertname: ScheduleFailing, exp_alerts: *both}
       - {eval_time: 15m, alertname: ScheduleFailing, exp_alerts: [*nightly]}
       - {eval_time: 18m, alertname: ScheduleFailing}
+  - name: a history that cannot be written is alerted until it is repaired
+    interval: 1m
+    input_series:
+      - {series: 'dida_scheduler_fault{node="sc1", part="history"}', values: "0 1x9 0x5"}
+      - {series: 'dida_scheduler_fault{node="sc1", part="blobs"}', values: "0 1 1 0x12"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: SchedulerFault}
+      - eval_time: 8m
+        alertname: SchedulerFault
+        exp_alerts:
+          - exp_labels: {node: sc1, part: history}
+            exp_annotations: {summary: "sc1 has a problem with its history: dida status says why"}
+      - {eval_time: 12m, alertname: SchedulerFault}

@@ -20,6 +20,7 @@ _ESSENTIAL = {
     "scheduler": "no scheduler is ready",
     "worker": "no worker is ready",
 }
+_FAULTS = {"runs": "cannot save runs", "history": "cannot write its history", "blobs": "cannot sweep the blob store"}
 
 
 class Health(Struct, frozen=True):
@@ -122,6 +123,9 @@ def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
         yield f"{id} is not ready" + f" ({problem})" * bool(problem)
     if node.get("nearly_full"):
         yield f"{id} is nearly out of memory"
+    if node.get("disk", {}).get("full"):
+        yield f"the disk of {id} is full"
+    yield from (f"{id} {_FAULTS.get(part, f'has a problem with {part}')}" for part in node.get("faults", ()))
     if node.get("app_problem"):
         yield f"{id} cannot import its application"
     if node["role"] == "worker" and node.get("schedulers") and "registered" not in node["schedulers"].values():

@@ -287,7 +287,7 @@ def _status_row(node: NodeState, host: str, groups: bool) -> list[str]:
 _SHOWN_ELSEWHERE = (
     *("id", "role", "url", "ready", "alive", "dead", "view", "group", "replica", "component", "membership", "lag"),
     *("notes", "log", "policy", "gossip_delay", "sessions", "pid", "memory", "max_memory", "metrics"),
-    *("auth", "identity", "certificate_ends", "project", "leading", "leader", "term"),
+    *("auth", "identity", "certificate_ends", "project", "leading", "leader", "term", "faults"),
     *("lineage", "retired", "data_loss", "data_losses", "servers", "absent", "machine", "serves", "app_problem"),
 )
 _HIDDEN = {"storage": ("executed",), "pcs": ("failed",), "worker": ("runners",)}

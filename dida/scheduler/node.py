@@ -211,6 +211,7 @@ class SchedulerNode(ClientVerbs):
             reassigned=self.runs.reassigned,
             dropped=self.runs.dropped,
             notes=self._notes + self.election.notes + self._deploying.notes,
+            **({"faults": faults} if (faults := [part for part, fault in self._faults.items() if fault]) else {}),
             **self.election.status(),
             debug=self.machine.plain.debug,
             **self.about_port(),
@@ -231,6 +232,8 @@ class SchedulerNode(ClientVerbs):
         yield gauge("workers", "Workers that can be reached.", there)
         drained = [({"worker": id}, when) for id, when in self.workers.drained.items()]
         yield Metric("worker_drained_timestamp_seconds", "When a worker was last drained.", drained)
+        faults = [({"part": part}, int(bool(fault))) for part, fault in self._faults.items()]
+        yield Metric("scheduler_fault", "1 if it cannot save runs, write its history or sweep the blob store.", faults)
         yield gauge("ready", "1 if runs can be started.", int(self.ready))
 
     # --- verbs for workers ----------------------------------------------------------------------
@@ -285,10 +288,16 @@ class SchedulerNode(ClientVerbs):
         return now
 
     @property
+    def _faults(self) -> dict[str, str]:
+        """For each part that needs a disk or a bucket, why it does not work; empty if it does."""
+        problem = self._archiver.problem if self._archiver else ""
+        history = problem and f"ended runs are not archived: {problem}"
+        return {"runs": self._unsaveable(), "blobs": self._sweeper.problem, "history": history}
+
+    @property
     def _notes(self) -> list[str]:
         """The problems of this scheduler, and what to do."""
-        history = self._archiver and self._archiver.problem and f"ended runs are not archived: {self._archiver.problem}"
-        notes = self.storage_client.replicas.unknown and NO_STORAGE, self._unsaveable(), self._sweeper.problem, history
+        notes = self.storage_client.replicas.unknown and NO_STORAGE, *self._faults.values()
         return [note for note in (*notes, *self._history.warning.values()) if note]
 
     def _other_schedulers(self) -> list[Address]:

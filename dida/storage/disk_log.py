@@ -261,6 +261,7 @@ class DiskLog:
             "folder": str(path),
             "bytes": size_of(path),
             "free": space.f_bavail * space.f_frsize,
+            "full": self.full,
             "orphans": len(list(path.glob("orphans-*"))),
             "unsynced": self.unsynced,
             "last_sync": round(now - self.synced_at, 3) if self.synced_at is not None else None,

@@ -228,9 +228,13 @@ async def test_a_full_disk(disks: Disks, system: System, monkeypatch: Any, logge
     refused = await system.ask("run 13 AddOperator")
     assert isinstance(refused, Error)
     assert refused.words == ("no new run is accepted until runs can be saved: no room",)
+    assert (await system.ask("status")).object["faults"] == ["runs"]
+    assert faults_in_metrics(system) == {"runs": 1, "history": 0, "blobs": 0}
     disk.problem = None
     assert (await outcome).words[0] == "done"
     assert system.scheduler._notes == []
+    assert "faults" not in (await system.ask("status")).object
+    assert not any(faults_in_metrics(system).values())
     logged_errors.clear()
 
 
@@ -256,3 +260,8 @@ async def test_a_disk_that_fails(disks: Disks, system: System, logged_errors: li
     disk.problem = None  # here the process goes on
     await until(lambda: not system.scheduler._notes, 10.0)
     logged_errors.clear()
+
+
+def faults_in_metrics(system):
+    (metric,) = (each for each in system.scheduler.metrics() if each.name == "scheduler_fault")
+    return {labels["part"]: value for labels, value in metric.values}

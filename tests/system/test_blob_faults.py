@@ -232,6 +232,16 @@ def test_an_unreachable_bucket(tmp_path):
         assert_waits_out(system.d, "s", f"cannot connect to {s3.url}", s3.listen)
 
 
+def test_a_store_that_cannot_be_swept_degrades_the_system(tmp_path):
+    with system_in(tmp_path, 'blobs = "disk/blobs"\n[scheduler]\nblob-grace = 1') as system:
+        system.d.blobs.put(b"x", keep=True)
+        here, away = system.disk / "blobs", system.disk / "away"
+        here.rename(away)
+        until("it is degraded", lambda: system.d.health().reasons == ("sc1 cannot sweep the blob store",))
+        away.rename(here)
+        until("it is healthy", lambda: system.d.health().verdict == "healthy")
+
+
 def test_a_disk_that_blobs_and_records_share(tmp_path):
     """Blobs leave room for records. If something else takes it, all goes on later. At last only kept blobs remain."""
     with system_in(tmp_path, 'data = "disk/data"\n[scheduler]\nblob-grace = 1\nkeep-runs = 2') as system:
@@ -250,6 +260,7 @@ def test_a_disk_that_blobs_and_records_share(tmp_path):
         system.fill()
         assert_clear(refusal(d.blobs.put, b"late" * MIB), "is full")
         written += until_refused(lambda number: record(f"late/{number}"), "storage-full")
+        assert "the disk of s1 is full" in d.health().reasons
         (system.disk / "filler").unlink()
         for blob in kept[1:]:
             d.blobs.delete(blob)

@@ -191,8 +191,10 @@ def test_runs_go_on_with_a_damaged_archive_and_are_archived_later(tmp_path, stac
     assert ids(d) == [run]
     assert "history.sqlite" in d.runs()["warning"]
     assert any("not archived" in note for note in system.nodes["sc1"].status()["notes"])
+    assert "sc1 cannot write its history" in d.health().reasons
     file.unlink()
     until("it has a new archive", lambda: "warning" not in d.runs())
+    assert "sc1 cannot write its history" not in d.health().reasons
     assert Archive(file.parent, 0, 0).get(run).id == run
 
 
