@@ -38,6 +38,8 @@ def with_options(talk: Conversation, options: Mapping[str, Any]) -> Conversation
     """Return the same conversation with more run options."""
     other = copy(talk)
     other.options = {**talk.options, **to_members(options, RunOptions)}
+    if talk.options.get("tags") and options.get("tags") is not None:
+        other.options |= to_members({"tags": talk.options["tags"] | other.options["tags"]}, RunOptions)
     return other
 
 

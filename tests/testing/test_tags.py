@@ -104,3 +104,13 @@ def test_a_filter_that_an_unset_variable_leaves_deletes_nothing(dida_client, fil
     with pytest.raises(BadRequest):
         dida_client.delete_runs(**filters)
     assert len(ids(dida_client)) == 1
+
+
+def test_further_options_add_to_the_tags(dida_client):
+    """A run that lost its customer's tag would escape the deletion of that customer."""
+    customer = dida_client.options(tags={"customer": "7", "page": "1"})
+    assert customer.options(tags={"page": "2"}).submit(echo, "a").status()["tags"] == {"customer": "7", "page": "2"}
+    assert customer.submit(echo, "a").status()["tags"] == {"customer": "7", "page": "1"}
+    assert "tags" not in customer.options(tags=None).submit(echo, "a").status()
+    with pytest.raises(BadRequest, match="invalid tags"):
+        customer.options(tags=dict.fromkeys(map(str, range(19)), ""))
