@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial, reduce
@@ -331,13 +332,16 @@ def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
 
 def selection(app: str | None, since: str | None, until: str | None, state: str | None, **filters: Any) -> ListRuns:
     """Return the request for the runs that match the options of `with_filters`."""
-    from dida.client.filters import time_filter
+    from dida.client.filters import check_period, time_filter
     from dida.protocols.clock import time_of_day
     from dida.wire.runs import ListRuns
     from dida.wire.settings import build
 
+    if since is not None and re.fullmatch(r"\s*\d*\.?\d+\s*", since):
+        since += "s"  # earlier releases took a bare number here
     for name, text in {"since": since, "until": until}.items():
         filters |= {} if text is None else time_filter(name, text, f"--{name}")
+    check_period(filters)
     return build(ListRuns, application=app, state=state, **filters).at(time_of_day())
 
 

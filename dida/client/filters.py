@@ -50,6 +50,8 @@ def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, 
         except (ValueError, OverflowError):
             advice = "write a date as 2026-12-01 or 2026-12-01T09:30"
             raise BadRequest(f"invalid {flag or name} {shown(str(value))}: {advice}") from None
+    if isinstance(value, str) and re.fullmatch(r"\s*[\d.]+\s*", value):
+        raise BadRequest(f"invalid {flag or name} {shown(value)}: add a unit, as in 30d, or write a date as 2026-12-01")
     if not isinstance(value, int | float):
         return {name: None, AGES[name]: seconds_of(value, flag or name)}
     if value == inf:  # JSON would turn it into no filter
@@ -57,6 +59,13 @@ def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, 
     if 0 < value < EARLIEST_TIME:
         raise BadRequest(f"invalid {name} {value}: a number is a Unix time; for an age, write '{value:g}s'")
     return {name: value}
+
+
+def check_period(members: Mapping[str, Any]) -> None:
+    """Raise BadRequest if the members from `time_filter` describe a period that ends before it begins."""
+    for less, more in (("since", "until"), ("min_age", "age")):
+        if members.get(less) is not None and members.get(more) is not None and members[less] > members[more]:
+            raise BadRequest("since is later than until, so no run can match: swap them")
 
 
 def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) -> ListRuns:
@@ -74,6 +83,7 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
         (given["operator"],) = talk.names([given["operator"]])
     for name in given.keys() & AGES:
         given |= time_filter(name, given[name])
+    check_period(given)
     members = asdict(request or ListRuns()) | given
     members["from"] = members.pop("start", members.pop("from_"))
     return build(ListRuns, **members)

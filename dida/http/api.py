@@ -21,7 +21,7 @@ from dida import errors
 from dida.blobs.references import value_reference
 from dida.client.calls import with_options
 from dida.client.conversation import Call
-from dida.client.filters import AGES, time_filter
+from dida.client.filters import AGES, check_period, time_filter
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
 from dida.functions.encoding import encode
@@ -213,6 +213,7 @@ def _filters(request: Exchange) -> dict[str, Any]:
         raise BadRequest("invalid query: a run has one value for each tag: give each key only once")
     for name in AGES:
         filters |= {} if filters[name] is None else _time_filter(name, filters[name], request.query)
+    check_period(filters)
     return filters
 
 

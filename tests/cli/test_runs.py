@@ -259,3 +259,12 @@ def test_map_shows_progress_on_a_terminal(url):
             text += shown.read(4096)
     assert (done.returncode, done.stdout) == (0, b"0\n0\n0\n")
     assert b"3/3" in text
+
+
+def test_a_number_without_a_unit_deletes_nothing(url: str) -> None:
+    """`--until 30` would be 30 seconds, and a Unix time an age of decades. Listings have always taken seconds."""
+    for words in (["delete", "--until", "30"], ["delete", "--since", "1796000000"], ["--until", "30"]):
+        done = CliRunner().invoke(main, ["runs", *words, "--url", url])
+        assert (done.exit_code, "add a unit" in done.output) == (2, True), done.output
+    assert CliRunner().invoke(main, ["runs", "--since", "30", "--url", url]).exit_code == 0
+    assert "swap them" in CliRunner().invoke(main, ["runs", "--since", "1d", "--until", "30d", "--url", url]).output

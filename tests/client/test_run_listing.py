@@ -62,6 +62,10 @@ def test_filters_are_keywords(d):
     [
         ({"state": "faild"}, BadRequest, "going on, done, failed"),
         ({"since": 600}, BadRequest, "Unix time.*'600s'"),
+        ({"since": "30"}, BadRequest, "add a unit"),
+        ({"until": "20261201"}, BadRequest, "add a unit"),
+        ({"since": "1d", "until": "30d"}, BadRequest, "swap them"),
+        ({"since": "2026-12-01", "until": "2026-11-01"}, BadRequest, "swap them"),
         ({"until": "2026-13-01"}, BadRequest, "write a date as"),
         ({"app": "a", "application": "b"}, TypeError, "only one"),
         ({"stat": "failed"}, TypeError, "no filter stat"),
