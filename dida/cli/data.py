@@ -60,16 +60,18 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     from dida.disk.folder import owner_id
     from dida.pcs.launch import data_folder
 
-    if scheduler := history_backup.scheduler_of(file):
+    root, scheduler = _project_data(folder), history_backup.scheduler_of(file)
+    if root is not None and os.path.realpath(root) == os.path.realpath(folder):
+        target = data_folder(str(folder), id or scheduler or archive.owner_of(file)["id"])
+        raise UserError(f"{folder} holds the directories of all the project's nodes: restore to {target}")
+    if scheduler:
         if replica is not None:
             raise UserError(f"{file} is the history of a scheduler, which has no replica number: leave out --replica")
         id = id or owner_id(folder, "scheduler") or scheduler
         say(f"{folder} has {history_backup.restore(file, folder, id):,} archived runs, for scheduler {id}")
+        if root is not None and os.path.realpath(folder) != os.path.realpath(expected := data_folder(root, id)):
+            say(_next_step(folder, Path(expected)))
         return
-    root = _project_data(folder)
-    if root is not None and os.path.realpath(root) == os.path.realpath(folder):
-        target = data_folder(str(folder), id or archive.owner_of(file)["id"])
-        raise UserError(f"{folder} holds the directories of all the project's nodes: restore to {target}")
     made = archive.restore(file, folder, id, replica)
     say(f"{folder} has {made.records:,} records, for storage {made.id} (--replica {made.replica})")
     _also(made.ledger)

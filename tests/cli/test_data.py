@@ -26,6 +26,7 @@ from dida.storage.node import StorageNode
 from dida.wire.durable import ChangeQueue
 from tests.support.ledgers import StoredLedger
 from tests.support.lives import ME, lives, records_of, write
+from tools.harness.history import fill
 
 
 def dida(*words: object, input: str | None = None) -> Result:
@@ -220,3 +221,15 @@ def test_nothing_starts_nodes_in_the_directory_of_a_storage_node(
             service.makeService(options, Clock())
     Path("data/s1").mkdir()
     assert "move the directories in it elsewhere, then its files to data/s1" in dida("up").output
+
+
+def test_a_history_is_not_restored_where_no_scheduler_looks(project: Path) -> None:
+    """The data root is refused, and any other wrong place gets a hint."""
+    DataFolder("old", "scheduler", "sc1").close()
+    fill(Path("old"), "sc1", 1)
+    dida("backup", "old", "m.history")
+    result = dida("restore", "m.history", "data")
+    assert (result.exit_code, result.output.endswith(": restore to data/sc1\n")) == (2, True), result.output
+    assert not Path("data").exists()
+    assert dida("restore", "m.history", "data/s1").output.endswith("move it to data/sc1, and run dida up\n")
+    assert dida("restore", "m.history", "data/sc1").output == "data/sc1 has 1 archived runs, for scheduler sc1\n"
