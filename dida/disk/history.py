@@ -177,14 +177,19 @@ class Archive:
     def trim(self, now: float) -> None:
         """Drop what is too old. While the archive is too large, drop successes, then cancelled and failed runs."""
         db = self.open()
-        with self._errors(), db:
+
+        def drop(ending: int, until: int, most: int) -> int:
+            with db:  # one transaction for all would need as much free space as it drops
+                return db.execute(_DROP, (ending, until, most)).rowcount
+
+        with self._errors():
             for ending in range(DELETED + 1):
-                db.execute(_DROP, (ending, round((now - self._max_age) * 1000), AT_ONCE))
+                drop(ending, round((now - self._max_age) * 1000), AT_ONCE)
             newest = "SELECT ended FROM runs WHERE ending = 0 ORDER BY ended DESC LIMIT 1 OFFSET ?"
             (spared,) = db.execute(newest, (NEWEST,)).fetchone() or (0,)
             for ending, until in ((0, spared), *((ending, 2**62) for ending in (1, 2, 0, DELETED))):
                 while (excess := self._bytes(db) - self._max_bytes) > 0:
-                    if not db.execute(_DROP, (ending, until, min(AT_ONCE, 1 + excess // 8192))).rowcount:
+                    if not drop(ending, until, min(AT_ONCE, 1 + excess // 8192)):
                         break
 
     def _bytes(self, db: sqlite3.Connection) -> int:

@@ -96,6 +96,16 @@ def test_a_full_archive_drops_failures_last(archive):
     assert it.path.stat().st_size < 1.5 * 2**20
 
 
+def test_a_lower_limit_is_reached_without_much_free_space(archive, monkeypatch):
+    """The limit is often lowered because the disk is nearly full, so the log must not hold all that is dropped."""
+    monkeypatch.setattr("dida.disk.history.AT_ONCE", 100)
+    (it := archive(2**20)).put([order(n, NOW + n) for n in range(15_000)])
+    it.close()
+    it.trim(NOW)
+    assert len(found(it)) < 2000
+    assert it.path.with_suffix(".sqlite-wal").stat().st_size < it.path.stat().st_size / 2
+
+
 def test_a_cut_output_is_shown_but_never_returned_as_the_result(archive):
     step = Step("a", "w1", "é" * 500_000, 1.0, NOW, records=(Access("written", "k\0", Version(1, 1)),))
     run = RunView("r1-a", NOW, "done", "done", "x\0" * 9000, [Assignment("a", 0, "w1", "", 0)] * 900, [step] * 90)
