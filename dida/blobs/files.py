@@ -18,6 +18,8 @@ MARKER = "dida-blobs"
 """The file with a directory's random id, by which a process knows that it sees the same one as the scheduler."""
 HEADROOM = 256 * 2**20
 """The bytes that blobs leave free, or a quarter of a small disk. Records and logs are often on the same one."""
+SPARE_INODES = 10_000
+"""The same for inodes, which small blobs use up first. The sweep needs one to delete a blob."""
 PIECE = 4 * 2**20
 """The most bytes that are written between two looks at the free space."""
 
@@ -118,6 +120,10 @@ class Directory:
             raise StorageFull(
                 f"the disk of the blob store {self.where} is full, but for the {headroom >> 20} MiB that blobs leave"
                 " free: free some space, or delete runs"
+            )
+        if self._id and 0 < space.f_favail < min(SPARE_INODES, space.f_files // 4):  # some file systems always say 0
+            raise StorageFull(
+                f"the disk of the blob store {self.where} is running out of inodes: delete some files, or delete runs"
             )
 
     def _path(self, name: str) -> str:

@@ -89,6 +89,21 @@ def test_another_directory_at_the_same_path_is_refused(tmp_path):
         put(store_at(f"0123456789abcdef@{tmp_path}"), b"x")
 
 
+def test_small_blobs_leave_some_inodes_free(store, monkeypatch):
+    """Without one, the sweep could not mark a blob, and so could never free any."""
+
+    def has(inodes, free):
+        space = os.statvfs_result((4096, 4096, 2**30, 2**30, 2**30, inodes, free, free, 0, 255))
+        monkeypatch.setattr(os, "statvfs", lambda path: space)
+
+    has(10**6, 100)
+    with pytest.raises(StorageFull, match="inodes"):
+        put(store, b"small")
+    for uncounted in (0, -1):
+        has(10**6, uncounted)
+        assert put(store, b"small").digest in held(store)
+
+
 def test_a_full_disk_leaves_nothing_behind(store, monkeypatch):
     def full(descriptor):
         raise OSError(errno.ENOSPC, "No space left on device")
