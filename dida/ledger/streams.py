@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from itertools import islice
 
@@ -53,7 +54,8 @@ class Streams:
         self._families = families
         self._table = table
         self._streams: dict[str, Stream] = {}
-        self._by_age: dict[Chunk, None] = {}
+        self._by_age: OrderedDict[Chunk, None] = OrderedDict()
+        """A dict would find its first key only by skipping all that were deleted before it."""
         self._bytes = 0
         self._number = 0
         for chunk in sorted(table[Chunk].values(), key=lambda chunk: chunk.number):
