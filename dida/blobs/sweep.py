@@ -70,6 +70,13 @@ def sweep(
     return _delete(files, times, live, expiries, problems)
 
 
+def check_usable(files: Files) -> None:
+    """Raise DidaError unless leases can be listed and written."""
+    files.listing()
+    files.touch(name := "0" * 64 + LEASE)
+    files.delete(name)
+
+
 def erase(files: Files, used: Mapping[str, float], named: Collection[str]) -> int:
     """Delete blobs at once, unless they are kept, `named`, or were stored again after the time of their last use."""
     times = files.listing()

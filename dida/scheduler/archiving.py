@@ -21,6 +21,7 @@ from dida.chains.run_record import RunRecord
 from dida.errors import DidaError, Unavailable
 from dida.ledger.rows import Job
 from dida.protocols.link_pool import ConnectionPool
+from dida.scheduler.clock_jumps import ClockJumps
 from dida.scheduler.driver import SHUTTING_DOWN
 from dida.scheduling.ended import Ended
 from dida.wire import grammar
@@ -72,6 +73,7 @@ class Archiver:
         self._copied: dict[Address, bool] = {}
         """For each scheduler whose first copy has begun, whether that has finished."""
         self._next_round = float("-inf")
+        self._jumps = ClockJumps("archived runs", reactor.seconds(), ended.wall())
         self._closing = self._stopped = False
 
     @property
@@ -186,7 +188,8 @@ class Archiver:
         for at in range(0, len(entries), BATCH):
             await self.put(entries[at : at + BATCH])
         if trim:
-            await self._in(self._writer, self.archive.trim, self._ended.wall())
+            by_age = self._jumps.is_plausible(self._reactor.seconds(), wall := self._ended.wall())
+            await self._in(self._writer, self.archive.trim, wall if by_age else 0.0)
         if (self._behind or self.archive.name != self._name) and (trim or not self.problem) and not self._closing:
             await self._catch_up()
 

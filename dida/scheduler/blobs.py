@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from dida.errors import DidaError, plain
+from dida.scheduler.clock_jumps import ClockJumps
 from dida.scheduling.blobs import may_delete, named_blobs, result_blobs
 from dida.scheduling.machine import SchedulerMachine
 
@@ -41,6 +42,7 @@ class Sweeper:
         self._interval = min(grace / 8, MAX_INTERVAL)
         self._due = reactor.seconds() + min(self._interval, 60.0)
         self._late = float("inf")
+        self._jumps = ClockJumps("blobs", reactor.seconds(), wall())
         self._swept = False
         """The first sweep deletes nothing, so that after a long stop all schedulers can renew their leases."""
 
@@ -50,9 +52,13 @@ class Sweeper:
             self.problem = "the blob store does not answer, so nothing in it expires or is renewed: check its mount"
         if now >= self._due and (location := self._machine.runs.catalog.blobs):
             self._due, self._late = float("inf"), now + PATIENCE
-            machine = self._machine
-            arguments = location, named_blobs(machine), result_blobs(machine), self._swept and may_delete(machine)
-            Thread(target=self._sweep, args=arguments, daemon=True).start()
+            machine, wall = self._machine, self._wall()
+            delete = self._jumps.is_plausible(now, wall) and self._swept and may_delete(machine)
+            arguments = location, named_blobs(machine), result_blobs(machine), wall, delete
+            try:
+                Thread(target=self._sweep, args=arguments, daemon=True).start()
+            except RuntimeError as problem:  # there are no threads left
+                self._on_swept(str(problem), False)
 
     async def erase(self, uses: Mapping[str, float]) -> None:
         """Delete the blobs of deleted runs, unless another run has used them since. Else the sweep gets them."""
@@ -69,24 +75,29 @@ class Sweeper:
                 finally:
                     self._reactor.callFromThread(lambda: None if done.called else done.callback(None))
 
-            Thread(target=work, daemon=True).start()
-            await done.addTimeout(ERASE_TIMEOUT, self._reactor, lambda late, seconds: None)
+            with suppress(RuntimeError):  # there are no threads left
+                Thread(target=work, daemon=True).start()
+                await done.addTimeout(ERASE_TIMEOUT, self._reactor, lambda late, seconds: None)
 
-    def _sweep(self, location: str, named: set[str], results: set[str], delete: bool) -> None:
+    def _sweep(self, location: str, named: set[str], results: set[str], wall: float, delete: bool) -> None:
         from dida.blobs.store import store_at
-        from dida.blobs.sweep import sweep
+        from dida.blobs.sweep import check_usable, sweep
 
-        problem = "it has met a bug"
+        problem, usable = "it has met a bug", False
         try:
-            sweep(store_at(location).files, named, self._wall(), self._grace, delete, results)
-            problem = ""
+            sweep(store_at(location).files, named, wall, self._grace, delete, results)
+            problem, usable = "", True
         except (DidaError, OSError) as caught:
             problem = plain(caught) if isinstance(caught, DidaError) else str(caught)
+            with suppress(DidaError):  # one bad file is no outage, and must not prevent all deletion
+                check_usable(store_at(location).files)
+                usable = True
         finally:
-            self._reactor.callFromThread(self._on_swept, problem and f"the blob store was not swept: {problem}")
+            self._reactor.callFromThread(self._on_swept, problem, usable)
 
-    def _on_swept(self, problem: str) -> None:
+    def _on_swept(self, problem: str, usable: bool) -> None:
+        problem = problem and f"the blob store was not swept: {problem}"
         if problem and problem != self.problem:
             _log.warn("{problem}", problem=problem)
         self._late = float("inf")
-        self.problem, self._swept, self._due = problem, not problem, self._reactor.seconds() + self._interval
+        self.problem, self._swept, self._due = problem, usable, self._reactor.seconds() + self._interval
