@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import click
@@ -67,7 +68,8 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     if scheduler:
         if replica is not None:
             raise UserError(f"{file} is the history of a scheduler, which has no replica number: leave out --replica")
-        id = id or owner_id(folder, "scheduler") or scheduler
+        named = folder.name if root is not None and re.fullmatch(r"sc\d+", folder.name) else None
+        id = id or owner_id(folder, "scheduler") or named or scheduler
         say(f"{folder} has {history_backup.restore(file, folder, id):,} archived runs, for scheduler {id}")
         if root is not None and os.path.realpath(folder) != os.path.realpath(expected := data_folder(root, id)):
             say(_next_step(folder, Path(expected)))
@@ -80,14 +82,15 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
 
 def _project_data(folder: Path) -> str | None:
     """Return the data root of the project around `folder`, or else around the working directory, if it has one."""
-    from dida.client.project import Project, config_around, load
+    from dida.client.project import CLUSTER_DATA, Project, config_around, load
 
     if (config := config_around(folder)) is None:
         return None
     try:
-        data = load(config, Project).data
+        project = load(config, Project)
     except (UserError, OSError):
         return None  # must not stop a recovery; dida up reports it
+    data = project.data or (CLUSTER_DATA if project.cluster else None)
     return data and os.path.relpath(config.parent / os.path.expanduser(data))
 
 

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from dida.cli.config import ROLES, node_options
 from dida.client.locate import FOLDER
-from dida.client.project import CONFIG, Project, load, resolved
+from dida.client.project import CLUSTER_DATA, CONFIG, Project, load, resolved
 from dida.errors import UserError
 from dida.security.machine import Machine
 
@@ -67,7 +67,7 @@ def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) 
         raise UserError(f"a cluster always uses TLS: remove {'--no-tls' if 'tls' in flags else f'tls from {file}'}")
     if "replication-factor" in _kebab(project.storage):
         raise UserError(f"{file} [storage]: every server of a cluster has all records: remove replication-factor")
-    return structs.replace(project, data=project.data or "data", tls=True)
+    return structs.replace(project, data=project.data or CLUSTER_DATA, tls=True)
 
 
 def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "") -> list[str]:

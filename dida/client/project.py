@@ -22,6 +22,8 @@ Count = Annotated[int, Meta(ge=1, le=99)]
 NonEmpty = Annotated[str, Meta(min_length=1)]
 
 CONFIG = "dida.toml"
+CLUSTER_DATA = "data"
+"""The data directory of a cluster's machine, unless its settings name another."""
 
 
 class Cluster(Struct, frozen=True, rename="kebab"):

@@ -233,3 +233,14 @@ def test_a_history_is_not_restored_where_no_scheduler_looks(project: Path) -> No
     assert not Path("data").exists()
     assert dida("restore", "m.history", "data/s1").output.endswith("move it to data/sc1, and run dida up\n")
     assert dida("restore", "m.history", "data/sc1").output == "data/sc1 has 1 archived runs, for scheduler sc1\n"
+
+
+def test_the_history_of_any_server_founds_a_new_cluster(project: Path) -> None:
+    """A cluster has a data directory without saying so, and a directory there is named after its node."""
+    Path("dida.toml").write_text('[cluster]\nservers = ["host1", "host2", "host3"]')
+    DataFolder("old", "scheduler", "sc2").close()
+    fill(Path("old"), "sc2", 1)
+    dida("backup", "old", "m.history")
+    assert dida("restore", "m.history", "data").exit_code == 2
+    assert dida("restore", "m.history", "data/sc1").output == "data/sc1 has 1 archived runs, for scheduler sc1\n"
+    DataFolder("data/sc1", "scheduler", "sc1").close()
