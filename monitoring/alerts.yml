@@ -57,6 +57,11 @@ groups:
         for: 1m
         annotations:
           summary: "parked flows ({{ $value }}) wait for a retry or a cancellation: dida runs --phase parked"
+      - alert: ScheduleBlocked
+        expr: max by (schedule) (dida_schedule_blocked) == 1
+        for: 5m
+        annotations:
+          summary: "schedule {{ $labels.schedule }} cannot start runs: dida schedule list says why"
       - alert: ReplicationLags
         expr: dida_replication_lag_records > 1000
         for: 5m

@@ -172,3 +172,14 @@ tests:
           - exp_labels: {node: sc1, part: history}
             exp_annotations: {summary: "sc1 has a problem with its history: dida status says why"}
       - {eval_time: 12m, alertname: SchedulerFault}
+  - name: a schedule that cannot start runs is alerted
+    interval: 1m
+    input_series:
+      - {series: 'dida_schedule_blocked{node="sc1", schedule="nightly"}', values: "1x10"}
+      - {series: 'dida_schedule_blocked{node="sc1", schedule="fine"}', values: "0x10"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: ScheduleBlocked
+        exp_alerts:
+          - exp_labels: {schedule: nightly}
+            exp_annotations: {summary: "schedule nightly cannot start runs: dida schedule list says why"}

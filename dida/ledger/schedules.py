@@ -22,6 +22,8 @@ AT_ONCE = 100
 """The most missed times of one schedule that are caught up on in one batch."""
 MISSED_AFTER = 10.0
 """Seconds after which a time counts as missed; a failover takes less."""
+MAX_SETBACK = 2 * 3600.0
+"""Seconds by which the clock may go back before a schedule that waits for it counts as blocked."""
 _OPTIONS = [option.member for option in sent(ScheduleOptions).values()]
 
 
@@ -125,8 +127,16 @@ class Schedules:
             return [self._shown(one) | {"input": one.spec.input}] if (one := self._all.get(name)) else []
         return [self._shown(schedule) for _, schedule in sorted(self._all.items())]
 
+    def _setback(self, schedule: Schedule) -> str | None:
+        """Say so if the cursor is far ahead of the clock. Moving it back could repeat runs, so a person must do it."""
+        soon = self._jobs.environment.wall() + MAX_SETBACK
+        if schedule.next is None or schedule.next <= soon or schedule.next <= calendar.following(schedule.spec, soon):
+            return None
+        time = calendar.shown(schedule.next, schedule.spec.timezone)
+        return f"the clock was set back, so its next time is {time}: if the clock is right now, pause and resume it"
+
     def _shown(self, schedule: Schedule) -> dict[str, Any]:
-        spec, problem = schedule.spec, self._problems.get(schedule.id)
+        spec, problem = schedule.spec, self._problems.get(schedule.id) or self._setback(schedule)
         times = [schedule.next] if schedule.next and not problem else []
         while 0 < len(times) < 3:
             times.append(calendar.following(spec, times[-1]))

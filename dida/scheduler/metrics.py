@@ -29,4 +29,6 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
     yield Metric("schedule_skipped_total", "Times that a schedule has skipped.", skipped, counter=True)
     failing = [(labels, int(each["last_outcome"] == FAILED and not each["paused"])) for labels, each in schedules]
     yield Metric("schedule_failing", "1 if the last outcome of an active schedule is a failure.", failing)
+    blocked = [(labels, int(bool(each["problem"]))) for labels, each in schedules]
+    yield Metric("schedule_blocked", "1 if a schedule cannot start runs.", blocked)
     yield gauge("flows_parked", "Flows that need a retry or a cancellation.", len(ledger.jobs.parked))

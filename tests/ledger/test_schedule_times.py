@@ -152,6 +152,21 @@ def shown(it):
     return it.ledger.schedules.listing()[0]
 
 
+@MINUTELY
+def test_a_schedule_that_a_wrong_clock_has_moved_far_ahead_says_so(when):
+    it = scheduled(**when)
+    for off, blocked in ((1800, False), (365 * 86_400, True)):
+        it.wall += off
+        assert times(it, 1)
+        it.wall -= off
+        assert not times(it, 60)
+        assert bool(shown(it)["problem"]) == blocked
+    assert "is 2028-01-15T" in shown(it)["problem"] and "pause and resume it" in shown(it)["problem"]
+    for action in ("pause", "resume"):
+        it.answer(ChangeSchedule(action, "s"))
+    assert (shown(it)["problem"], len(times(it, 60))) == (None, 1)
+
+
 @pytest.mark.parametrize(
     ("nickname", "cron"),
     [
