@@ -415,9 +415,9 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
         raise click.UsageError("expected either RUN or --key KEY")
     with system(url) as d:
         try:
-            outcome = d.find(run, key=key).outcome(wait, fetch=False)
+            outcome = d.find(run, key=key).outcome(wait, fetch=form == "value")
         except DidaError as problem:
-            if "state" not in problem.object:
+            if "state" not in problem.object or (form == "value" and problem.object.get("archived")):
                 raise
             it = problem.object  # it goes on, or it is archived with a part of its output
             outcome = Outcome(it["run"], it["state"], it.get("output", ""), "", it)

@@ -107,11 +107,14 @@ def test_an_archived_run_has_its_large_output_for_as_long_as_the_blob_lives(tmp_
             d.call("same", "filler")
         assert d.find(run).status()["archived"]
         assert d.find(run).result().output == d.submit("make", "a").result().output
+        bare = [run, "-o", "value", "--url", str(d._talk.nodes.schedulers[0])]
+        assert CliRunner().invoke(show, bare).output.split() == [d.find(run).result().output]
 
         (tmp_path / "blobs" / digest).unlink()
         assert "expired" in d.find(run).status().output_problem
         with pytest.raises(DidaError, match="expired"):
             d.find(run).result()
+        assert "expired" in str(CliRunner().invoke(show, bare).exception)
         shown = CliRunner().invoke(show, [run, "--url", str(d._talk.nodes.schedulers[0])])
         assert shown.exit_code == 0
         assert digest[:20] in shown.output

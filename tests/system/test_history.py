@@ -157,6 +157,8 @@ def test_live_and_archived_runs_are_one_list(tmp_path, stack):
     assert "└─ pay  done" in shown
     assert "customer=7, stage=paying" in shown
     assert "[cut from 10,000 characters]" in system.dida("show", long, "-o", "json")
+    assert "only the beginning" in (said := system.dida("show", long, "-o", "value"))
+    assert "xxx" not in said
     with pytest.raises(NoSuchRun, match="only the beginning"):
         d.find(long).value()
     assert "too old to retry" in system.dida("retry", old)
