@@ -32,6 +32,8 @@ WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
 MAX_SHOWN = 20
 """Failed runs that `map` shows; the others are counted."""
+RECENT = 3600.0
+"""Age in seconds above which a run is shown with the time of its submission."""
 INPUT_FIRST = "the input comes first ('' for none), then the operators"
 PHASES = ("queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled")
 
@@ -105,13 +107,20 @@ def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], 
     return Application.parse(read_input(find_file(app, ()), MAX_INPUT), app).operators, Path(app).name
 
 
+def _is_old(run: Mapping[str, Any]) -> bool:
+    from dida.protocols.clock import time_of_day
+
+    return bool(run.get("start") and run["start"] < time_of_day() - RECENT)
+
+
 def _report(outcome: Outcome, tree: Mapping[str, Any], published: Mapping[str, Any], page: Page) -> list[str]:
     from dida.console.run_report import Outcome as Shown
     from dida.console.run_report import run_report
     from dida.wire.grammar import structure
 
     text = outcome.output or outcome.reason
-    return run_report(outcome.state, text, structure(outcome.members, Shown), page.width, tree, published)
+    submitted = outcome.members["start"] if _is_old(outcome.members) else None
+    return run_report(outcome.state, text, structure(outcome.members, Shown), page.width, tree, published, submitted)
 
 
 def _children(d: Client, run: str, **page: Any) -> Mapping[str, Any]:
@@ -390,7 +399,7 @@ def emit_runs(form: str, found: Mapping[str, Any]) -> None:
     emit(
         form,
         found,
-        lambda page: runs_table(shown, page.width, page.paint) if shown else ["  none"],
+        lambda page: runs_table(shown, page.width, page.paint, any(map(_is_old, shown))) if shown else ["  none"],
         [each["run"] for each in shown],
         "runs",
     )

@@ -12,7 +12,7 @@ from dida.chains.records import Step, short_id
 from dida.console.flow_tree import tree_lines
 from dida.console.live import json_text
 from dida.console.style import cut, wrapped
-from dida.console.tables import WIDTH, printable, table
+from dida.console.tables import WIDTH, minute, printable, table, tags_text
 from dida.records import Access
 
 MAX_KEY = 40
@@ -57,15 +57,19 @@ def run_report(
     width: int | None = WIDTH,
     tree: Mapping[str, Any] | None = None,
     published: Mapping[str, Any] | None = None,
+    submitted: float | None = None,
 ) -> list[str]:
     """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended.
 
     `tree` is what `load_tree` has returned, if the run has a flow, and `published` are that flow's values.
+    `submitted` is the Unix time to show for the run, if any.
     """
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
     lines = [f"run      {short_id(outcome.run)}  {label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
     lines += _paragraph("input", outcome.input, width)
+    if submitted is not None:
+        lines += _paragraph("submitted", minute(submitted), width)
     if outcome.queue:
         more = {"key": outcome.queue_key, "priority": outcome.priority, "schedule": outcome.schedule}
         details = (f"{name} {value}" for name, value in more.items() if value)
@@ -73,7 +77,7 @@ def run_report(
     if outcome.unique:
         lines += _paragraph("unique", outcome.unique, width)
     if outcome.tags:
-        lines += _paragraph("tags", ", ".join(f"{name}={value}" for name, value in outcome.tags.items()), width)
+        lines += _paragraph("tags", tags_text(outcome.tags), width)
     if outcome.archived:
         lines += _paragraph("archived", "long values are cut" if outcome.cut else "yes", width)
     if outcome.parent:

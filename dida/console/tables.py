@@ -14,6 +14,7 @@ from attrs import field, frozen
 
 from dida.chains.records import Step, short_id
 from dida.console.style import BAD, FAINT, ODD, PLAIN, STRONG, Style, bar, columns, cut, padded, wrapped
+from dida.ledger import calendar
 from dida.versions import Version
 
 WIDTH = 80
@@ -189,8 +190,20 @@ def run_line(
     return start + padded(cut(what, room) if width is not None else what, room) + end
 
 
-def runs_table(runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, palette: Style = PLAIN) -> list[str]:
-    """A row per run, in the order given."""
+def minute(time: float) -> str:
+    """Return a Unix time in UTC, as in `2026-12-01T09:30Z`."""
+    return f"{calendar.shown(time)[:16]}Z"
+
+
+def tags_text(tags: Mapping[str, str] | None) -> str:
+    """Return tags as in `customer=7, order=123`."""
+    return ", ".join(f"{name}={value}" for name, value in (tags or {}).items())
+
+
+def runs_table(
+    runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, palette: Style = PLAIN, dated: bool = False
+) -> list[str]:
+    """A row per run, in the order given. If `dated`, it says when each was submitted."""
     rows = [["run", "state", "ms", "input", "operators"]]
     for run in runs:
         ms = "" if run["state"] == "going on" else f"{run['ms']:.{0 if run['ms'] >= 100 else 1}f}"
@@ -202,6 +215,11 @@ def runs_table(runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, pal
         cells = [run.get(member, "") for run in runs]
         if set(cells) - {"", "default"}:
             rows = [[*row, cell] for row, cell in zip(rows, [member.replace("_", " "), *cells], strict=True)]
+    if any(tags := [tags_text(run.get("tags")) for run in runs]):
+        rows = [[*row, cell] for row, cell in zip(rows, ["tags", *tags], strict=True)]
+    if dated:
+        times = ["submitted", *(minute(run["start"]) for run in runs)]
+        rows = [[*row[:3], cell, *row[3:]] for row, cell in zip(rows, times, strict=True)]
     tones = {"failed": BAD, "going on": ODD}
     return table(rows, width, palette, {at: tones.get(run["state"], "") for at, run in enumerate(runs, 1)}, right=(2,))
 

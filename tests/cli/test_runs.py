@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -268,3 +269,20 @@ def test_a_number_without_a_unit_deletes_nothing(url: str) -> None:
         assert (done.exit_code, "add a unit" in done.output) == (2, True), done.output
     assert CliRunner().invoke(main, ["runs", "--since", "30", "--url", url]).exit_code == 0
     assert "swap them" in CliRunner().invoke(main, ["runs", "--since", "1d", "--until", "30d", "--url", url]).output
+
+
+def test_old_runs_are_shown_with_their_time(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whoever searches last month's runs can tell them apart, by a time that `--since` takes and by their tags."""
+    with dida.connect(url) as d:
+        run = d.options(tags={"customer": "dated"}).run("0", ["Sleeps"]).outcome().id
+        start = d.find(run).status()["start"]
+
+    def shown(*words: str) -> str:
+        return CliRunner().invoke(main, [*words, "--url", url]).output
+
+    time = f"{datetime.fromtimestamp(start, UTC):%Y-%m-%dT%H:%M}Z"
+    assert "customer=dated" in shown("runs", "--tag", "customer=dated")
+    assert time not in shown("runs", "--tag", "customer=dated") + shown("show", run)
+    monkeypatch.setattr("dida.protocols.clock.time_of_day", lambda: start + 86_400)
+    assert time in shown("runs", "--tag", "customer=dated", "--since", time)
+    assert f"  submitted {time}\n" in shown("show", run)
