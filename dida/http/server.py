@@ -561,6 +561,8 @@ def _query(request: Request) -> dict[str, Any]:
     except (ValueError, UnicodeDecodeError) as problem:
         raise BadRequest(f"invalid query: {problem}") from None
     tags = [value for name, value in pairs if name == "tag"]
+    if any(value.find("=") < 1 for value in tags):
+        raise BadRequest("invalid query: write tag=KEY=VALUE, as in tag=customer=7")
     query = {name: value for name, value in pairs if name != "tag"}
     if len(query) + len(tags) < len(pairs):
         raise BadRequest("invalid query: a name is given twice")

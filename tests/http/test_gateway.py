@@ -399,3 +399,10 @@ def test_numbers_in_an_input_keep_their_digits(port):
     assert ask(port, "POST", "/v1/runs", body, key)[1] == first
     assert [each["run"] for each in ask(port, "GET", "/v1/runs?key=rounded")[1]["runs"]] == [first["run"]]
     assert ask(port, "POST", "/v1/runs", body.replace(b"2.10", b"3.10"), key)[0] == 422
+
+
+@pytest.mark.parametrize("tag", ["customer", "customer:7", "=7", ""])
+def test_a_malformed_tag_filter_says_how_to_write_it(port, tag):
+    for method in ("GET", "DELETE"):
+        status, problem, _ = ask(port, method, f"/v1/runs?tag={tag}")
+        assert (status, "write tag=KEY=VALUE" in problem["detail"]) == (400, True), problem
