@@ -91,5 +91,8 @@ def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) 
 
 def deletion(request: ListRuns, all: bool, runs: Sequence[str]) -> DeleteRuns:
     """Return the request that deletes those `runs`, or all pages of a listing. Raises BadRequest."""
+    if wrong := [type(each).__name__ for each in runs if not isinstance(each, str)]:
+        advice = "write delete_runs(run.id), delete_runs(*ids) or delete_runs(tags=...)"
+        raise BadRequest(f"expected the id of a run, got {wrong[0]}: {advice}")
     members = {name: value for name, value in asdict(request).items() if name not in ("from_", "limit")}
     return build(DeleteRuns, **members, all=all, runs=runs)

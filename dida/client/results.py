@@ -71,6 +71,10 @@ class RunStatus(_Members):
     queue: str | None
     waiting_for: str | None
     unique: str | None
+    tags: dict[str, str] | None
+    archived: bool | None
+    cut: bool | None
+    """True if the archive has only the beginning of a long value."""
 
 
 class RunPage(_Members):

@@ -104,7 +104,6 @@ class Run(RunStatus, _RunLabels, _Warned):
     start: float | None
     began: float | None
     existing: bool | None
-    cut: bool | None
     current: CurrentStep | None
     remaining: list[str] | None
     values: list[list[str]] | None  # type: ignore[assignment]

@@ -114,3 +114,15 @@ def test_further_options_add_to_the_tags(dida_client):
     assert "tags" not in customer.options(tags=None).submit(echo, "a").status()
     with pytest.raises(BadRequest, match="invalid tags"):
         customer.options(tags=dict.fromkeys(map(str, range(19)), ""))
+
+
+def test_a_status_has_its_tags_as_an_attribute(dida_client):
+    status = dida_client.options(tags={"customer": "7"}).submit(echo, "a").status()
+    assert (status.tags, status.archived, status.cut) == ({"customer": "7"}, None, None)
+
+
+def test_delete_runs_says_how_to_pass_ids(dida_client):
+    run = dida_client.submit(echo, "a")
+    for wrong in (run, [run.id], dida_client.runs().runs[0], {"customer": "7"}):
+        with pytest.raises(BadRequest, match=r"write delete_runs\(run.id\)"):
+            dida_client.delete_runs(wrong)
