@@ -160,7 +160,7 @@ class AsyncContext(BaseContext):
     @cached_property
     def blobs(self) -> AsyncBlobs:
         """See `Context.blobs`. Its calls are awaited."""
-        return AsyncBlobs(self._link.blobs, self.idempotency_key)
+        return AsyncBlobs(self._link.blobs, self.idempotency_key, self.state)
 
     def emit(self, value: object) -> Emitted:
         """See `Context.emit`. It need not be awaited."""

@@ -17,6 +17,7 @@ from dida.functions.link import StepLink
 
 if TYPE_CHECKING:
     from dida.blobs.store import BlobStore, Source
+    from dida.functions.state import AsyncState
 
 T = TypeVar("T")
 Members = Callable[[str], Iterable[Reference]]
@@ -123,10 +124,14 @@ class Blobs(_StepBlobs):
 class AsyncBlobs(_StepBlobs):
     """`ctx.blobs` of an `async def` operator."""
 
+    def __init__(self, location: str, step: str, state: AsyncState) -> None:
+        super().__init__(location, step)
+        self._state = state
+
     def put(self, source: Source, *, keep: bool = False) -> Awaitable[Blob]:
         """See `Blobs.put`."""
         return in_thread(self._put(source, keep))
 
     def delete(self, blob: Blob) -> Awaitable[None]:
         """See `Blobs.delete`."""
-        return in_thread(self._delete(blob))
+        return self._state.expect_await("blobs.delete(…)", partial(in_thread, self._delete(blob)))

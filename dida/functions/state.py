@@ -46,7 +46,7 @@ class AsyncState:
 
     def __init__(self, call: Callable[[Request], Awaitable[Any]]) -> None:
         self._call = call
-        self._unstarted: dict[object, tuple[str, str]] = {}
+        self._unstarted: dict[object, str] = {}
 
     @staticmethod
     def must_await(method: M) -> M:
@@ -54,22 +54,25 @@ class AsyncState:
 
         @wraps(method)
         def noted(self: AsyncState, key: str, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-            async def change() -> Any:
-                del self._unstarted[token]
-                return await method(self, key, *args, **kwargs)
-
-            token = object()
-            self._unstarted[token] = method.__name__, key
-            return change()
+            return self.expect_await(f"{method.__name__}({key!r}, …)", lambda: method(self, key, *args, **kwargs))
 
         return cast(M, noted)
 
+    def expect_await(self, call: str, start: Callable[[], Awaitable[T]]) -> Coroutine[Any, Any, T]:
+        """Return a coroutine that makes a change. Until it is started, `check_awaited` fails and names `call`."""
+
+        async def change() -> T:
+            del self._unstarted[token]
+            return await start()
+
+        token = object()
+        self._unstarted[token] = call
+        return change()
+
     def check_awaited(self) -> None:
         """Raise InvalidValue if a change was never started, and so would be lost in silence."""
-        for method, key in self._unstarted.values():
-            raise InvalidValue(
-                f"{method}({key!r}, …) was not awaited, so it changed nothing: put await before the call"
-            )
+        for call in self._unstarted.values():
+            raise InvalidValue(f"{call} was not awaited, so it changed nothing: put await before the call")
 
     @overload
     async def get(self, key: str, type: type[T]) -> T: ...

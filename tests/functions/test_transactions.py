@@ -208,6 +208,19 @@ def test_a_change_that_is_not_awaited_fails_its_step(dida_client, atomic, method
     assert dida_client.state.get("other", int, default=0) == (0 if atomic else 1)
 
 
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_deletion_of_a_blob_that_is_not_awaited_fails_its_step(dida_client, atomic):
+    @dida.operator(atomic=atomic)
+    async def erase(ctx: dida.AsyncContext, blob: dida.Blob, is_awaited: bool) -> None:
+        work = ctx.blobs.delete(blob)
+        await work if is_awaited else work.close()
+
+    blob = dida_client.blobs.put(b"private", keep=True)
+    with pytest.raises(dida.RunFailed, match=r"blobs.delete\(…\) was not awaited"):
+        dida_client.call(erase, blob, False)
+    dida_client.call(erase, blob, True)
+
+
 def test_a_missing_await_or_default_is_named(dida_client):
     @dida.operator
     async def careless(ctx: dida.AsyncContext):
