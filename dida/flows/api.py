@@ -72,7 +72,10 @@ class Flow:
         ``undo`` is a compensation that gets the arguments of the call, and is owed exactly if the call succeeds.
         """
         undo = options.pop("undo", self._undo)
-        given = msgspec.to_builtins(self._options or {}) | options
+        earlier = msgspec.to_builtins(self._options or {})
+        given = earlier | options
+        if isinstance(tags := options.get("tags"), Mapping):
+            given["tags"] = {**earlier.get("tags", {}), **tags}
         plain = {name: _number(each, name) if name in DURATIONS else each for name, each in given.items()}
         try:
             checked = msgspec.convert({name: each for name, each in plain.items() if each is not None}, CallOptions)

@@ -126,3 +126,15 @@ def test_delete_runs_says_how_to_pass_ids(dida_client):
     for wrong in (run, [run.id], dida_client.runs().runs[0], {"customer": "7"}):
         with pytest.raises(BadRequest, match=r"write delete_runs\(run.id\)"):
             dida_client.delete_runs(wrong)
+
+
+def test_further_options_of_a_flow_add_to_the_tags_too(dida_client):
+    @dida.flow
+    async def pages(flow: dida.Flow) -> None:
+        customer = flow.options(tags={"customer": "7"})
+        await customer.options(tags={"page": "1"}).call(echo, "a")
+        await customer.options(tags=None).options(tags={"page": "2"}).call(echo, "b")
+
+    dida_client.call(pages)
+    tags = [run["tags"] for run in dida_client.runs(operator=echo).runs]
+    assert tags == [{"page": "2"}, {"customer": "7", "page": "1"}]
