@@ -78,7 +78,8 @@ def build(kind: type[R], **settings: Any) -> R:
         if (name := path.partition("[")[0]) not in given:
             raise BadRequest(str(problem)) from None
         fields = {field.name: field.type for field in msgspec.inspect.type_info(kind).fields}  # type: ignore[attr-defined]
-        if choices := getattr(fields[name], "values", None):
+        kinds = getattr(fields[name], "types", [fields[name]])  # it may be optional
+        if choices := [value for each in kinds for value in getattr(each, "values", ())]:
             why = f"choose from {', '.join(choices)}"
         elif "regex" in why:
             why = "use up to 100 letters, digits and _.:-"

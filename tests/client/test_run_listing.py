@@ -61,6 +61,7 @@ def test_filters_are_keywords(d):
     ("filters", "error", "message"),
     [
         ({"state": "faild"}, BadRequest, "going on, done, failed"),
+        ({"phase": "error"}, BadRequest, "choose from .*failed"),
         ({"since": 600}, BadRequest, "Unix time.*'600s'"),
         ({"since": "30"}, BadRequest, "add a unit"),
         ({"until": "20261201"}, BadRequest, "add a unit"),
