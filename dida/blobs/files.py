@@ -100,10 +100,11 @@ class Directory:
     def errors(self) -> Iterator[None]:
         """Check that it is the right directory, and turn an OSError into a DidaError."""
         try:
-            if self._id and self.found_id() != self._id:
+            if self._id and (found := self.found_id()) != self._id:
+                restored = "; if you have just restored it, run dida restart" * bool(found)
                 raise Unavailable(
                     f"this machine does not see the blob store {self.where}: mount that directory here, connect"
-                    f" through the gateway, or {SETTING} to an object store"
+                    f" through the gateway, or {SETTING} to an object store{restored}"
                 )
             yield
         except OSError as problem:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
+from inspect import iscoroutinefunction
 from threading import Event
 from typing import BinaryIO
 
@@ -73,7 +74,7 @@ class BlobStore(ABC):
         if (source := self.stream(reference)) is None:
             raise MissingBlob(
                 f"the blob {reference.digest} is not in {self.where}: if it has expired, raise --blob-grace"
-                " or store it with keep=True; after a restore, copy the blobs back"
+                " or store it with keep=True; after a restore, copy the blobs back and run dida restart"
             )
         return io.BufferedReader(VerifyingReader(source, reference, self.where), CHUNK // 16)
 
@@ -158,6 +159,11 @@ def chunks_of(source: Source) -> Iterator[bytes]:
     """Return the pieces of bytes, or of the rest of a binary file. Raises InvalidValue for anything else."""
     if isinstance(source, bytes | bytearray | memoryview):
         source = io.BytesIO(source)
+    if iscoroutinefunction(getattr(source, "read", None)):
+        advice = "pass its .file" if hasattr(source, "file") else "pass the bytes, or a file that open() has returned"
+        raise InvalidValue(f"a blob cannot be read from the asynchronous {type(source).__name__}: {advice}")
+    if getattr(source, "closed", False) is True:
+        raise InvalidValue("the file is closed: call blobs.put while it is open")
     if not hasattr(source, "read") or not isinstance(source.read(0), bytes):
         raise InvalidValue(f'a blob is made of bytes or a binary file, not {type(source).__name__}: open(path, "rb")')
     if hasattr(source, "multiple_chunks"):  # Django's files, which its own storages also read from the start

@@ -119,7 +119,7 @@ class Context(BaseContext):
     @cached_property
     def blobs(self) -> Blobs:
         """Stores files of any size: `put(source, keep=False)` returns a `Blob`, and `delete(blob)` ends `keep`."""
-        return Blobs(self._link.blobs, self.idempotency_key)
+        return Blobs(self._link.blobs, self.idempotency_key, self._live.check_not_atomic)
 
     def emit(self, value: object) -> None:
         """Add an item to the stream of the outermost run, without waiting. It needs a durable run.
@@ -160,7 +160,7 @@ class AsyncContext(BaseContext):
     @cached_property
     def blobs(self) -> AsyncBlobs:
         """See `Context.blobs`. Its calls are awaited."""
-        return AsyncBlobs(self._link.blobs, self.idempotency_key, self.state)
+        return AsyncBlobs(self._link.blobs, self.idempotency_key, self._live.check_not_atomic, self.state)
 
     def emit(self, value: object) -> Emitted:
         """See `Context.emit`. It need not be awaited."""

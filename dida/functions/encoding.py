@@ -5,6 +5,7 @@ The sender decodes what it has encoded, and refuses a value that would not arriv
 
 from __future__ import annotations
 
+import re
 import reprlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -14,6 +15,7 @@ from typing import Any, get_origin
 
 import msgspec
 
+from dida.blobs.handle import Blob
 from dida.blobs.references import MAX_INLINE, Packed, expanded, pack_bytes, raw_bytes
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_pydantic_dataclass, reachable, type_name, unwrap
@@ -36,6 +38,10 @@ _INVALID = (msgspec.ValidationError, ValueError)
 _UNTYPED = (Any, object, list, dict, tuple, set, frozenset)
 _TAKES_SELF = "an attrs default cannot use self: give the field a factory, or set it in __attrs_post_init__"
 _CHANGES = "use a type that JSON keeps, and no validator or serializer that converts it: those run at every hop"
+
+
+def _is_mapping(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, Mapping)
 
 
 class Codec:
@@ -80,6 +86,7 @@ class Codec:
         nodes = [node for kind in custom for node in adapter_of(kind).nodes]
         kinds = [get_origin(base) or base for base, _ in parts] + [node.get("cls") for node in nodes]
         self._classes = {kind for kind in kinds if isinstance(kind, type) and fields_of(kind) is not None}
+        self._objects_are_blobs = self._classes == {Blob} and not any(map(_is_mapping, kinds))
         self._has_untyped = any(base in _UNTYPED for base, _ in parts) or any(it["type"] == "any" for it in nodes)
         self._equality_suffices = not (self._classes or custom or constrained or datetime in kinds or time in kinds)
         self.has_factories = any(field.generated for kind in self._classes for field in fields_of(kind) or ())
@@ -122,7 +129,7 @@ class Codec:
                     if not is_json and self.schema.get("type") == "string" and self.by_pydantic:
                         raise InvalidValue(f"invalid {what}: {unquoted}") from None
             if is_json:
-                raise InvalidValue(f"invalid {what}: {problem}") from None
+                raise self._invalid(what, problem) from None
             raise InvalidValue(
                 f"invalid {what}: expected JSON for {type_name(self._type)}, got {text[:60]!r}"
             ) from None
@@ -134,7 +141,13 @@ class Codec:
         except RecursionError:
             raise InvalidValue(f"invalid {what}: {TOO_DEEP}") from None
         except (msgspec.DecodeError, *_INVALID) as problem:
-            raise InvalidValue(f"invalid {what}: {problem}") from None
+            raise self._invalid(what, problem) from None
+
+    def _invalid(self, what: str, problem: Exception) -> InvalidValue:
+        why = str(problem)
+        if self._objects_are_blobs:
+            why = re.sub(r"^Expected `object( \| null)?`", "Expected a dida.Blob, as blobs.put returns it", why)
+        return InvalidValue(f"invalid {what}: {why}")
 
     def decode_string(self, text: str, what: str) -> Any:
         """Return the value of a text that was sent as a `str`. It is parsed only if the type takes no strings."""

@@ -93,8 +93,9 @@ def stored(link: StepLink, output: Any, limit: int = MAX_INLINE) -> Any:
 
 
 class _StepBlobs:
-    def __init__(self, location: str, step: str) -> None:
+    def __init__(self, location: str, step: str, check_not_atomic: Callable[[str], None]) -> None:
         self._location = location
+        self._check_not_atomic = check_not_atomic
         self._tokens = (f"{step}/{number}" for number in count())
 
     def _put(self, source: Source, keep: bool) -> Callable[[], Blob]:
@@ -106,6 +107,7 @@ class _StepBlobs:
         return lambda: Blob(str(store_at(self._location).put_file(chunks_of(source), token)))
 
     def _delete(self, blob: Blob) -> Callable[[], None]:
+        self._check_not_atomic("ctx.blobs.delete")
         return partial(store_at(self._location).release, kept_reference(blob))
 
 
@@ -124,8 +126,8 @@ class Blobs(_StepBlobs):
 class AsyncBlobs(_StepBlobs):
     """`ctx.blobs` of an `async def` operator."""
 
-    def __init__(self, location: str, step: str, state: AsyncState) -> None:
-        super().__init__(location, step)
+    def __init__(self, location: str, step: str, check_not_atomic: Callable[[str], None], state: AsyncState) -> None:
+        super().__init__(location, step, check_not_atomic)
         self._state = state
 
     def put(self, source: Source, *, keep: bool = False) -> Awaitable[Blob]:

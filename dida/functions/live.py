@@ -67,7 +67,7 @@ def to_json_text(value: object, what: str, limit: int = MAX_VALUE) -> str:
 
 def _within(text: str, what: str, limit: int) -> str:
     if len(text) > limit // 4 and (size := len(text.encode())) > limit:
-        raise InvalidValue(f"the {what} has {size:,} bytes, more than {limit:,}: split it, or store it in a record")
+        raise InvalidValue(f"the {what} has {size:,} bytes, more than {limit:,}: split it, or send a dida.Blob")
     return text
 
 
@@ -108,9 +108,13 @@ class LiveStep:
         self._emitting: set[str] = set()
         """The calls of `once` inside which something was emitted."""
 
-    def _check(self, feature: str) -> None:
+    def check_not_atomic(self, feature: str) -> None:
+        """Raise InvalidValue in an atomic step, whose transaction could not take back what the feature does."""
         if self._atomic:
             raise InvalidValue(f"an atomic step may run several times, so it has no {feature}: use another step")
+
+    def _check(self, feature: str) -> None:
+        self.check_not_atomic(feature)
         check_durable(self._link, feature)
 
     def emit(self, value: object) -> None:

@@ -85,7 +85,7 @@ def test_a_missing_blob_says_why_it_may_be(store):
 
 def test_another_directory_at_the_same_path_is_refused(tmp_path):
     prepare(str(tmp_path))
-    with pytest.raises(Unavailable, match="does not see the blob store"):
+    with pytest.raises(Unavailable, match=r"does not see the blob store.*restored it, run dida restart"):
         put(store_at(f"0123456789abcdef@{tmp_path}"), b"x")
 
 
@@ -118,6 +118,20 @@ def test_a_full_disk_leaves_nothing_behind(store, monkeypatch):
 def test_only_binary_sources_are_taken(source):
     with pytest.raises(InvalidValue, match="bytes or a binary file"):
         chunks_of(source)
+
+
+def test_closed_and_asynchronous_files_are_refused():
+    class Upload:
+        file = io.BytesIO(b"abc")
+
+        async def read(self, size):
+            return self.file.read(size)
+
+    with pytest.raises(InvalidValue, match=r"asynchronous Upload: pass its \.file"):
+        chunks_of(Upload())
+    Upload.file.close()
+    with pytest.raises(InvalidValue, match="is closed"):
+        chunks_of(Upload.file)
 
 
 def test_a_file_that_was_read_is_not_stored_as_empty():

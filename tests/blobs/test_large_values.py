@@ -258,3 +258,12 @@ def test_a_call_whose_result_cannot_be_fetched_names_its_run(d):
     for read in (run.value, run.result):
         with pytest.raises(dida.DidaError, match=f"run {run.id} has succeeded.*{digest}"):
             read()
+
+
+@pytest.mark.parametrize("wrong", [b"content", "a/path.pdf"])
+def test_a_parameter_that_takes_a_blob_says_how_to_get_one(dida_client, wrong):
+    @dida.operator
+    def scan(file: dida.Blob | None) -> None: ...
+
+    with pytest.raises(dida.InvalidValue, match=r"file of scan: Expected a dida\.Blob, as blobs\.put returns it"):
+        dida_client.call(scan, wrong)

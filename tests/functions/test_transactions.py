@@ -208,9 +208,8 @@ def test_a_change_that_is_not_awaited_fails_its_step(dida_client, atomic, method
     assert dida_client.state.get("other", int, default=0) == (0 if atomic else 1)
 
 
-@pytest.mark.parametrize("atomic", [False, True])
-def test_a_deletion_of_a_blob_that_is_not_awaited_fails_its_step(dida_client, atomic):
-    @dida.operator(atomic=atomic)
+def test_a_deletion_of_a_blob_that_is_not_awaited_fails_its_step(dida_client):
+    @dida.operator
     async def erase(ctx: dida.AsyncContext, blob: dida.Blob, is_awaited: bool) -> None:
         work = ctx.blobs.delete(blob)
         await work if is_awaited else work.close()
@@ -219,6 +218,22 @@ def test_a_deletion_of_a_blob_that_is_not_awaited_fails_its_step(dida_client, at
     with pytest.raises(dida.RunFailed, match=r"blobs.delete\(…\) was not awaited"):
         dida_client.call(erase, blob, False)
     dida_client.call(erase, blob, True)
+
+
+def test_an_atomic_step_cannot_delete_a_blob(dida_client):
+    """If its transaction failed afterwards, a record would still name the blob."""
+
+    @dida.operator(atomic=True)
+    def erase(ctx: dida.Context, blob: dida.Blob) -> None:
+        ctx.blobs.delete(blob)
+
+    @dida.operator(atomic=True)
+    async def erase_async(ctx: dida.AsyncContext, blob: dida.Blob) -> None:
+        await ctx.blobs.delete(blob)
+
+    for operator in (erase, erase_async):
+        with pytest.raises(dida.RunFailed, match=r"has no ctx\.blobs\.delete: use another step"):
+            dida_client.call(operator, dida_client.blobs.put(b"private", keep=True))
 
 
 def test_a_missing_await_or_default_is_named(dida_client):
