@@ -94,6 +94,8 @@ def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: fl
         if not in_hand:
             runs.await_confirmation(run, step.position, now)
         _take_done(runs, run, request)
+    elif run.adopted and request.round == run.round and run.current and run.current.position < step.position:
+        _take_done(runs, run, request)  # a report has told of this execution first, but not of what it had done
     if request.round > run.round or step.position in run.confirmed:
         return
     old = run.chain[step.position]

@@ -695,6 +695,22 @@ def test_any_report_of_a_newer_execution_opens_the_steps_behind_it(report: str) 
     assert (run.epoch, set(run.confirmed), active(runs)) == (newer, {0}, 2)
 
 
+@pytest.mark.parametrize("report", ["completed", "reassign"])
+def test_an_adopted_run_takes_the_steps_behind_an_execution_that_it_knows_already(report):
+    """The reports of those steps went to the earlier scheduler. While they are open, a lost worker goes unnoticed."""
+    before, runs, newer = table(), Runs(LeastActive(), "y"), Epoch(1, "x")
+    stale = placement.next_request(before, start(before), "localhost:2000", (), 0, 1.0)
+    run = adoption.adopt(runs, stale, 5.0)
+    if report == "completed":
+        reported.on_completed(runs, run.id, 1, 5.1, epoch=newer)
+    else:
+        placement.reassign(runs, run.id, 1, ["w2"], WORKERS, 5.1, epoch=newer)
+    chain = (replace(stale.chain[0], output="first"), *run.chain[1:])
+    adoption.adopt(runs, replace(stale, next=1, epoch=run.epoch, chain=chain), 5.2)
+    assert (run.current.position, run.chain[0].output) == (2 if report == "completed" else 1, "first")
+    assert recovery.lost_runs(runs, {run.current.worker: 6.0}, WORKERS, 8.0) == [run]
+
+
 @pytest.mark.parametrize("lives", ["az", "za"])
 @pytest.mark.parametrize("terms", [(9, 10), (15, 16), (1_798_223_931_000, 1_798_223_935_000)])
 def test_a_later_leader_can_verify_what_its_predecessor_has_verified(lives, terms):
