@@ -1042,7 +1042,7 @@ BUGS = (
     Bug(
         "a lost write of another shard is not made again",
         ((attempts, "resume", _nothing_is_lost),),
-        SHARDS | {"crash": "0.5"},
+        SHARDS | {"crash": "0.5", "gossip_delay": "0.3", "write_concern": "1", "disks": "no", "runs": "30"},
     ),
     Bug(
         "a step of a worker that is gone is in hand for ever",

@@ -30,10 +30,10 @@ FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
 LAGGING = FAILOVERS | {"replicas": "5", "gossip_delay": "0.3"}
 
 
-def _unchecked(commit: Any, state: Leadership, writes: Any, **changes: Any) -> Any:
+def _unchecked(commit: Any, state: Leadership, *rest: Any, **changes: Any) -> Any:
     if state.ledger is not None:
         _, state._version = yield from state._read()
-    yield from commit(state, writes, **changes)
+    return (yield from commit(state, *rest, **changes))
 
 
 def _before_the_commit(kind: type, pause: Any, machine: SchedulerMachine) -> None:
@@ -78,6 +78,11 @@ def _cursor_begins_now(init: Any, schedules: Schedules, jobs: Jobs) -> None:
 
 def _newest_first(backlog: Backlog) -> None:
     backlog._ready = sorted((priority, -number, ticket, job) for priority, number, ticket, job in backlog._ready)
+
+
+def _keys_are_free(backlog: Any) -> None:
+    inherited, is_full = set(backlog.started), backlog._is_full
+    backlog._is_full = lambda key: is_full(key) and inherited.isdisjoint(backlog._holders.get(key, ()))
 
 
 def _keys_are_lost(load: Any, jobs: Jobs) -> None:
@@ -149,7 +154,7 @@ LEDGER_BUGS = tuple(
         ("delays are not inherited", around(Jobs, "_load", _timers_are_lost), FAILOVERS),
         ("run ids are not inherited", around(Jobs, "_load", _keys_are_lost), FAILOVERS),
         ("slots are not inherited", _loaded(lambda backlog: backlog.running.clear()), FAILOVERS),
-        ("keys are not inherited", _loaded(lambda backlog: backlog._keys.clear()), FAILOVERS),
+        ("keys are not inherited", _loaded(_keys_are_free), FAILOVERS),
         ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
         ("a successor has a full bucket", _loaded(lambda backlog: setattr(backlog, "_last_start", 0.0)), FAILOVERS),
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),

@@ -99,9 +99,15 @@ def _forgets_writes(add: Any, buffer: WriteBuffer, checks: Any, writes: Any) -> 
     add(buffer, checks, writes)
 
 
-def _shown_at_once(append: Any, streams: Streams, run: str, *rest: Any) -> None:
-    append(streams, run, *rest)
+def _shown_at_once(append: Any, streams: Streams, run: str, *rest: Any, **options: Any) -> None:
+    append(streams, run, *rest, **options)
     streams.on_saved(Streamed(run, streams.last(run)))
+
+
+def _stays_woken(remove: Any, waiters: Waiters, job: Any) -> None:
+    if (line := waiters._line_of.get(job)) and line.woken is job:
+        del waiters._line_of[job]
+    remove(waiters, job)
 
 
 def _counted_from_zero(emit: Any, attempts: Attempts, request: Any, has_room: bool) -> Any:
@@ -156,7 +162,7 @@ SCHEDULER_BUGS = tuple(
         ("live: a repeated request counts twice", around(LiveRequests, "ask", _under_a_new_id), FAILOVERS),
         ("live: a debounced id is forgotten", ((Retention, "add_key", lambda *rest: None),), FAILOVERS),
         ("live: a waiter's record is read once", around(Waiters, "on_version", _only_once_read), FAILOVERS),
-        ("live: a woken step holds its line", ((Waiters, "remove", lambda *rest: None),), FAILOVERS),
+        ("live: a woken step holds its line", around(Waiters, "remove", _stays_woken), FAILOVERS),
         ("a cancellation is not fenced", ((PlainRuns, "settle", _announced_at_once),), PLAIN),
         ("a standby keeps its plain runs", ((PlainRuns, "hand_over", lambda *rest: None),), LONG),
     )

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.messages import Adopt, Ended, Execute, adoption, aged
+from dida.chains.redo import MAX_ROUNDS
 from dida.chains.run_ids import computed
 from dida.chains.run_record import RunRecord
 from dida.chains.worker.deltas import Deltas
@@ -567,6 +568,7 @@ class SimulatedRuns:
                 # an update does not outlive what its run has read before it, unless in another shard
                 discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
                 stuck = (STUCK in told.output and run not in self._unwanted) or "did not get the request" in told.output
+                stuck |= told.output.endswith(f"the {MAX_ROUNDS + 1}th time")  # far more often than nodes crash
                 if stuck or discarded or ("deterministic" in told.output and CHANCE not in self.started[run]):
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue
