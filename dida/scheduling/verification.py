@@ -20,11 +20,15 @@ from dida.scheduling.context import Context
 from dida.scheduling.effects import FenceRun, Wait
 from dida.scheduling.tasks import Work
 from dida.wire.grammar import epoch_in
-from dida.wire.messages import Epoch, Ok
+from dida.wire.messages import Epoch, Fenced, Ok
 from dida.wire.runs import GOING_ON
 
 SUPERSEDED = Ok(("superseded",))
 """The reply to an outcome that does not count."""
+STALE_AFTER = 1.0
+"""Seconds after which the reply to a fence may no longer hold."""
+MAX_FENCES = 3
+"""The most fences for one outcome. If all are that late, the storage is merely slow."""
 
 
 class Verifier:
@@ -55,6 +59,16 @@ class Verifier:
         """Return True if another scheduler has taken the outcome of a later execution, and released the journal."""
         return run.parent is None and report.epoch.number % epochs.SEAL < last % epochs.SEAL
 
+    def _fence(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
+        """Ask again after a late reply: if this process was paused, another scheduler may have taken the run since."""
+        now, seconds = self._context.now, run.ends - self._context.now()
+        for _ in range(MAX_FENCES):
+            asked = now()
+            shards: list[Fenced] | DidaError = yield FenceRun(run.id, sealed, seconds)
+            if now() - asked < STALE_AFTER or not isinstance(shards, list):
+                break
+        return shards
+
     def _verify(self, run: RunRecord, report: Ended | Failed) -> Work[Ok]:
         while run.id in self._verifying:
             yield Wait(("verified", run.id))
@@ -62,7 +76,7 @@ class Verifier:
             return self._take(report, report.epoch)
         self._verifying.add(run.id)
         sealed, now = epochs.seal(self._runs, run), self._context.now
-        shards = None if self._context.storage.unknown else (yield FenceRun(run.id, sealed, run.ends - now()))
+        shards = None if self._context.storage.unknown else (yield from self._fence(run, sealed))
         try:
             if isinstance(shards, DidaError) and shards.code == errors.SUPERSEDED:
                 epochs.on_superseded(self._runs, run.id, epoch_in(shards.object), now())

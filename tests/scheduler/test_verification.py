@@ -5,7 +5,7 @@ import pytest
 from dida.chains.epochs import SEAL
 from dida.chains.messages import Adopt, Ended, Execute
 from dida.chains.records import Assignment, Meta
-from dida.errors import SESSION_EXPIRED, DidaError
+from dida.errors import SESSION_EXPIRED, SUPERSEDED, DidaError
 from dida.scheduling.effects import FenceRun
 from dida.testing import local_client
 from dida.wire.messages import Epoch
@@ -27,3 +27,23 @@ def test_only_the_last_execution_of_a_forgotten_run_counts(monkeypatch, last):
         assert (report(Epoch(), "sold out").words, scheduler.runs.shown("r1-old")) == (("superseded",), None)
         assert report(Epoch(2, "old"), "sold").words == ()
         assert d.find("r1-old").outcome().output == "sold"
+
+
+@pytest.mark.parametrize(("pause", "words"), [(0.0, ()), (5.0, ("superseded",))])
+def test_a_scheduler_that_was_paused_during_its_fence_asks_again(monkeypatch, pause, words):
+    """Its successor may have ended the run with another output meanwhile."""
+    chain, fences = (Assignment("sell", 0, "w1", "host", 1, output="sold"),), []
+    request = Execute(meta=Meta("r1-old", "old:2000"), input="", next=0, size=1, chain=chain, left=90.0, life="old")
+
+    def result_of(query):
+        if not isinstance(query, FenceRun):
+            return usual(query)
+        fences.append(query)
+        return usual(query) if len(fences) == 1 else DidaError(SUPERSEDED, object={"epoch": [SEAL + 1, "next"]})
+
+    with local_client() as d:
+        scheduler, usual, now = d.system.durable, d.system.durable._result_of, d.system.durable.machine.context.now
+        monkeypatch.setattr(scheduler, "_result_of", result_of)
+        monkeypatch.setattr(scheduler.machine.context, "now", lambda: now() + pause * bool(fences))
+        scheduler.machine.on_report(Adopt(request=request))
+        assert scheduler.answer(lambda: scheduler.machine.on_report(Ended(run="r1-old", chain=chain))).words == words
