@@ -32,6 +32,7 @@ from dida.disk.folder import (
     size_of,
     storage_folders,
     sync_folder,
+    wait_for_folder,
 )
 from dida.disk.log import ALIGNMENT, Rot, path_of
 from dida.errors import Damaged, UserError
@@ -257,7 +258,7 @@ def force(folder: Path) -> tuple[Saved, Path]:
     """Let a node begin alone with what it has; return that, and where its old folder is."""
     folder = folder.resolve()
     owner = _identity(folder)
-    held = DataFolder(str(folder), "storage", owner["id"])
+    held = wait_for_folder(str(folder), "storage", owner["id"])
     with explained(folder.parent), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
         file, new = Path(between, "backup"), Path(between, "new")
         saved = backup(folder, file)

@@ -12,10 +12,15 @@ from contextlib import suppress
 from errno import ENOTDIR
 from pathlib import Path
 from secrets import token_hex
+from threading import Event
+from typing import Any
 
 from dida.errors import UserError
 from dida.fsync import sync_file
 
+EXIT_TIMEOUT = 2.0
+"""Seconds to wait for a node that has stopped, and its log writer, to let go of their folder."""
+POLL = 0.02
 IDENTITY = "identity.json"
 NEW = "identity.json.new"
 """Its name until it is complete."""
@@ -197,3 +202,12 @@ def sync_folder(path: Path) -> None:
         sync_file(descriptor)
     finally:
         os.close(descriptor)
+
+
+def wait_for_folder(*arguments: Any, **identity: Any) -> DataFolder:
+    """Open a `DataFolder` whose last owner may still be exiting, although its pid file is gone. It blocks."""
+    for _ in range(round(EXIT_TIMEOUT / POLL)):
+        with suppress(InUse):
+            return DataFolder(*arguments, **identity)
+        Event().wait(POLL)
+    return DataFolder(*arguments, **identity)

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from dida.disk.archive import explained
-from dida.disk.folder import DataFolder, sync_folder
+from dida.disk.folder import sync_folder, wait_for_folder
 from dida.disk.history import FILE
 from dida.errors import UserError
 from dida.fsync import sync_file
@@ -71,7 +71,7 @@ def restore(file: Path, folder: Path, id: str) -> int:
     """Make a backup the archive of a scheduler that is not running. Return the number of its runs."""
     with explained(file):
         runs = _count(file)
-    with closing(DataFolder(str(folder), "scheduler", id)), explained(folder):
+    with closing(wait_for_folder(str(folder), "scheduler", id)), explained(folder):
         if (folder / FILE).exists():
             raise UserError(f"{folder / FILE} exists: move it away first")
         for end in ("-wal", "-shm"):

@@ -24,20 +24,20 @@ import dida
 from dida.disk.checkpoint import FILE as CHECKPOINT
 from dida.disk.checkpoint import recover
 from dida.disk.folder import (
+    EXIT_TIMEOUT,
     TRANSACTIONS_FORMAT,
     DataFolder,
-    InUse,
     put_aside,
     put_beside,
     size_of,
     sync_folder,
+    wait_for_folder,
     write_synced,
 )
 from dida.disk.log import Found, Rot
 from dida.disk.writer import FAILED, HEADER
 from dida.errors import UserError
 from dida.placement import Shards
-from dida.protocols.clock import monotonic, sleep
 from dida.protocols.writing import Writer
 from dida.replication.config import Config
 from dida.replication.entries import GATHER, SYNCED_AT_ONCE
@@ -47,8 +47,6 @@ from dida.replication.recovery import Ghost
 from dida.wire import grammar
 
 NEVER = float("inf")
-FORMER_LIFE = 2.0
-"""Time in which the process that writes for a node that was killed ends, in seconds."""
 MOST_UNSYNCED = 10_000
 """Entries after which the log is synced, whatever --sync is."""
 LOOK_FOR_ROOM = 5.0
@@ -284,14 +282,7 @@ class DiskLog:
 
 def _open_folder(path: str, me: Member, config: Config, shard: str, replaces: str) -> DataFolder:
     """Return the folder, once the process that wrote for the node's former life has ended."""
-    give_up = monotonic() + FORMER_LIFE
-    while True:
-        try:
-            return DataFolder(path, "storage", me.id, replaces, replica=me.replica, cluster=config.cluster, shard=shard)
-        except InUse:
-            if monotonic() >= give_up:
-                raise
-            sleep(0.02)  # between two looks: before the reactor runs
+    return wait_for_folder(path, "storage", me.id, replaces, replica=me.replica, cluster=config.cluster, shard=shard)
 
 
 def open_log(
@@ -397,7 +388,7 @@ class _Writer(Protocol):
         self.transport.loseConnection()
         await self._ended
         assert self._process is not None
-        self._process.wait(FORMER_LIFE)
+        self._process.wait(EXIT_TIMEOUT)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         if self._ended is not None:

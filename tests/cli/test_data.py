@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import threading
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from twisted.logger import LogEvent, Logger, formatEvent
 
 from dida.addresses import StorageAddress
 from dida.cli.main import main
+from dida.disk import archive
 from dida.disk.checkpoint import recover
 from dida.disk.folder import DataFolder
 from dida.disk.log import path_of, segments
@@ -244,3 +246,13 @@ def test_the_history_of_any_server_founds_a_new_cluster(project: Path) -> None:
     assert dida("restore", "m.history", "data").exit_code == 2
     assert dida("restore", "m.history", "data/sc1").output == "data/sc1 has 1 archived runs, for scheduler sc1\n"
     DataFolder("data/sc1", "scheduler", "sc1").close()
+
+
+def test_force_waits_for_a_node_that_is_still_exiting(project: Path) -> None:
+    """A node's pid file goes a moment before its lock does."""
+    archive.create(Path("data/s1"), "s1", 1, "dida")
+    exiting = threading.Timer(0.3, DataFolder("data/s1", "storage", "s1").close)
+    exiting.start()
+    result = dida("data", "force", "--yes", "data/s1")
+    exiting.join()
+    assert result.exit_code == 0, result.output
