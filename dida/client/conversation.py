@@ -55,6 +55,7 @@ from dida.permissions import Permission
 from dida.placement import Shards
 from dida.protocols.tracing import current_traceparent
 from dida.records import Change, Page
+from dida.scalars import as_base_type
 from dida.text import escape_controls
 from dida.timestamps import Timestamp
 from dida.wire.deployments import ListDeployments
@@ -419,7 +420,8 @@ class Conversation:
         one. `deadline`: for the whole run, in seconds. `form`: how a function's arguments were encoded."""
         key = self.options.get("key") if key is None else key
         options = {name: value for name, value in self.options.items() if name in _SENT}
-        options |= {name: value for name, value in (("application", application), ("run_deadline", deadline)) if value}
+        given = {"application": application, "run_deadline": deadline}
+        options |= {name: as_base_type(value) for name, value in given.items() if value}
         if deadline is not None and not (isinstance(deadline, int | float) and 0.001 <= deadline <= MAX_DEADLINE):
             raise BadRequest(f"a run's deadline must be between 0.001 and {MAX_DEADLINE} seconds: {deadline!r}")
         first = input[0] if isinstance(input, list | tuple) and input else input
@@ -430,7 +432,7 @@ class Conversation:
         if callable(operators):
             raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
         text = input if isinstance(input, str) else encode(input, "the input")
-        id = key if key is not None else self.new_id()
+        id = as_base_type(key) if key is not None else self.new_id()
         texts = plain(text, *self.names(operators := list(operators)))
         return Run(
             texts[0],

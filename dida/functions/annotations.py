@@ -28,6 +28,8 @@ class Field(NamedTuple):
     """True if its default comes from a factory, and so may differ each time."""
     local: bool = False
     """True if its author has declared that it does not travel."""
+    computed: bool = False
+    """True if it has `init=False`, so that its class may set it again in the receiver."""
 
 
 def unwrap(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
@@ -101,7 +103,7 @@ def _fields_of(kind: Any) -> tuple[Field, ...] | None:
         found = [(each, _is_generated(getattr(each.default, "factory", None))) for each in kind.__attrs_attrs__]
     else:
         return None
-    return tuple(Field(it.name, ((it.name,),), generated, _is_local(it)) for it, generated in found)
+    return tuple(Field(it.name, ((it.name,),), generated, _is_local(it), not it.init) for it, generated in found)
 
 
 fields_of: Callable[[Any], tuple[Field, ...] | None] = lru_cache(maxsize=1024)(_fields_of)
@@ -127,7 +129,7 @@ def _model_field(name: str, info: Any) -> Field:
     alias = info.validation_alias or name
     choices = (getattr(each, "path", (each,)) for each in getattr(alias, "choices", (alias,)))
     paths = (*map(tuple, choices), (name,), (info.serialization_alias or name,))
-    return Field(name, paths, _is_generated(info.default_factory), bool(info.exclude))
+    return Field(name, paths, _is_generated(info.default_factory), bool(info.exclude), info.init is False)
 
 
 def is_model(kind: Any) -> bool:

@@ -17,6 +17,8 @@ _BINARY = (bytes, bytearray, memoryview)
 _JSON_TYPES = (str, int, float, list, dict)
 _Place = tuple[Any, str]
 """A record class and the name of a field, or the whole annotation and no name."""
+_Path = tuple[Any, Any, Any] | None
+"""The path to the enclosing part, that part as it was received, and the field, key or index within it."""
 
 
 class Difference(NamedTuple):
@@ -25,6 +27,16 @@ class Difference(NamedTuple):
     path: str
     sent: Any
     received: Any
+    is_computed: bool = False
+    """True if the part is, or is inside, a field with `init=False`."""
+    is_omitted: bool = False
+    """True if the part is a field that was not written, so that it would arrive as its default."""
+
+    @property
+    def is_adjustment(self) -> bool:
+        """True if a single value would arrive as another value of its type, as after rounding."""
+        is_container = isinstance(self.sent, (Mapping, *_SEQUENCES, set, frozenset))
+        return type(self.sent) is type(self.received) and not (is_container or self.is_omitted)
 
     @property
     def is_base64(self) -> bool:
@@ -36,12 +48,13 @@ class Difference(NamedTuple):
         """True if only the name of a time zone would be lost."""
         if isinstance(self.sent, time) and isinstance(self.received, time):
             return self.sent == self.received
-        return isinstance(self.sent, datetime) and isinstance(self.received, datetime) and _same_time(*self[1:])
+        are_times = isinstance(self.sent, datetime) and isinstance(self.received, datetime)
+        return are_times and _same_time(self.sent, self.received)
 
 
 def differences(sent: Any, received: Any, annotation: Any, classes: Container[type]) -> Iterator[Difference]:
     """Yield the parts that differ. `classes` are those of the annotation: none may turn into an unrelated one."""
-    waiting: list[tuple[Any, _Place, Any, Any]] = [((), (annotation, ""), sent, received)]
+    waiting: list[tuple[_Path, _Place, Any, Any]] = [(None, (annotation, ""), sent, received)]
     while waiting:
         path, place, sent, received = waiting.pop()
         if type(sent) is type(received) and type(sent) in SCALARS:
@@ -52,12 +65,13 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
             owner = type(received)
             for key, mine, theirs in reversed(parts):
                 if type(mine) is not type(theirs) or type(mine) not in SCALARS or mine != theirs:
-                    waiting.append(((path, key), (owner, key) if isinstance(key, str) else place, mine, theirs))
+                    inner = (owner, key) if isinstance(key, str) else place
+                    waiting.append(((path, received, key), inner, mine, theirs))
             continue
         else:
             same = _same_leaf(builtin(sent), received)
         if not same:
-            yield Difference(_path_text(path), sent, received)
+            yield _difference(path, sent, received)
 
 
 def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) -> list[tuple[Any, Any, Any]] | None:
@@ -187,12 +201,18 @@ def _has_zone_rules(moment: datetime | time) -> bool:
     return moment.tzinfo is not None and moment.tzinfo.utcoffset(None) is None
 
 
-def _path_text(path: Any) -> str:
-    keys: list[str] = []
-    while path:
-        path, key = path
-        keys.append(f".{key}" if isinstance(key, str) else repr(key))
-    return "".join(reversed(keys)).removeprefix(".")
+def _difference(path: _Path, sent: Any, received: Any) -> Difference:
+    text = ""
+    is_computed = is_omitted = False
+    while path is not None:
+        path, owner, key = path
+        if isinstance(key, str):
+            text = f".{key}{text}"
+            is_computed |= any(each.computed for each in fields_of(type(owner)) or () if each.name == key)
+            is_omitted |= is_model(type(owner)) and key not in owner.model_fields_set
+        else:
+            text = f"{key!r}{text}"
+    return Difference(text.removeprefix("."), sent, received, is_computed, is_omitted)
 
 
 def records_in(value: Any) -> Iterator[Any]:

@@ -1,6 +1,7 @@
 """Typed values as text. `str` passes through as it is; other types are JSON, validated by msgspec. Never pickle.
 
-The sender decodes what it has encoded, and refuses a value that would not arrive equal.
+The sender decodes what it has encoded, and refuses a value that would not arrive equal. A value that its own class
+changes only once, as by rounding, gets a warning instead.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from dida.functions.pydantic_types import (
     validator,
 )
 from dida.functions.warnings import warn
+from dida.scalars import as_base_type, scalar_base
 
 _INVALID = (msgspec.ValidationError, ValueError)
 _UNTYPED = (Any, object, list, dict, tuple, set, frozenset)
@@ -47,10 +49,12 @@ def _is_mapping(kind: Any) -> bool:
 class Codec:
     """Encodes and decodes the values of one annotation. Raises TypeError if it is not supported.
 
-    A `legacy` codec works as in release 0.2, for the flows whose history began there.
+    A `legacy` codec works as in release 0.2, for the flows whose history began there. A codec that
+    `is_result` refuses less, because the work that has produced its values is already done.
     """
 
-    def __init__(self, annotation: Any, legacy: bool = False) -> None:
+    def __init__(self, annotation: Any, legacy: bool = False, is_result: bool = False) -> None:
+        self._is_result = is_result
         self._type = Any if annotation is object else annotation
         self._legacy = legacy
         self._to_data: Callable[[Any], Any] | None = None
@@ -95,7 +99,8 @@ class Codec:
         """Return the function from JSON text to a value."""
         decode = msgspec.json.Decoder(self._type, dec_hook=decode_custom).decode
         info = msgspec.inspect.type_info(self._type)
-        self.is_text = isinstance(info, msgspec.inspect.StrType)
+        is_text_class = scalar_base(self._type) is str and not is_custom(self._type)
+        self.is_text = is_text_class or isinstance(info, msgspec.inspect.StrType)
         self.is_untyped = isinstance(info, msgspec.inspect.AnyType)
         if not self._legacy and is_constrained(*unwrap(self._type)):
             validate = validator(self._type)
@@ -172,6 +177,8 @@ class Codec:
 
     def encode(self, value: Any, what: str) -> str:
         """Return a text that decodes to the value. Raises InvalidValue if there is none, or it has another type."""
+        if isinstance(value, str) and type(value) is not str and (self.is_text or self.is_untyped):
+            value = as_base_type(value)
         if self.is_text:
             if not isinstance(value, str):
                 raise InvalidValue(f"invalid {what}: expected str, got {type(value).__name__}")
@@ -195,15 +202,18 @@ class Codec:
 
     def encode_json(self, value: Any, what: str) -> str:
         """Return JSON that decodes to the value. Raises InvalidValue."""
-        text = to_json(value, what) if self._to_data is None else self._dump_with_pydantic(self._to_data, value, what)
+        text = self._dump(value, what)
         if self._type is Any and (self._legacy or type(value) in SCALARS):
             return text
         received = self.decode(text, what) if self._legacy and not self.is_text else self.decode_json(text, what)
         if not (self._legacy or self._equality_suffices and is_plain(value, received)):
             self._compare(value, received, what)
-            if self.is_untyped and (change := _first_change(value)):
+            if self.is_untyped and (change := _first_change(value, what)):
                 warn(f"{what} is not annotated, and a receiver that has its type would get it changed: {change}")
         return text
+
+    def _dump(self, value: Any, what: str) -> str:
+        return to_json(value, what) if self._to_data is None else self._dump_with_pydantic(self._to_data, value, what)
 
     def _dump_with_pydantic(self, to_data: Callable[[Any], Any], value: Any, what: str) -> str:
         """Write a value as `to_json` does, which sorts sets, unless pydantic would not read that correctly."""
@@ -235,6 +245,7 @@ class Codec:
         return False
 
     def _compare(self, value: Any, received: Any, what: str) -> None:
+        changes = []
         for found in () if self._legacy else differences(value, received, self._type, self._classes):
             where = f"{found.path} of {what}" if found.path else what
             if found.is_time_zone:
@@ -244,13 +255,50 @@ class Codec:
             elif self._is_normal_form(found, received):
                 return
             else:
-                raise InvalidValue(f"invalid {what}: {_described(found)}")
+                changes.append(found)
+        refused = self._refused(changes, received, what)
+        if refused is not None:
+            raise InvalidValue(f"invalid {what}: {_described(refused)}")
 
-    def change(self, value: Any) -> str:
-        """Return how a value would be changed by decoding; empty if it would not. Raises InvalidValue."""
+    def _refused(self, changes: list[Difference], received: Any, what: str) -> Difference | None:
+        """Return the change for which a value is refused. If there is none, warn about the changes."""
+        sent_fields = [each for each in changes if not each.is_computed]
+        for found in sent_fields:
+            if not (self._is_result or found.is_adjustment):
+                return found
+        if sent_fields:
+            try:
+                again = self.decode_json(self._dump(received, what), what)
+            except InvalidValue:
+                return sent_fields[0]
+            for later in self._changes(received, again):
+                if not later.is_computed:
+                    return next((each for each in sent_fields if each.path == later.path), sent_fields[0])
+        for text in dict.fromkeys(_warning(each, what) for each in changes):
+            warn(text)
+        return None
+
+    def _changes(self, value: Any, received: Any) -> list[Difference]:
+        found = differences(value, received, self._type, self._classes)
+        return [each for each in found if not (each.is_time_zone or each.is_base64)]
+
+    def change(self, value: Any, what: str) -> str:
+        """Return the change for which a value would be refused; empty if there is none. Raises InvalidValue."""
         received = self.decode_json(to_json(value, "the value"), "the value")
-        found = (each for each in differences(value, received, self._type, self._classes))
-        return next((_described(each) for each in found if not (each.is_time_zone or each.is_base64)), "")
+        refused = self._refused(self._changes(value, received), received, what)
+        return "" if refused is None else _described(refused)
+
+
+def _warning(found: Difference, what: str) -> str:
+    """The text has no values, keys or indexes, so that a long list or a repeated call gives one warning."""
+    path = re.sub(r"\[.*?\]", "[…]", found.path)
+    where = f"{path} of {what}" if path else what
+    if found.is_computed:
+        return f"{where} has init=False, and its class gives it a new value on arrival: make it an ordinary field"
+    if type(found.sent) is not type(found.received):
+        types = f"from {type(found.sent).__name__} to {type(found.received).__name__}"
+        return f"{where} arrives changed, {types}: check the annotation"
+    return f"{where} arrives changed by a serializer or validator: convert the value before you send it"
 
 
 def _described(found: Difference) -> str:
@@ -270,7 +318,7 @@ def _note_time_zone(where: str, zone: str) -> None:
     logging.getLogger("dida").warning(text, where, zone)
 
 
-def _first_change(value: Any) -> str:
+def _first_change(value: Any, what: str) -> str:
     """Return how a record in a value would change if it were decoded as its own class; empty if none would."""
     for record in records_in(value):
         if isinstance(record, Mapping):
@@ -278,7 +326,7 @@ def _first_change(value: Any) -> str:
                 return f"two keys of {reprlib.repr(record)} would become the same string: use keys of one type"
         elif (own := _own_codec(record.__class__)) is not None:
             with suppress(InvalidValue):  # then a typed receiver refuses it, and an untyped one is right
-                if change := own.change(record):
+                if change := own.change(record, what):
                     return f"{type(record).__name__}.{change}"
     return ""
 
@@ -291,10 +339,10 @@ def _own_codec(kind: Any) -> Codec | None:
         return None
 
 
-def codec(annotation: Any, legacy: bool = False) -> Codec:
+def codec(annotation: Any, legacy: bool = False, is_result: bool = False) -> Codec:
     """Return the codec of a type that is named at run time. Raises InvalidValue if it is not supported."""
     try:
-        return _cached_codec(annotation, legacy)
+        return _cached_codec(annotation, legacy, is_result)
     except TypeError as problem:
         is_value = isinstance(annotation, int | float | list | dict)
         hint = f"name a type such as int here, and pass a default as default={annotation}" if is_value else problem
@@ -308,9 +356,13 @@ def encode(value: Any, what: str, legacy: bool = False) -> str:
     """Return the text of a value whose type is not declared. Raises InvalidValue if its own class would change it."""
     if type(value) is str:
         return value
+    if scalar_base(type(value)) is str:
+        return str.__str__(value)
     text = to_json(value, what)
-    if not legacy and "{" in text and not is_plain(value, read_exactly(text)) and (change := _first_change(value)):
-        raise InvalidValue(f"cannot encode {what}: {change}")
+    if not legacy and "{" in text and not is_plain(value, read_exactly(text)):
+        change = _first_change(value, what)
+        if change:
+            raise InvalidValue(f"cannot encode {what}: {change}")
     return text
 
 
@@ -337,7 +389,10 @@ def _schema(annotation: Any) -> dict[str, Any]:
         if kind is object:
             return {}
         if not is_custom(kind):
-            raise TypeError(unsupported(kind))
+            base = scalar_base(kind)
+            if base is None:
+                raise TypeError(unsupported(kind))
+            return msgspec.json.schema(base)
         found: dict[str, Any] = adapter_of(kind).schema()
         models.update(found.pop("$defs", {}))
         return found

@@ -14,6 +14,7 @@ import msgspec
 
 from dida.errors import InvalidValue
 from dida.functions.annotations import is_model, type_name
+from dida.scalars import as_base_type, scalar_base
 
 MAX_DEPTH = 800
 """The most levels of arrays and objects. Python's recursion limit leaves room for little more."""
@@ -125,6 +126,8 @@ def _convert(value: Any) -> Any:
         return plain
     if hasattr(value, "__get_pydantic_core_schema__"):  # a URL or a secret, for example
         return sys.modules["pydantic"].TypeAdapter(type(value)).dump_python(value, mode="json")
+    if scalar_base(type(value)):
+        return as_base_type(value)
     raise TypeError(unsupported(type(value)))
 
 

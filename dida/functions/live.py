@@ -169,7 +169,7 @@ def _result_codec(function: Callable[..., Any]) -> Codec | None:
     try:
         function = getattr(function, "func", function)
         annotation = function if inspect.isclass(function) else get_type_hints(function, include_extras=True)["return"]
-        return None if (found := codec(annotation)).is_untyped else found
+        return None if (found := codec(annotation, is_result=True)).is_untyped else found
     except Exception:  # noqa: BLE001 - a library's annotations may name anything
         return None
 

@@ -18,6 +18,7 @@ import msgspec
 
 from dida.functions.annotations import field_annotations, is_model, is_pydantic_dataclass, reachable, unwrap
 from dida.functions.json_text import Number, dump, read_exactly, unsupported
+from dida.scalars import scalar_base
 
 Prepare = Callable[[Any], Any]
 Schema = Mapping[str, Any]
@@ -242,7 +243,10 @@ def decode_custom(kind: Any, data: Any) -> Any:
     if kind is object:
         return data
     if not is_custom(kind):
-        raise TypeError(unsupported(kind))
+        base = scalar_base(kind)
+        if base is None:
+            raise TypeError(unsupported(kind))
+        return kind(msgspec.convert(data, base))
     try:
         return adapter_of(kind).validate(data)
     except Rejected as problem:

@@ -43,6 +43,7 @@ from dida.functions.encoding import Codec, codec, encode
 from dida.functions.json_text import TOO_DEEP, dump, to_json
 from dida.functions.pydantic_types import is_field_info
 from dida.functions.warnings import warn
+from dida.scalars import as_base_type
 from dida.text import escape_controls
 
 _read_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -82,7 +83,7 @@ def encode_untyped(args: Sequence[Any], kwargs: Mapping[str, Any], legacy: bool 
     """Return the input for a call by name, which has either positional or keyword arguments."""
     if len(args) == 1:
         text = (not legacy and pack_bytes(args[0], "the argument")) or encode(args[0], "the argument", legacy)
-        form = "text" if type(args[0]) is str else "json"
+        form = "text" if type(as_base_type(args[0])) is str else "json"
     else:
         text, form = (
             encode(args or kwargs, "the arguments", legacy) if args or kwargs else "",
@@ -115,7 +116,7 @@ class Signature:
         self._first = next(iter(self._parameters), "")
         self._positional = [name for name, each in self._parameters.items() if each.kind is not each.KEYWORD_ONLY]
         self._signature = declared.replace(parameters=parameters[self.has_context :])
-        result, self.result = self._resolve(declared.return_annotation, "the result")
+        result, self.result = self._resolve(declared.return_annotation, "the result", is_result=True)
         shown = (
             f"{name}: {type_name(self._hints[name])}" + ("" if each.default is each.empty else f" = {each.default!r}")
             for name, each in self._parameters.items()
@@ -143,13 +144,14 @@ class Signature:
         self._fields[name] = default
         return parameter.replace(default=_Generated() if default.default_factory else default.default)
 
-    def _resolve(self, annotation: Any, what: str, field: Any = None) -> tuple[Any, Codec]:
+    def _resolve(self, annotation: Any, what: str, field: Any = None, is_result: bool = False) -> tuple[Any, Codec]:
         function = inspect.unwrap(self._function)
         variables = {each.__name__: each for each in getattr(function, "__type_params__", ())}
         try:
             holder = SimpleNamespace(__annotations__={"": Any if annotation is Parameter.empty else annotation})
             hint = get_type_hints(holder, function.__globals__, variables or None, include_extras=True)[""]
-            return hint, Codec(Annotated[(hint, *field.metadata)] if field and field.metadata else hint, self._legacy)
+            with_limits = Annotated[(hint, *field.metadata)] if field and field.metadata else hint
+            return hint, Codec(with_limits, self._legacy, is_result)
         except Exception as problem:  # noqa: BLE001 - an annotation is the user's code
             raise UserError(f"unsupported annotation of {what} of {self.name}: {problem}") from None
 
@@ -201,6 +203,8 @@ class Signature:
         if not self._parameters or (not given and self._fields):
             return Input("", "named")
         name, value = self._first, given.get(self._first, self._parameters[self._first].default)
+        if isinstance(value, str) and self._codecs[name].is_untyped:
+            value = as_base_type(value)
         try:
             text = self._codecs[name].encode_large(value, self._what(name))
         except InvalidValue:

@@ -26,6 +26,7 @@ from msgspec import structs
 
 from dida.errors import BadRequest, UnknownVerb
 from dida.permissions import Permission
+from dida.scalars import as_base_type, scalar_base
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch, Error, Form, No, Ok, Reply, Request, Several, form_of
 
@@ -117,6 +118,8 @@ def _say(value: Any) -> Any:
     """How msgspec encodes types that it does not know."""
     if isinstance(value, Version):
         return str(value)
+    if scalar_base(type(value)):
+        return as_base_type(value)
     raise TypeError(f"{type(value).__name__} can't go on the wire")
 
 

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from dida.errors import BadRequest, shown
+from dida.scalars import as_base_type
 
 R = TypeVar("R", bound=msgspec.Struct)
 Duration = float | timedelta | str
@@ -60,9 +61,15 @@ def parse_rate(text: str, name: str) -> float:
 _PARSERS = {"rate": parse_rate, "every": parse_duration}
 
 
+def _with_base_types(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {as_base_type(key): as_base_type(each) for key, each in value.items()}
+    return as_base_type(value)
+
+
 def build(kind: type[R], **settings: Any) -> R:
     """Return a validated request; a setting that is None keeps its default. Raises BadRequest."""
-    given = {name: value for name, value in settings.items() if value is not None}
+    given = {name: _with_base_types(value) for name, value in settings.items() if value is not None}
     for name, value in given.items():
         if isinstance(value, timedelta) and name != "rate":
             given[name] = value.total_seconds()
