@@ -236,10 +236,12 @@ def map_(
     Outputs are printed in input order. Failures and a summary go to standard error.
     """
     from dida.client.outcomes import Outcome
+    from dida.client.streams import check_map_options
     from dida.console.data_files import parse_inputs
     from dida.console.tables import counted, printable
     from dida.protocols.clock import monotonic
 
+    check_map_options(options)
     chain, application = chain_of(operators, app)
     lines = parse_inputs(read_input(inputs, MAX_INPUT), input_name(inputs))
     _shrink_threads()

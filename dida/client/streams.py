@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from dida.client.conversation import Call, Conversation, Operator
@@ -28,12 +28,22 @@ def map_concurrency(concurrency: int | None, at_once: int) -> int:
     return at_once if concurrency is None else concurrency
 
 
+def check_map_options(options: Mapping[str, object]) -> None:
+    """Raise BadRequest for the run options that would make one run stand for all the inputs of a `map`."""
+    for name in ("unique", "debounce"):
+        if options.get(name):
+            raise BadRequest(
+                f"map cannot use {name}, because all inputs would share one run: submit each with its own unique key"
+            )
+
+
 class Map:
     """One run per input. After an error nothing more is submitted, and the runs that started are still reported."""
 
     def __init__(
         self, talk: Conversation, operators: Sequence[Operator], application: str, deadline: float | None
     ) -> None:
+        check_map_options(talk.options)
         self._talk = talk
         self._options = operators, application, deadline
         self._problem: Exception | None = None

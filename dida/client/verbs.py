@@ -67,7 +67,7 @@ def arguments_of(
     if type(request) is EmitItem:
         return request.value, request.once
     if type(request) is RecordOnce:
-        return request.name, request.value, request.failed
+        return request.name, request.value, request.failed, request.arguments
     if type(request) is AwaitChange:
         return ({str.__str__(key): version for key, version in request.versions.items()},)
     raise BadRequest(f"this storage does not support {type(request).__name__} requests")

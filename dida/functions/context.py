@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
 from typing import Any, ParamSpec, TypeVar, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
@@ -132,7 +132,8 @@ class Context(BaseContext):
         """Call a function and record its result, which later attempts and retries of this step get instead.
 
         A crash before the result is stored repeats the call. The result is decoded by the function's return annotation.
-        The function must not use `state` or `storage`. It needs a durable run.
+        The function must not use `state` or `storage`. It needs a durable run. The name must identify the call, as
+        ``f"charge-{customer}"`` does: if its record was made for other arguments, the run gets a warning.
 
         :raises InvalidValue: if the name was used before in this attempt, or the result cannot be recorded.
         """
@@ -143,7 +144,7 @@ class Context(BaseContext):
                 raise InvalidValue(f"ctx.once({name!r}, …) got a coroutine function: make the operator an async def")
             return result
 
-        value: T = finish(self._live.once(name, fn, call))
+        value: T = finish(self._live.once(name, partial(fn, *args, **kwargs), call))
         return value
 
 
@@ -177,4 +178,4 @@ class AsyncContext(BaseContext):
         async def call() -> Any:
             return await result if inspect.isawaitable(result := fn(*args, **kwargs)) else result
 
-        return await self._live.once(name, fn, call)
+        return await self._live.once(name, partial(fn, *args, **kwargs), call)

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
+from hashlib import sha256
 from typing import Any, get_type_hints
 from uuid import UUID
+
+import msgspec
 
 from dida.blobs import references
 from dida.blobs.references import PREFIX, expanded
 from dida.errors import BadRequest, InvalidValue, Unavailable
 from dida.functions.encoding import Codec, codec, encode
-from dida.functions.json_text import dump
+from dida.functions.json_text import dump, to_json
 from dida.functions.large import at_once, is_small, loaded, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.storage import AsyncStorage, Storage
@@ -48,6 +52,8 @@ class RecordOnce(Request, frozen=True):
     name: str
     value: str | None = None
     failed: bool = False
+    arguments: str = ""
+    """A digest of the function's arguments."""
 
 
 class AwaitChange(Request, frozen=True):
@@ -123,15 +129,17 @@ class LiveStep:
         self._link.emit(to_json_text(value, "emitted item"), _inside.get())
         self._emitting.update(_inside.get())
 
-    async def once(self, name: str, function: Callable[..., Any], call: Callable[[], Awaitable[Any]]) -> Any:
-        """See `Context.once`. `call` calls the function."""
+    async def once(self, name: str, function: partial[Any], call: Callable[[], Awaitable[Any]]) -> Any:
+        """See `Context.once`. `function` has the arguments, and `call` calls it."""
         self._check("ctx.once")
         check_name(name, "ctx.once")
         if name in self._names:
             raise InvalidValue(f"ctx.once({name!r}, …) was called twice in one attempt: give each call its own name")
         self._names.add(name := str.__str__(name))
         what, annotated, blobs = f"result of ctx.once({name!r})", _result_codec(function), self._link.blobs
-        if (record := await self._record(RecordOnce(name))) is None:
+        arguments = _digest_of_arguments(function)
+        record = await self._record(RecordOnce(name, arguments=arguments))
+        if record is None:
             token = _inside.set((*_inside.get(), name))
             try:
                 value = await call()
@@ -145,7 +153,7 @@ class LiveStep:
             kind, text = _record_of(value, annotated, what, references.MAX_VALUE if self._link.room else MAX_ONCE)
             if not is_small(self._link, text, MAX_ONCE):
                 text = await self._blocking(partial(stored, self._link, text, MAX_ONCE))
-            record = await self._record(RecordOnce(name, f"{kind} {text}"))
+            record = await self._record(RecordOnce(name, f"{kind} {text}", arguments=arguments))
         kind, _, text = (record or "").partition(" ")
         if text.startswith(PREFIX):
             text = expanded(await self._blocking(partial(loaded, blobs, text)))
@@ -164,10 +172,20 @@ class LiveStep:
                     raise
 
 
-def _result_codec(function: Callable[..., Any]) -> Codec | None:
+def _digest_of_arguments(function: partial[Any]) -> str:
+    """Return a digest of the arguments that have a JSON form. Others, such as a connection, do not count."""
+    digest = sha256()
+    for place, value in (*enumerate(function.args), *sorted(function.keywords.items())):
+        with suppress(Exception):  # encoding may run the user's code
+            data = msgspec.json.decode(to_json(value, "an argument"))
+            digest.update(msgspec.json.encode([place, data], order="sorted"))
+    return digest.hexdigest()[:16]
+
+
+def _result_codec(call: partial[Any]) -> Codec | None:
     """Return the codec of a function's return annotation; None if it has none that can be used."""
     try:
-        function = getattr(function, "func", function)
+        function = getattr(call.func, "func", call.func)
         annotation = function if inspect.isclass(function) else get_type_hints(function, include_extras=True)["return"]
         return None if (found := codec(annotation, is_result=True)).is_untyped else found
     except Exception:  # noqa: BLE001 - a library's annotations may name anything

@@ -153,7 +153,7 @@ class Proposals:
         """Return the steps as the runs that they stand for, for metrics and traces."""
         job, children = it.job, []
         for each in it.steps.steps:
-            self._flows.warn(job, each.warnings)
+            self._jobs.warn(job, each.warnings)
             call = self._flows.histories[job.id].commands[each.result.target]
             child = Job(call.run, each.call.value, (call.name,), start=call.time, parent=job.id, phase=DONE)
             child.began, child.ended, child.code = call.time, each.result.time, job.code

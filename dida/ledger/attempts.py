@@ -9,11 +9,15 @@ from __future__ import annotations
 from dida.errors import BadRequest, Unavailable
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
-from dida.wire.live import Emit, FromAttempt, Items, Once
+from dida.wire.live import OTHER_ARGUMENTS, Emit, FromAttempt, Items, Once
 from dida.wire.messages import Epoch
 
 MAX_RECORDS, MAX_BYTES = 10_000, 2**26
 """The limits of one step's records."""
+MAX_TOTAL_BYTES = 2**28
+"""The most memory for the records of all runs. It is twice what ended runs can hold, so they never use it up."""
+ROW_BYTES = 200
+"""What each record counts towards that limit, besides its value."""
 
 
 class Attempts:
@@ -24,13 +28,25 @@ class Attempts:
         self._latest = jobs.table[LatestAttempt]
         self._records: dict[str, dict[str, OnceRecord]] = {}
         self._bytes: dict[str, int] = {}
+        self._total_bytes = 0
+        self._began_after: dict[str, dict[str, int]] = {}
+        """For each call of `once` that has emitted and not ended, the last offset before its first item."""
         for row in jobs.table[OnceRecord].values():
             self._keep(row)
+        for chunk in sorted(jobs.table[Chunk].values(), key=lambda chunk: chunk.number):
+            latest = self._latest.get(chunk.items.step)
+            if latest is not None and chunk.items.offset > latest.after:
+                self._note_items(latest.id, chunk.once, chunk.items.offset - 1)
 
     def _keep(self, row: OnceRecord) -> None:
         run, _, name = row.id.partition("/")
         self._records.setdefault(run, {})[name] = row
         self._bytes[run] = self._bytes.get(run, 0) + len(row.value)
+        self._total_bytes += ROW_BYTES + len(row.value)
+
+    def _note_items(self, run: str, inside: tuple[str, ...], after: int) -> None:
+        for name in inside:
+            self._began_after.setdefault(run, {}).setdefault(name, after)
 
     def _admit(self, request: FromAttempt) -> tuple[Job, LatestAttempt] | None:
         """Return the job of a request, unless its step has ended or a later attempt has begun."""
@@ -41,6 +57,7 @@ class Attempts:
         if row is not None and rank <= row.rank:
             return (job, row) if rank == row.rank else None
         self._supersede(job)
+        self._began_after.pop(job.id, None)
         last = self._jobs.streams.last(self._jobs.families.root(job))
         self._table.put(row := LatestAttempt(job.id, rank, last, row.began if row else last))
         return job, row
@@ -50,9 +67,13 @@ class Attempts:
             is_meant = chunk.items.step == job.id and inside in (None, *chunk.once)
             return is_meant and recorded.keys().isdisjoint(chunk.once)
 
-        if (row := self._latest.get(job.id)) and row.count:
+        row = self._latest.get(job.id)
+        if row is None or not row.count:
+            return
+        after = row.after if inside is None else self._began_after.get(job.id, {}).pop(inside, None)
+        if after is not None:
             recorded = self._records.get(job.id, {})
-            self._jobs.streams.supersede(self._jobs.families.root(job), job, row.after, is_void)
+            self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
 
     def emit(self, request: Emit, has_room: bool) -> bool:
         """Store the items that are not stored yet. Return False if their attempt no longer counts."""
@@ -66,6 +87,7 @@ class Attempts:
         if missing := max(0, request.first - row.count) + (0 if has_room else len(values)):
             self._jobs.streams.append(root.id, job, Items(0, "gap", missing=missing))
         if values and has_room:
+            self._note_items(job.id, request.once, self._jobs.streams.last(root.id))
             self._jobs.streams.append(root.id, job, Items(0, values=values), request.once)
         row.count = max(row.count, request.first + len(request.values))
         self._table.put(row)
@@ -76,18 +98,30 @@ class Attempts:
         run = request.run.partition("~")[0]
         found, records = self._admit(request), self._records.get(run, {})
         if request.name in records:
-            return True, records[request.name].value
-        if found is not None and request.failed:
+            record = records[request.name]
+            if found is not None and record.arguments and request.arguments not in ("", record.arguments):
+                self._jobs.warn(found[0], [f"{found[0].operator}: {OTHER_ARGUMENTS.format(request.name)}"])
+            return True, record.value
+        if found is None:
+            return False, request.value
+        if request.failed:
             self._supersede(found[0], request.name)
-        if found is not None and request.value is not None:
-            if not has_room:
-                raise Unavailable("the storage is nearly full, so ctx.once records nothing: raise --max-memory")
-            if len(records) >= MAX_RECORDS or self._bytes.get(run, 0) + len(request.value) > MAX_BYTES:
-                limits = f"{MAX_RECORDS:,} results and {MAX_BYTES >> 20} MiB"
-                raise BadRequest(f"ctx.once records at most {limits} for one step: divide the work among several steps")
-            self._table.put(row := OnceRecord(f"{run}/{request.name}", request.value))
-            self._keep(row)
-        return found is not None, request.value
+        elif request.value is not None:
+            self._record(run, OnceRecord(f"{run}/{request.name}", request.value, request.arguments), has_room)
+            self._began_after.get(run, {}).pop(request.name, None)
+        elif self._total_bytes >= MAX_TOTAL_BYTES:  # refused now, since the function has not been called yet
+            limit = f"{MAX_TOTAL_BYTES >> 20} MiB"
+            raise Unavailable(f"the results of ctx.once in all runs take {limit}: run fewer such steps at once")
+        return True, request.value
+
+    def _record(self, run: str, row: OnceRecord, has_room: bool) -> None:
+        if not has_room:
+            raise Unavailable("the storage is nearly full, so ctx.once records nothing: raise --max-memory")
+        if len(self._records.get(run, ())) >= MAX_RECORDS or self._bytes.get(run, 0) + len(row.value) > MAX_BYTES:
+            limits = f"{MAX_RECORDS:,} results and {MAX_BYTES >> 20} MiB"
+            raise BadRequest(f"ctx.once records at most {limits} for one step: divide the work among several steps")
+        self._table.put(row)
+        self._keep(row)
 
     def is_overtaken(self, job: Job, epoch: Epoch, attempt: int) -> bool:
         """Return True if a later attempt has appeared, so that this one's items are superseded or refused."""
@@ -108,12 +142,14 @@ class Attempts:
 
     def bytes_of(self, run: str) -> int:
         """Return about the memory that the records of a run's step take."""
-        return self._bytes.get(run, 0)
+        return self._bytes.get(run, 0) + ROW_BYTES * len(self._records.get(run, ()))
 
     def forget(self, job: Job) -> None:
         """Delete all about a step that has succeeded, or whose run is no longer kept."""
         if row := self._latest.get(job.id):
             self._table.remove(row)
             self._bytes.pop(job.id, None)
+            self._began_after.pop(job.id, None)
             for record in self._records.pop(job.id, {}).values():
+                self._total_bytes -= ROW_BYTES + len(record.value)
                 self._table.remove(record)

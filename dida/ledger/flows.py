@@ -6,13 +6,10 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
 
 from msgspec import Struct
 
 from dida.functions.signature import Input
-from dida.functions.warnings import MAX_WARNINGS
-from dida.ledger.answers import MAX_NAMES
 from dida.ledger.history import History
 from dida.ledger.inbox import number_of
 from dida.ledger.lifecycle import Lifecycle
@@ -161,10 +158,9 @@ class Flows:
             if it.kind in ("emit", "gap") and root is not None and root.phase not in ENDED:
                 items = Items(0, values=it.values) if it.values else Items(0, "gap", missing=it.count)
                 jobs.streams.append(root.id, job, items, event=it.number)
-            elif it.kind == "publish" and not jobs.answers.publish(job.id, it.name, it.values[0]):
-                self.warn(
-                    job, [f"{job.operator} has published more than {MAX_NAMES} names, and the oldest are dropped"]
-                )
+            elif it.kind == "publish":
+                for run, loss in jobs.answers.publish(job.id, it.name, it.values[0]):
+                    jobs.warn(jobs.all[run], [f"{jobs.all[run].operator} {loss}"])
             elif it.kind == "tag":
                 self._tag(job, it.name, it.values[0])
             elif it.kind == "reply":
@@ -177,7 +173,7 @@ class Flows:
 
     def _tag(self, job: Job, name: str, value: str) -> None:
         if len(tags := job.option("tags") | {name: value}) > MAX_TAGS:
-            self.warn(job, [f"{job.operator} has more than {MAX_TAGS} tags, and the newest are dropped"])
+            self._jobs.warn(job, [f"{job.operator} has more than {MAX_TAGS} tags, and the newest are dropped"])
         elif tags != job.option("tags"):
             job.options = job.options | {"tags": tags}
             self._jobs.table.put(job)
@@ -217,7 +213,7 @@ class Flows:
         """Record the result or error of a call in its parent's history. An inline step brings its own event."""
         history, number = self.history(parent), child.command
         if child.warnings:
-            self.warn(parent, child.warnings)
+            self._jobs.warn(parent, child.warnings)
         if parent.phase not in ENDED and [call.run for call in history.commands[number : number + 1]] == [child.id]:
             if child.failure is None:
                 self.record(parent, result or Event("result", self.now(), number, child.steps[-1].output))
@@ -232,13 +228,6 @@ class Flows:
     def is_full(self, job: Job) -> bool:
         """Return True if a flow's history has outgrown its limit."""
         return self.histories[job.id].bytes > MAX_BYTES
-
-    def warn(self, job: Job, new: Iterable[str]) -> None:
-        """Add warnings to a run, without duplicates and up to a limit."""
-        warnings = tuple(dict.fromkeys([*job.warnings, *new]))[:MAX_WARNINGS]
-        if warnings != job.warnings:
-            job.warnings = warnings
-            self._jobs.table.put(job)
 
     def fail(self, job: Job, why: str) -> None:
         """End a flow without asking its code."""

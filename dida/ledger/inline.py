@@ -61,5 +61,5 @@ def finish(jobs: Jobs, child: Job, step: Step, result: Event, journalled: bool) 
     jobs.families.remove(child)
     jobs.table.effects.append(Changed(child, DONE, inline=True))
     if step.warnings:
-        jobs.flows.warn(jobs.all[child.parent], step.warnings)
+        jobs.warn(jobs.all[child.parent], step.warnings)
     jobs.flows.on_child_ended(jobs.all[child.parent], child, result)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 
 from sortedcontainers import SortedKeyList, SortedSet
@@ -12,6 +12,7 @@ from dida.chains.archived import position
 from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
+from dida.functions.warnings import MAX_WARNINGS
 from dida.ledger.answers import Answers
 from dida.ledger.attempts import Attempts
 from dida.ledger.cancellation import Cancellation
@@ -184,6 +185,13 @@ class Jobs:
         (self.parked.add if phase == PARKED else self.parked.discard)(job)
         self.table.put(job)
         self.table.effects.append(Changed(job, phase))
+
+    def warn(self, job: Job, new: Iterable[str]) -> None:
+        """Add warnings to a run, without duplicates and up to a limit."""
+        warnings = tuple(dict.fromkeys([*job.warnings, *new]))[:MAX_WARNINGS]
+        if warnings != job.warnings:
+            job.warnings = warnings
+            self.table.put(job)
 
     def tick(self) -> float:
         """Start what may start. Return the seconds until more may, without another input."""

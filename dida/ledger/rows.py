@@ -222,6 +222,14 @@ class Chunk(Row, eq=False):
     """If a flow has emitted them, the event that it was reacting to."""
     callers: tuple[str, ...] = ()
     """The flows between the outermost run and the one that has emitted them."""
+    notices: tuple[tuple[int, int], ...] = ()
+    """In the gap that stands for a stream's dropped chunks: the offset of each notice among them, and the number of
+    items that it stood for, less one."""
+
+    @property
+    def is_head(self) -> bool:
+        """True for the gap that stands for a stream's dropped chunks."""
+        return not self.items.step
 
     @property
     def run(self) -> str:
@@ -245,6 +253,8 @@ class OnceRecord(Row, eq=False):
     """A result of `once` in a run's current step. Its id is RUN/NAME."""
 
     value: str
+    arguments: str = ""
+    """A digest of the arguments for which it was recorded; empty if they are not known."""
 
 
 class Published(Row, eq=False):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from itertools import islice
 
 from attrs import Factory, define
 from msgspec.structs import replace
@@ -21,7 +20,9 @@ MAX_BYTES, MAX_TOTAL_BYTES = 8 * 2**20, 2**27
 CHUNK_BYTES = 300
 PAGE_BYTES = 100_000
 MAX_RANGES = 1000
-"""Of one notice."""
+"""The most ranges of offsets that one notice may name."""
+MAX_NOTICES = 100
+"""The most dropped notices whose places are remembered. The counts of further ones are added to their neighbours'."""
 
 
 def _size(items: Items) -> int:
@@ -32,9 +33,21 @@ def _last(items: Items) -> int:
     return items.offset + max(0, len(items.values) - 1)
 
 
+def _with_notice(notices: tuple[tuple[int, int], ...], dropped: Items) -> tuple[tuple[int, int], ...]:
+    """Return the `notices` of a stream's head after another chunk was dropped."""
+    if dropped.values or dropped.missing == 1:
+        return notices
+    kept = [*notices, (dropped.offset, dropped.missing - 1)]
+    if len(kept) > MAX_NOTICES:
+        least = min(range(1, len(kept)), key=lambda index: abs(kept[index][1]))
+        offset, count = kept[least - 1]
+        kept[least - 1] = offset, count + kept.pop(least)[1]
+    return tuple(kept)
+
+
 @define(eq=False)
 class Stream:
-    """The chunks that are kept of one stream. The last one always is, so that no offset is given twice."""
+    """The chunks that are kept of one stream. The dropped ones are replaced by one gap, the stream's head."""
 
     chunks: list[Chunk] = Factory(list)
     bytes: int = 0
@@ -66,7 +79,9 @@ class Streams:
         stream = self._streams.setdefault(chunk.run, Stream())
         stream.chunks.append(chunk)
         stream.bytes, self._bytes = stream.bytes + (size := _size(chunk.items)), self._bytes + size
-        self._by_age[chunk], self._number = None, chunk.number
+        self._number = chunk.number
+        if not chunk.is_head:
+            self._by_age[chunk] = None
         return stream
 
     def last(self, run: str) -> int:
@@ -88,16 +103,19 @@ class Streams:
                 self._drop_oldest(self._streams[oldest.run])
 
     def _drop_oldest(self, stream: Stream) -> None:
-        chunk = stream.chunks[0]
-        self._by_age.pop(chunk, None)
-        freed = _size(chunk.items)
-        if len(stream.chunks) > 1:
-            self._table.remove(stream.chunks.pop(0))
+        head = stream.chunks[0]
+        dropped = stream.chunks.pop(1) if head.is_head else head
+        freed = _size(dropped.items)
+        del self._by_age[dropped]
+        if dropped is head:
+            freed -= CHUNK_BYTES
         else:
-            chunk.items = Items(_last(chunk.items), "gap", missing=max(len(chunk.items.values), chunk.items.missing))
-            freed -= _size(chunk.items)
-            self._table.put(chunk)
-        stream.bytes, self._bytes = stream.bytes - freed, self._bytes - freed
+            self._table.remove(dropped)
+        head.notices = _with_notice(head.notices, dropped.items)
+        head.items = Items(_last(dropped.items), "gap")
+        self._table.put(head)
+        stream.bytes -= freed
+        self._bytes -= freed
 
     def supersede(self, run: str, source: Job, after: int, is_void: Callable[[Chunk], bool]) -> None:
         """Tell the readers that some chunks after an offset no longer count."""
@@ -118,7 +136,8 @@ class Streams:
 
     def _after(self, run: str, offset: int) -> Iterator[Chunk]:
         chunks = self._streams[run].chunks if run in self._streams else []
-        return islice(chunks, bisect_right(chunks, offset, key=lambda chunk: _last(chunk.items)), None)
+        first = bisect_right(chunks, offset, key=lambda chunk: _last(chunk.items))
+        return (chunks[index] for index in range(first, len(chunks)))
 
     def on_saved(self, effect: Streamed) -> None:
         """Let readers see the items that are committed now."""
@@ -133,9 +152,10 @@ class Streams:
             items = chunk.items
             if items.offset > self._streams[run].stored or (page and _size(items) > room):
                 break
-            if not page and items.offset > after + 1 and items.kind == "gap" and not items.step:
-                items = replace(items, missing=items.offset - after)
-            elif not page and items.offset > after + 1:
+            if chunk.is_head:
+                missing = items.offset - after + sum(more for offset, more in chunk.notices if offset > after)
+                items = replace(items, missing=max(0, missing))
+            elif not page and items.offset > after + 1:  # release 0.3 dropped chunks without leaving a head
                 page.append(Items(items.offset - 1, "gap", missing=items.offset - 1 - after))
             elif items.offset <= after:
                 items = replace(items, offset=after + 1, values=items.values[after + 1 - items.offset :])

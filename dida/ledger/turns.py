@@ -204,7 +204,7 @@ class Turns:
         else:
             for number, defaults in reply.defaults:
                 flows.histories[job.id].keep_defaults(number, defaults)
-            flows.warn(job, reply.warnings)
+            self._jobs.warn(job, reply.warnings)
             session.outputs += reply.outputs
             self._take(job, session, reply)
             self._jobs.table.effects.append(Changed(job, RUNNING))

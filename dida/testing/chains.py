@@ -43,6 +43,7 @@ from dida.functions.definition import Stop, definition_in, definition_of, is_fin
 from dida.functions.encoding import encode
 from dida.functions.large import loaded, may_block
 from dida.functions.link import Durability, StepLink
+from dida.functions.live import RecordOnce
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
@@ -152,7 +153,7 @@ async def execute_chain(
         start=START,
         blobs=local_blobs(),
     )
-    records: dict[tuple[int, str], str] = {}
+    records: dict[tuple[int, str], RecordOnce] = {}
     run = LocalRun(kinds, kept, crash, meanwhile, zombie, live=lambda attempt: MemoryLive(records, attempt.next))
     done, calls = await run.execute(request)
     output = expanded(loaded(request.blobs, done.assignment.output))

@@ -348,8 +348,11 @@ class LocalScheduler:
     def _from_step(self, request: Emit | Once) -> Reply:
         self._commit()
         replies: list[Reply | Exception] = []
+        job = self.ledger.job(request.run.partition("~")[0])
+        warned = job.warnings
         self._start(self.machine.on_report(request), replies)
         self._commit()
+        self.warnings += job.warnings[len(warned) :]
         if isinstance(replies[0], Exception):
             raise replies[0]
         return replies[0]

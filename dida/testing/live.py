@@ -11,7 +11,8 @@ from typing import Any, TextIO
 from dida.chains.messages import Execute
 from dida.chains.worker.outbox import Outbox
 from dida.functions.live import RecordOnce
-from dida.wire.live import Emit, Once
+from dida.functions.warnings import warn
+from dida.wire.live import OTHER_ARGUMENTS, Emit, Once
 from dida.wire.logs import STDERR, STDOUT
 from dida.wire.messages import Reply
 from dida.worker.runtime.log_lines import LineCutter, level_of_write
@@ -20,7 +21,7 @@ from dida.worker.runtime.log_lines import LineCutter, level_of_write
 class MemoryLive:
     """For `run_chain`, which has no stream. `records` are by position and name."""
 
-    def __init__(self, records: dict[tuple[int, str], str], position: int) -> None:
+    def __init__(self, records: dict[tuple[int, str], RecordOnce], position: int) -> None:
         self._records, self._position = records, position
 
     def emit(self, value: str, once: tuple[str, ...]) -> None:
@@ -29,7 +30,12 @@ class MemoryLive:
     def once(self, call: RecordOnce, seconds: float) -> str | None:
         """Return the first record under a name."""
         key = self._position, call.name
-        return self._records.get(key) if call.value is None else self._records.setdefault(key, call.value)
+        record = self._records.get(key) if call.value is None else self._records.setdefault(key, call)
+        if record is None:
+            return None
+        if record.arguments != call.arguments:
+            warn(OTHER_ARGUMENTS.format(call.name))
+        return record.value
 
 
 class LeaderLive:

@@ -25,6 +25,10 @@ ITEM_BYTES = 32
 """What each item counts towards the limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
 NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
+OTHER_ARGUMENTS = (
+    "ctx.once({0!r}, …) got the result that an earlier attempt recorded for other arguments:"
+    ' use a name that identifies the call, such as f"charge-{{customer}}"'
+)
 PARENT_STAYS = "the flow that has called it stays on older code"
 
 Wait = Annotated[float, Meta(ge=0, le=3600)]
@@ -122,6 +126,8 @@ class Once(FromAttempt, frozen=True, kw_only=True):
     """None only asks for the record."""
     failed: bool = False
     """True if the function has raised, so that the items which it has emitted no longer count."""
+    arguments: ClientId = ""
+    """A digest of the function's arguments. It is empty if the worker is too old to send one."""
 
 
 AboutLiveRun = ReadStream | ReadPublished | AskFlow | Upgrade

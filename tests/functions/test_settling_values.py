@@ -1,7 +1,6 @@
 """A value that its own class changes once travels with a warning. Subclasses of scalars travel as their base type."""
 
 import enum
-import time
 from dataclasses import dataclass, field
 from decimal import Decimal
 from itertools import count
@@ -43,7 +42,7 @@ class Event:
     seen: float = field(init=False)
 
     def __post_init__(self):
-        self.seen = time.time() + next(ticks)
+        self.seen = float(next(ticks))
 
 
 @attrs.define

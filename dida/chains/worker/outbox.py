@@ -53,7 +53,15 @@ class Outbox:
     def once(self, call: RecordOnce) -> Once:
         """Return the request for a call of `once`. Send it when all items so far are stored."""
         run, epoch, attempt = self._sender
-        return Once(run=run, epoch=epoch, attempt=attempt, name=call.name, value=call.value, failed=call.failed)
+        return Once(
+            run=run,
+            epoch=epoch,
+            attempt=attempt,
+            name=call.name,
+            value=call.value,
+            failed=call.failed,
+            arguments=call.arguments,
+        )
 
     def on_stored(self, message: Emit) -> float:
         """Forget the items of a message. Return the seconds to wait before the next one."""

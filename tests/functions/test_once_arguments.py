@@ -1,0 +1,82 @@
+"""A name that stands for a call is not silently answered with the result of another call."""
+
+import threading
+from functools import partial
+
+import pytest
+
+import dida
+from dida.errors import BadRequest
+from dida.testing import run_chain
+
+
+def charge(customer, lock=None, note=None):
+    return f"receipt for {customer}"
+
+
+def billing(call):
+    """Return an operator whose second attempt has a shorter list of customers than its first."""
+
+    @dida.operator(retries=1)
+    def bill(ctx: dida.Context) -> list[str]:
+        customers = ["ada", "bob"][ctx.attempt - 1 :]
+        receipts = [call(ctx, number, customer) for number, customer in enumerate(customers)]
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return receipts
+
+    return bill
+
+
+NUMBERED = [
+    lambda ctx, number, customer: ctx.once(f"charge-{number}", charge, customer),
+    lambda ctx, number, customer: ctx.once(f"charge-{number}", charge, lock=threading.Lock(), customer=customer),
+    lambda ctx, number, customer: ctx.once(f"charge-{number}", partial(charge, customer)),
+]
+
+
+@pytest.mark.parametrize("call", NUMBERED)
+def test_a_record_that_answers_other_arguments_gives_the_run_a_warning(dida_client, call):
+    with pytest.warns(dida.DidaWarning, match=r"ctx.once\('charge-0', …\) .* other arguments"):
+        run = dida_client.options(durable=True).submit(billing(call))
+    assert run.value() == ["receipt for ada"]
+    assert "other arguments" in run.status()["warnings"][0]
+
+
+def test_run_chain_warns_too():
+    assert "other arguments" in run_chain([billing(NUMBERED[0])], "").steps[0].warnings[0]
+
+
+def test_the_same_arguments_give_no_warning_whatever_their_order_and_their_unencodable_parts(dida_client):
+    def call(ctx, number, customer):
+        note = dict(sorted({"a": 1, "b": {"x", "y"}}.items(), reverse=ctx.attempt == 2))
+        return ctx.once(f"charge-{customer}", charge, customer, threading.Lock(), note=note)
+
+    run = dida_client.options(durable=True).submit(billing(call))
+    assert run.value() == ["receipt for bob"]
+    assert "warnings" not in run.status()
+
+
+def test_arguments_count_as_they_were_before_the_call(dida_client):
+    def call(ctx, number, customer):
+        return ctx.once("pop", list.pop, ["a", "b"])
+
+    @dida.operator(retries=1)
+    async def pops(ctx: dida.AsyncContext) -> str:
+        last = await call(ctx, 0, "")
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return last
+
+    assert dida_client.options(durable=True).call(pops) == "b"
+
+
+@pytest.mark.parametrize("options", [{"unique": "k"}, {"unique": "k", "debounce": 1}, {"debounce": 1}])
+def test_map_refuses_a_unique_key_before_anything_starts(dida_client, options):
+    @dida.operator
+    def upper(text: str) -> str:
+        return text.upper()
+
+    with pytest.raises(BadRequest, match="map"):
+        list(dida_client.options(**options).map(["a", "b"], [upper]))
+    assert dida_client.runs().runs == []
