@@ -24,7 +24,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 .DEFAULT_GOAL := help
 SCENARIOS := smoke torture partition hosts cluster chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
-.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest
+.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -257,6 +257,14 @@ lowest:
 	@build/lowest/bin/pytest -q -n $(JOBS) -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
 	    tests/blobs tests/security tests/wire tests/services/test_traces.py tests/system/test_deployment.py \
 	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory
+
+# The development environment has Django 5.2, since Django 6 needs Python 3.12.
+django6:
+	@"$(or $(call first,python3.15 python3.14 python3.13 python3.12),$(error Django 6 needs Python 3.12 or newer: install it))" \
+	    -m venv --clear build/django6
+	@build/django6/bin/python -m pip install -q --disable-pip-version-check -e . 'django>=6,<7' 'django-tasks>=0.12' \
+	    'psycopg[binary,pool]' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
+	@build/django6/bin/pytest -q $(if $(STRICT),--fail-on-skip) tests/system/test_django.py
 
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host

@@ -454,9 +454,13 @@ class Conversation:
         input = yield from self.stored(input)
         return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
 
-    def start(self, request: Run, hopeless: Callable[[], bool] = lambda: False) -> Call[Started]:
+    def start(self, request: Run, hopeless: Callable[[], bool] = lambda: False, keep_id: bool = False) -> Call[Started]:
         """Start a run, once, however often the request must be sent. It has its outcome if it ends within the request's
-        `wait`. Retries end at the deadline, or once `hopeless` returns True."""
+        `wait`. Retries end at the deadline, or once `hopeless` returns True.
+
+        With `keep_id`, a durable run gets the id that `dida.chains.run_ids.computed` gives its request. Otherwise a
+        request that is sent again counts as having an idempotency key, and its run may get a longer id.
+        """
         ends = self._now() + self.deadline
         pauses = self._backoff(ends)
         while True:
@@ -470,7 +474,7 @@ class Conversation:
                 if problem.code == errors.LOST_UPDATE:
                     self.seen.on_lost(problem.object)
                 lost = may_have_begun(problem)
-                if lost and not request.retry:
+                if lost and not (request.retry or keep_id):
                     request = replace(request, retry=True)
                     ends = self._now() + self.deadline
                     pauses = self._backoff(ends)

@@ -1,6 +1,6 @@
 """DIDA for Django projects: the backend of Django's Tasks API, and what `[app] django` does in a worker.
 
-    TASKS = {"default": {"BACKEND": "dida.django.Backend"}}
+    TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}
 
 docs/howto/django.md is the guide.
 """

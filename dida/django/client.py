@@ -38,12 +38,18 @@ class Options(msgspec.Struct, frozen=True):
     """Seconds for one `enqueue` or `get_result`, connecting and retries included."""
     tls: str = ""
     token: str = ""
+    enqueue_on_commit: bool | None = None
+    """None, the default, is like False, but warns about tasks that are enqueued in a transaction."""
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
     """Return the options, in upper or lower case. Raises UserError."""
     table = {str(key).lower(): value for key, value in given.items() if value not in (None, "")}
-    table = known_settings(table, Options.__struct_fields__, "OPTIONS")
+    names = [name.replace("_", "-") for name in Options.__struct_fields__]
+    try:
+        table = {key.replace("-", "_"): value for key, value in known_settings(table, names, "OPTIONS").items()}
+    except UserError as problem:
+        raise UserError(str(problem).replace("enqueue-on-commit", "enqueue_on_commit")) from None
     if isinstance(table.get("url"), str):
         table["url"] = [table["url"]]
     if isinstance(table.get("tls"), os.PathLike):

@@ -50,6 +50,7 @@ class _TaskSignature:
 
     def __init__(self, task: Any, name: str, worker: str) -> None:
         self._task = task
+        self._library = api.library_of(task)
         self._name = name
         self._worker = worker
         self._parameters = Parameters(task, name)
@@ -70,8 +71,9 @@ class _TaskSignature:
         call, now = values["call"], timezone.now()
         result = new_result(self._task, call, context.run, worker_ids(self._worker, context.attempt))
         enqueued_at = call.enqueued_at or local_time(context.started_at)
-        update(result, status=api.Status.RUNNING, enqueued_at=enqueued_at, started_at=now, last_attempted_at=now)
-        args = [api.TaskContext(task_result=result)] * self._task.takes_context + call.args
+        update(result, enqueued_at=enqueued_at, started_at=now, last_attempted_at=now)
+        update(result, status=self._library.Status.RUNNING)
+        args = [self._library.TaskContext(task_result=result)] * self._task.takes_context + call.args
         run = self._run_async if inspect.iscoroutinefunction(self._task.func) else self._run
         return run(result, args, call.kwargs)
 
@@ -98,7 +100,7 @@ class _TaskSignature:
     def _checked(self, returned: Any) -> Any:
         """Return the value as JSON has it. One that a run cannot keep fails here, before `task_finished` is sent."""
         try:
-            value = api.normalize_json(returned)
+            value = self._library.normalize_json(returned)
         except TypeError as problem:
             raise TypeError(f"the result is not a JSON value ({problem}): convert it, or return an id") from None
         try:
@@ -110,14 +112,15 @@ class _TaskSignature:
 
 
 def _started(result: Any) -> None:
-    api.signals.task_started.send_robust(Backend, task_result=result)
+    api.library_of(result.task).signals.task_started.send_robust(Backend, task_result=result)
 
 
 def _finished(result: Any, value: Any, problem: BaseException | None) -> None:
     """Call it inside the `except` block: Django's receiver logs the current exception."""
+    library = api.library_of(result.task)
     if problem is None or isinstance(problem, Stop):
-        update(result, status=api.Status.SUCCESSFUL, _return_value=value if problem is None else problem.value)
+        update(result, status=library.Status.SUCCESSFUL, _return_value=value if problem is None else problem.value)
     else:
-        update(result, status=api.Status.FAILED, errors=[note_class(problem)])
+        update(result, status=library.Status.FAILED, errors=[note_class(library, problem)])
     update(result, finished_at=timezone.now())
-    api.signals.task_finished.send_robust(Backend, task_result=result)
+    library.signals.task_finished.send_robust(Backend, task_result=result)

@@ -21,7 +21,8 @@ from dida.worker.code.modules import is_imported, submodules
 
 def tasks_in(modules: Iterable[object]) -> list[Any]:
     """Return the tasks that the modules define or import, one for each function."""
-    classes, found = api.task_classes(), dict[object, Any]()
+    classes = tuple(library.Task for library in api.libraries())
+    found: dict[object, Any] = {}
     for module in (each for each in modules if type(each) is ModuleType):
         for name, value in list(vars(module).items()):
             if issubclass(type(value), classes):  # isinstance would evaluate lazy objects

@@ -31,10 +31,11 @@ def new_result(task: Any, call: TaskCall, id: str, workers: list[str]) -> Any:
     for each in fields(task):
         is_given = call.django_task and each.name in ("backend", "queue_name", "priority", "run_after")
         object.__setattr__(used, each.name, getattr(call if is_given else task, each.name))
-    return api.TaskResult(
+    library = api.library_of(task)
+    return library.TaskResult(
         task=used,
         id=id,
-        status=api.Status.READY,
+        status=library.Status.READY,
         enqueued_at=call.enqueued_at,
         started_at=None,
         last_attempted_at=None,
@@ -69,39 +70,41 @@ def _time(seconds: float) -> datetime:
 
 def result_of(task: Any, call: TaskCall, run: Mapping[str, Any]) -> Any:
     """Return the result for the status of a run of one step."""
+    library = api.library_of(task)
     result = new_result(task, call, run["run"], [])
     update(result, enqueued_at=call.enqueued_at or _time(run["start"]))
     began = run.get("began", 0.0 if run.get("durable") else run["start"])
     is_running = "current" in run and not run.get("waiting_for")
     if began and (is_running or run["state"] in ("done", "failed")):
         step = run["steps"][0] if run["steps"] else run.get("current", run)
-        update(result, status=api.Status.RUNNING, worker_ids=worker_ids(step.get("worker", ""), step.get("attempt", 1)))
+        workers = worker_ids(step.get("worker", ""), step.get("attempt", 1))
+        update(result, status=library.Status.RUNNING, worker_ids=workers)
         update(result, started_at=_time(began), last_attempted_at=_time(began))
         if not is_running:
             update(result, finished_at=_time(began + run["ms"] / 1000))
     if run["state"] == "done":
-        update(result, status=api.Status.SUCCESSFUL, _return_value=codec(Any).decode(run["output"], "result"))
+        update(result, status=library.Status.SUCCESSFUL, _return_value=codec(Any).decode(run["output"], "result"))
     elif run["state"] == "failed":
-        update(result, status=api.Status.FAILED, errors=[_error_in(run)])
+        update(result, status=library.Status.FAILED, errors=[_error_in(library, run)])
     return result
 
 
-def note_class(problem: BaseException) -> Any:
+def note_class(library: api.Library, problem: BaseException) -> Any:
     """Return the `TaskError` for an exception, and note its class where the run's traceback will keep it."""
     path = f"{type(problem).__module__}.{type(problem).__qualname__}"
-    error = api.TaskError(exception_class_path=path, traceback="".join(format_exception(problem)))
+    error = library.TaskError(exception_class_path=path, traceback="".join(format_exception(problem)))
     with suppress(AttributeError):  # it is a frozen dataclass
         problem.add_note(NOTE + path)
     return error
 
 
-def _error_in(run: Mapping[str, Any]) -> Any:
+def _error_in(library: api.Library, run: Mapping[str, Any]) -> Any:
     """A run that timed out, was cancelled or lost its process has a reason, but no exception."""
     trace = run.get("traceback", "")
     if noted := _NOTED.search(trace):
-        return api.TaskError(exception_class_path=noted[1], traceback=f"{trace[: noted.start()]}\n")
+        return library.TaskError(exception_class_path=noted[1], traceback=f"{trace[: noted.start()]}\n")
     if trace.startswith("  + Exception Group Traceback"):  # its notes come before its members
-        return api.TaskError(exception_class_path="builtins.ExceptionGroup", traceback=f"{trace}\n")
-    return api.TaskError(
+        return library.TaskError(exception_class_path="builtins.ExceptionGroup", traceback=f"{trace}\n")
+    return library.TaskError(
         exception_class_path="dida.RunFailed", traceback=f"{trace}\ndida.RunFailed: {run['reason']}\n".lstrip()
     )

@@ -1,5 +1,3 @@
-from functools import partial
-
 from django.db import transaction
 from django.http import HttpResponse, HttpResponseBadRequest
 from django.shortcuts import get_object_or_404
@@ -21,5 +19,5 @@ def vote(request, question_id):
         return HttpResponseBadRequest("Send a choice.\n")
     with transaction.atomic():
         question.vote_set.create(choice=choice)
-        transaction.on_commit(partial(count_votes.enqueue, question.id))
+        count_votes.enqueue(question.id)
     return HttpResponse("Thank you.\n", content_type="text/plain", status=202)

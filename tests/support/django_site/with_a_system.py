@@ -5,19 +5,26 @@ import json
 import os
 import socket
 import sys
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
+import django_tasks.signals
 import pytest
+from asgiref.sync import async_to_sync
 from blog.tasks import old
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from django.template import Context, Engine
 from django.test import override_settings
 from django.utils import timezone
 from mysite.tasks_api import default_task_backend, exceptions, signals, task
 from shop import models, tasks
 
 import dida
+from dida.client.sync import Driver
+from dida.wire.runs import Run
 from tools.harness.nodes import until
 
 
@@ -283,6 +290,8 @@ def test_a_system_that_is_down(listens, monkeypatch):
         ({"timout": 1}, "OPTIONS: unknown setting 'timout': did you mean timeout?"),
         ({"timeout": 0}, "OPTIONS: invalid timeout: expected float > 0"),
         ({"url": "redis://x"}, "invalid URL 'redis://x'"),
+        ({"enqueue_on_comit": True}, "OPTIONS: unknown setting 'enqueue_on_comit': did you mean enqueue_on_commit?"),
+        ({"enqueue_on_commit": "often"}, "OPTIONS: invalid enqueue_on_commit"),
         ({"queues": ["default", "high priority"]}, "QUEUES: invalid name 'high priority'"),
     ],
 )
@@ -294,3 +303,116 @@ def test_the_system_checks(settings, text):
         if "queues" not in settings:
             with pytest.raises(ImproperlyConfigured, match="TASKS"):
                 tasks.same.enqueue(1)
+
+
+def test_a_rendered_template_is_an_argument():
+    assert value(tasks.same.enqueue({"html": Engine().from_string("<p>{{ a }}</p>").render(Context({"a": "<"}))})) == {
+        "html": "<p>&lt;</p>"
+    }
+
+
+def exists(d, result):
+    return any(run.run == result.id for run in d.runs(operator=result.task.name).runs)
+
+
+@pytest.mark.parametrize("enqueue", [tasks.same.enqueue, async_to_sync(tasks.same.aenqueue)], ids=["sync", "async"])
+def test_a_task_is_enqueued_on_commit(d, enqueue):
+    heard = []
+
+    def receiver(task_result, **members):
+        heard.append(task_result.id)
+
+    signals.task_enqueued.connect(receiver)
+    with configured(enqueue_on_commit=True):
+        with transaction.atomic():
+            result = enqueue(1)
+            with pytest.raises(TypeError):
+                enqueue(object())
+            result.refresh()
+            assert async_to_sync(tasks.same.aget_result)(result.id).status == "READY"
+            assert (exists(d, result), heard) == (False, [])
+        assert heard == [result.id]
+        assert value(result) == 1
+        assert exists(d, enqueue(2))
+
+
+def test_a_rollback_enqueues_nothing(d):
+    with configured(enqueue_on_commit=True):
+        with transaction.atomic():
+            kept = tasks.same.enqueue(1)
+            with transaction.atomic():
+                dropped = tasks.same.enqueue(2)
+                transaction.set_rollback(True)
+        with transaction.atomic():
+            lost = tasks.same.enqueue(3)
+            transaction.set_rollback(True)
+        assert value(kept) == 1
+        for result in (dropped, lost):
+            with pytest.raises(exceptions.TaskResultDoesNotExist):
+                result.refresh()
+
+
+@pytest.mark.parametrize("rolls_back", [None, "default", "other"])
+def test_a_task_waits_for_the_transactions_of_all_databases(d, rolls_back):
+    with configured(enqueue_on_commit=True), transaction.atomic():
+        with transaction.atomic("other"):
+            result = tasks.same.enqueue(1)
+            transaction.set_rollback(rolls_back == "other", "other")
+        assert not exists(d, result)
+        transaction.set_rollback(rolls_back == "default")
+    assert exists(d, result) == (rolls_back is None)
+
+
+def test_a_commit_that_django_cannot_see_is_refused():
+    transaction.set_autocommit(False)
+    try:
+        with configured(enqueue_on_commit=True), pytest.raises(transaction.TransactionManagementError):
+            tasks.same.enqueue(1)
+    finally:
+        transaction.set_autocommit(True)
+
+
+def test_a_request_that_is_sent_again_keeps_the_id_of_its_result(monkeypatch):
+    ask = Driver.ask
+
+    async def lose_first_run(self, step):
+        if isinstance(step.request, Run):
+            monkeypatch.undo()
+            raise dida.errors.UnknownOutcome("the connection was lost")
+        return await ask(self, step)
+
+    monkeypatch.setattr(Driver, "ask", lose_first_run)
+    assert value(tasks.same.enqueue(5)) == 5
+    assert Driver.ask is ask
+
+
+def test_without_the_option_each_line_that_enqueues_in_a_transaction_is_warned_once(d):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        tasks.same.enqueue(0)
+        with transaction.atomic():
+            for _ in range(3):
+                assert exists(d, tasks.same.enqueue(1))
+            tasks.same.enqueue(2)
+            with configured(enqueue_on_commit=False):
+                assert exists(d, tasks.same.enqueue(3))
+    assert [(each.category, each.filename) for each in caught] == [(dida.DidaWarning, __file__)] * 2
+    assert "enqueue_on_commit" in str(caught[0].message)
+
+
+def test_a_task_of_the_backport_gets_the_classes_and_signals_of_the_backport():
+    heard = []
+
+    def receiver(task_result, **members):
+        heard.append(task_result.id)
+
+    django_tasks.signals.task_enqueued.connect(receiver)
+    result = old.backported.enqueue()
+    assert (type(old.backported), type(result)) == (django_tasks.base.Task, django_tasks.TaskResult)
+    assert value(result) == ["django_tasks.base", [result.id]]
+    assert heard == [result.id]
+    assert result.status is django_tasks.TaskResultStatus.SUCCESSFUL
+    with pytest.raises(django_tasks.exceptions.TaskResultDoesNotExist):
+        old.backported.get_result("r1-nothing")
+    with pytest.raises(django_tasks.exceptions.InvalidTaskError):
+        old.backported.using(queue_name="unknown")

@@ -2,6 +2,7 @@
 
 import pytest
 from django.db import connection, transaction
+from django.test import TestCase, override_settings
 from shop import tasks
 from shop.models import Order
 
@@ -34,3 +35,12 @@ def test_tasks_are_enqueued_on_the_fixture(dida_client):
 def test_large_arguments_and_results(dida_client):
     result = tasks.same.get_result(tasks.same.enqueue(text := "x" * 2_000_000).id)
     assert (result.args, result.return_value) == ([text], text)
+
+
+@override_settings(TASKS={"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}})
+def test_a_large_argument_is_enqueued_on_commit_under_the_id_of_its_result(dida_client):
+    text = "x" * 2_000_000
+    with TestCase.captureOnCommitCallbacks(execute=True):
+        result = tasks.same.enqueue(text)
+        assert dida_client.runs().runs == []
+    assert tasks.same.get_result(result.id).return_value == text

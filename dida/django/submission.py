@@ -1,0 +1,81 @@
+"""One call of a task on its way to the system. The id of its run is known before it is sent."""
+
+from __future__ import annotations
+
+import os
+from itertools import count
+from typing import Any
+
+from django.utils import timezone
+from msgspec.structs import replace
+
+from dida.blobs.references import MAX_ON_LINE, size_on_line
+from dida.chains.run_ids import computed
+from dida.client.sync import Client
+from dida.django import api
+from dida.django.arguments import TaskCall
+from dida.django.client import Options, connected
+from dida.django.registry import operator_name
+from dida.django.results import new_result
+from dida.errors import BadRequest, Forbidden, NoSuchOperator
+from dida.ledger.jobs import NO_QUEUE
+
+_numbers = count(1)
+
+
+class Submission:
+    """Creating it validates the arguments, and stores them in the blob store if they are large.
+
+    `began` is the time on the monotonic clock from which the timeout in `options` counts.
+    """
+
+    def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, options: Options, began: float) -> None:
+        normalize = api.library_of(task).normalize_json
+        self._task = task
+        self._options = options
+        self._operator = operator_name(task)
+        self._action = f"enqueue {task.module_path}"
+        self._call = TaskCall(
+            normalize(list(args)),
+            normalize(kwargs),
+            django_task=task.module_path,
+            backend=backend,
+            queue_name=task.queue_name,
+            priority=int(task.priority),
+            run_after=task.run_after,
+            enqueued_at=timezone.now(),
+        )
+        self._input = self._call.encode()
+        if size_on_line(self._input) > MAX_ON_LINE:
+            with connected(options, began + options.timeout, self._action) as client:
+                self._input = client._drive(client._talk.stored(self._input))
+        self._request_id = f"{os.urandom(8).hex()}:{next(_numbers)}"
+        self.result = new_result(task, self._call, computed(self._request_id, self._input, [self._operator], ""), [])
+
+    def send(self, began: float) -> None:
+        """Store the run. Its queue is created if the system does not have it. Raises DidaError."""
+        queue = self._call.queue_name
+        with connected(self._options, began + self._options.timeout, self._action) as client:
+            try:
+                self._start(client)
+                return
+            except BadRequest as problem:
+                if problem.words != (NO_QUEUE.format(queue),):
+                    raise
+            try:
+                client.set_queue(queue)
+            except Forbidden:
+                hint = f"add [queues.{queue}] to dida.toml and deploy, or run dida queue set {queue}"
+                raise Forbidden(f"there is no queue {queue}, and only an admin may create one: {hint}") from None
+            self._start(client)
+
+    def _start(self, client: Client) -> None:
+        call = self._call
+        delay = max(0.0, call.run_after.timestamp() - timezone.now().timestamp()) if call.run_after else 0.0
+        talk = client.options(durable=True, queue=call.queue_name, priority=call.priority, delay=delay)._talk
+        request = replace(talk.request(self._input, [self._operator], None, ""), id=self._request_id)
+        try:
+            client._drive(talk.start(request, keep_id=True))
+        except NoSuchOperator as problem:
+            hint = f"the workers find tasks in each app's tasks.py, and in [app] modules ({problem.words[-1]})"
+            raise NoSuchOperator(self._operator, f"cannot {self._action}: {hint}") from None
