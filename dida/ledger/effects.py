@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from attrs import Factory, define
+from attrs import Factory, define, field
 from msgspec import Struct
 
 from dida.chains.catalog import Catalog
+from dida.ledger.clock_jumps import ClockJumps
 from dida.ledger.rows import Job
 
 
@@ -33,6 +34,14 @@ class LedgerEnvironment:
     """True while all storage nodes accept users' keys in a ledger commit."""
     splittable: bool = False
     """True if a partition could split the storage into two working halves. A standby then never takes over."""
+    warn: Callable[[str], object] = lambda text: None
+    """Writes a warning to the scheduler's log."""
+    clock_jumps: ClockJumps = field(init=False)
+    """It lasts as long as the scheduler, so that a standby knows of a jump when it takes over."""
+
+    def __attrs_post_init__(self) -> None:
+        what = "ended runs or idempotency keys"
+        self.clock_jumps = ClockJumps(what, self.now(), self.wall(), self.warn)
 
 
 class Launch(Struct, frozen=True):

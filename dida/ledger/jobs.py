@@ -23,7 +23,7 @@ from dida.ledger.flows import Flows
 from dida.ledger.history import digest
 from dida.ledger.labels import LabelledSteps
 from dida.ledger.queues import NEVER, Backlog
-from dida.ledger.retention import Retention
+from dida.ledger.retention import KEY_AGE, MAX_AGE, Retention
 from dida.ledger.rows import (
     CANCELLED,
     COMPENSATING,
@@ -38,6 +38,7 @@ from dida.ledger.rows import (
     Failure,
     InlineCall,
     Job,
+    Key,
     Marker,
     Queue,
 )
@@ -116,6 +117,9 @@ class Jobs:
             self._retain(job)
         for parent in filter(None, map(self.all.get, self.families.children)):
             self.flows.review(parent)
+        times = [max(job.start, job.ended) for job in jobs] + [key.until - KEY_AGE for key in self.table[Key].values()]
+        if times:
+            self.environment.clock_jumps.compare_with_stored(self.environment.now(), max(times), MAX_AGE)
 
     def backlog(self, name: str) -> Backlog:
         """Return a queue. Raises BadRequest."""
@@ -216,7 +220,7 @@ class Jobs:
                 job.began, job.code = job.began or wall, self.code if job.code is None else job.code
                 self.enter(job, RUNNING)
                 self.launch(job)
-        for job in self.retention.expire(wall, self.crowded):
+        for job in self.retention.expire(self.environment.clock_jumps.trusted(now, wall), self.crowded):
             self._forget(job)
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
         return min([self.timers[0][0] - wall if self.timers else NEVER, *waits])

@@ -19,9 +19,9 @@ from dida.addresses import Address
 from dida.chains.messages import HOP_TIMEOUT
 from dida.chains.run_record import RunRecord
 from dida.errors import DidaError, Unavailable
+from dida.ledger.clock_jumps import ClockJumps
 from dida.ledger.rows import Job
 from dida.protocols.link_pool import ConnectionPool
-from dida.scheduler.clock_jumps import ClockJumps
 from dida.scheduler.driver import SHUTTING_DOWN
 from dida.scheduling.ended import Ended
 from dida.wire import grammar
@@ -73,7 +73,7 @@ class Archiver:
         self._copied: dict[Address, bool] = {}
         """For each scheduler whose first copy has begun, whether that has finished."""
         self._next_round = float("-inf")
-        self._jumps = ClockJumps("archived runs", reactor.seconds(), ended.wall())
+        self._jumps = ClockJumps("archived runs", reactor.seconds(), ended.wall(), _log.warn)
         self._closing = self._stopped = False
 
     @property

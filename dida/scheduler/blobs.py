@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from dida.errors import DidaError, plain
-from dida.scheduler.clock_jumps import ClockJumps
+from dida.ledger.clock_jumps import ClockJumps
 from dida.scheduling.blobs import may_delete, named_blobs, result_blobs
 from dida.scheduling.machine import SchedulerMachine
 
@@ -42,7 +42,7 @@ class Sweeper:
         self._interval = min(grace / 8, MAX_INTERVAL)
         self._due = reactor.seconds() + min(self._interval, 60.0)
         self._late = float("inf")
-        self._jumps = ClockJumps("blobs", reactor.seconds(), wall())
+        self._jumps = ClockJumps("blobs", reactor.seconds(), wall(), _log.warn)
         self._swept = False
         """The first sweep deletes nothing, so that after a long stop all schedulers can renew their leases."""
 

@@ -18,7 +18,7 @@ from dida.records import is_child
 from dida.scheduling.context import Context
 from dida.scheduling.dispatch import Dispatcher
 from dida.scheduling.durable import Term
-from dida.scheduling.effects import NewRole, TellWorkers
+from dida.scheduling.effects import Log, NewRole, TellWorkers
 from dida.scheduling.election import Election
 from dida.scheduling.live import LiveRequests
 from dida.scheduling.plain import PlainRuns
@@ -45,7 +45,14 @@ class SchedulerMachine:
         self.context, self.runs, self.tasks = context, context.runs, context.tasks
         runs, threads = context.runs, context.threads
         environment = LedgerEnvironment(
-            context.now, context.wall, threads, runs.catalog, max_backlog, 10 * runs.keep, threads
+            context.now,
+            context.wall,
+            threads,
+            runs.catalog,
+            max_backlog,
+            10 * runs.keep,
+            threads,
+            warn=lambda text: context.tasks.perform(Log("warn", text)),
         )
         self.election = Election(context, environment, failover, self)
         self.dispatcher = Dispatcher(context, self._on_run_ended)

@@ -1,0 +1,45 @@
+"""Notices when the time of day jumps forward, which would make all stored data look expired."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+MAX_JUMP = 3600.0
+"""Seconds by which the time of day may gain on the steady clock between two looks."""
+DOUBT = 86_400.0
+"""Seconds after which a larger jump is taken to be right."""
+
+
+class ClockJumps:
+    """`what` names the data that expires. `now` is the steady clock and `wall` the time of day, both in seconds."""
+
+    def __init__(self, what: str, now: float, wall: float, warn: Callable[[str], object] = lambda text: None) -> None:
+        self._what = what
+        self._warn = warn
+        self._began = wall
+        self._offset = wall - now
+        self._doubted_until: float | None = None
+
+    def compare_with_stored(self, now: float, newest: float, limit: float) -> None:
+        """Treat it as a jump if this process began more than `limit` seconds after the newest stored time."""
+        if self._began - newest > limit:
+            self._began = newest
+            self._offset = newest - now
+
+    def is_plausible(self, now: float, wall: float) -> bool:
+        """Return False after a jump, until the clock is set back or DOUBT has passed."""
+        jump = wall - now - self._offset
+        if jump > MAX_JUMP:
+            if self._doubted_until is None:
+                self._doubted_until = now + DOUBT
+                hours = f"{jump / 3600:,.0f} h"
+                self._warn(f"the clock has jumped {hours} forward, so no {self._what} expire for a day: check the time")
+            if now < self._doubted_until:
+                return False
+        self._offset = wall - now
+        self._doubted_until = None
+        return True
+
+    def trusted(self, now: float, wall: float) -> float:
+        """Return the time of day or, while a jump is in doubt, what it would be without the jump."""
+        return wall if self.is_plausible(now, wall) else now + self._offset
