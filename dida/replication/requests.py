@@ -262,6 +262,8 @@ class Requests:
         for stream, count in after.items():
             incarnation = incarnation_of(stream)
             if incarnation in live or incarnation == self.context.incarnation:
+                if not self.config.majority and is_commit(stream) and self._is_from_other_side(stream, count):
+                    lost[stream] = count
                 continue
             gone.add(stream)
             if count == 0 or self._of_another_shard(incarnation):
@@ -271,6 +273,14 @@ class Requests:
         if gone:
             after = {stream: count for stream, count in after.items() if stream not in gone}
         return lost, after
+
+    def _is_from_other_side(self, stream: str, count: int) -> bool:
+        """Return True if a member's commit was made in a rival view, which had found it prepared.
+
+        In this view nothing is committed before it is prepared here. Its coordinator may have aborted it.
+        """
+        ahead = count - self.state.log.have.get(stream, 0)
+        return ahead > 0 and ahead > sum(commit_stream(each.home) == stream for each in self.state.prepared.values())
 
     def _of_another_shard(self, incarnation: str) -> bool:
         """Return True if a client has this entry from a shard whose updates this node cannot know."""

@@ -1969,3 +1969,15 @@ def test_the_answers_of_a_crowd_are_sent_in_bounded_messages() -> None:
     hand.flush()
     one_round(hand)
     assert max(len(grammar.encode(each.send.message)) for each in hand.under_way("release")) < 2**19
+
+
+@pytest.mark.parametrize("asked", [1, 2, 3])
+def test_a_commit_that_only_the_losing_side_of_a_partition_made_is_reported_as_lost(asked: int) -> None:
+    """Its coordinator is alive, so its stream goes on. No member has prepared it, so it cannot be in this view."""
+    hand, key = cluster()
+    ((stream, count),) = [
+        each for each in hand.answer(1, update(key, "a", "b")).object["after"].items() if each[0].endswith("!")
+    ]
+    assert hand.run(2.0, hand.quiet)
+    reply = hand.answer(asked, Read(key, after={stream: count + 1}))
+    assert (code(reply), reply.object) == ("lost-update", {"lost": {stream: count + 1}})
