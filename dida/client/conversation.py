@@ -712,7 +712,7 @@ class Conversation:
             problem: DidaError = Unavailable("this system has no scheduler: start one, or try dida up")
             for address in self.nodes.schedulers:
                 try:
-                    reply = yield Ask(address, request, request.deadline + GRACE, token)
+                    reply = yield from self._ask_as_scheduler(Ask(address, request, request.deadline + GRACE, token))
                 except Unreachable as caught:
                     problem = caught
                     continue
@@ -732,6 +732,20 @@ class Conversation:
                 raise problem
             yield next(pauses)
             self.nodes.schedulers = []
+
+    def _ask_as_scheduler(self, ask: Ask) -> Call[Reply]:
+        """Return the reply. Raises Unreachable if another kind of node has taken the port of a dead scheduler."""
+        if isinstance(ask.request, Cancel) and len(self.nodes.schedulers) > 1:  # a worker would accept that verb
+            yield from self._expect_scheduler(ask.address)
+        reply = yield ask
+        if isinstance(reply, Error) and reply.code == errors.UNKNOWN_VERB:
+            yield from self._expect_scheduler(ask.address)
+        return reply
+
+    def _expect_scheduler(self, address: Address) -> Call[None]:
+        role = (yield Ask(address, Status(), min(FIND, self.deadline))).object.get("role", "scheduler")
+        if role != "scheduler":
+            raise Unreachable(f"the node at {address} is no longer a scheduler")
 
     def warn_once(self, text: str) -> None:
         """Log a warning for the client's user, unless it was logged before."""

@@ -99,7 +99,7 @@ class Router:
             if isinstance(problem, Unreachable) or (repeatable(request) and not first_try):
                 raise NotLeading(f"{text}: try again") from None
             raise UnknownOutcome(f"{text}: repeat the request with an id") from None
-        if isinstance(reply, Error) and reply.code == errors.UNKNOWN_VERB:
+        if isinstance(reply, Error) and reply.code in (errors.UNKNOWN_VERB, errors.FORBIDDEN):
             await self._expect_scheduler(to)  # an older leader's refusal goes to the client
         if isinstance(reply, Error) and reply.code == errors.FORBIDDEN:  # a node cannot act for an admin
             reply = Error(errors.NOT_HERE, (f"this scheduler is a standby: ask the leader, {leader}",))

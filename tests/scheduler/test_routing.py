@@ -6,12 +6,12 @@ import pytest
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 
-from dida.errors import UNKNOWN_VERB, Unavailable
+from dida.errors import FORBIDDEN, UNKNOWN_VERB, Unavailable
 from dida.protocols.deadlines import Deadlines
 from dida.scheduler.routing import Router
 from dida.wire.deployments import Install
 from dida.wire.messages import Error, Ok, Status
-from dida.wire.runs import Cancel, ListRuns
+from dida.wire.runs import Cancel, ListRuns, Stats
 
 LEADER = "127.0.0.1:5001"
 STRANGERS = [Ok((), {"role": "worker"}), Ok((), {"role": "storage"}), Error(UNKNOWN_VERB, ("status",)), None]
@@ -27,6 +27,8 @@ class Standby:
         self.router.route(request or ListRuns(), lambda request: Ok(("mine",))).addBoth(self.answers.append)
 
     def ask(self, host, port, request, timeout):
+        if isinstance(request, Stats):
+            return succeed(Error(FORBIDDEN))
         if not isinstance(request, Status):
             return succeed(Error(UNKNOWN_VERB, ("runs",)) if isinstance(request, ListRuns) else Ok())
         return succeed(self.status) if self.status else fail(Unavailable("the connection was lost"))
@@ -35,7 +37,9 @@ class Standby:
         pass
 
 
-@pytest.mark.parametrize("asked", [ListRuns(), Cancel("r1"), Install("0" * 12)], ids=["runs", "cancel", "install"])
+@pytest.mark.parametrize(
+    "asked", [ListRuns(), Cancel("r1"), Install("0" * 12), Stats()], ids=["runs", "cancel", "install", "forbidden"]
+)
 @pytest.mark.parametrize("status", STRANGERS)
 def test_a_request_waits_for_the_takeover_if_another_node_has_the_leaders_port(status, asked):
     standby = Standby(status, asked)
