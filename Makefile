@@ -23,7 +23,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 
 .DEFAULT_GOAL := help
 SCENARIOS := smoke torture partition hosts cluster chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
-.PHONY: help demo test unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
+.PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6
 MAKEFLAGS += --no-print-directory
 
@@ -40,7 +40,8 @@ help:
 	$(say) "  demo" "run a chain twice, with a storage node crash in between; KEEP=1 adds the dashboard"
 	$(say) "  docs" "build the documentation: build/site/index.html"
 	@echo "Develop"
-	$(say) "  test" "run the checks and the tests; TESTS='tests/wire -k words' runs only those tests"
+	$(say) "  test" "run the checks and the quick tests; TESTS='tests/wire -k words' runs only those tests"
+	$(say) "  test-all" "run the checks and all tests except the long ones"
 	$(say) "  unit" "run only the tests that start no processes"
 	$(say) "  check" "check formatting, lint, types, imports and the documentation"
 	$(say) "  format" "format the code and apply lint fixes"
@@ -69,7 +70,14 @@ endif
 	    "less pmscripts/demo" "what was played" \
 	    "less docs/tutorial/web-shop.md" "start your own project"
 
+QUICK := (essential or not system)
 test: $(if $(TESTS),$(READY),check)
+	@$(pytest) -m "not long$(if $(TESTS),, and $(QUICK))" $(TESTS)
+
+test-rest: $(READY)
+	@$(pytest) -m "not long and not $(QUICK)" $(TESTS)
+
+test-all: check
 	@$(pytest) -m "not long" $(TESTS)
 
 unit: $(READY)

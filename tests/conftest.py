@@ -44,12 +44,24 @@ SETTLING_TURNS = 50
 def pytest_sessionstart(session: pytest.Session) -> None:
     if not hasattr(session.config, "workerinput"):
         compileall.compile_dir(ROOT / "dida", quiet=2)  # once, instead of in every node process
-    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # by a shell's `&`; children would ignore it, too
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+    _reset_inherited_state()
     os.environ.setdefault("PYTHONPATH", str(ROOT))  # for the nodes of a PCS that runs inside a test
     gc.set_threshold(20_000)  # as in a node
     if secured.SECURED:
         secured.begin()
+
+
+def _reset_inherited_state() -> None:
+    """Keep how pytest was started, as by `nohup` or a shell's `&`, from reaching the processes that tests start."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda number, frame: None)  # unlike SIG_IGN, a handler does not survive exec
+    os.umask(0o022)
+    for name in ("DIDA_URL", "DIDA_TOKEN"):
+        os.environ.pop(name, None)
 
 
 def pytest_xdist_auto_num_workers() -> int:

@@ -12,6 +12,8 @@ from tests.support.apps import write
 from tools.harness.nodes import until
 from tools.harness.systems import DurableSystem
 
+pytestmark = pytest.mark.essential
+
 OPERATORS = """
 import dataclasses, logging, sys, random, uuid
 import dida

@@ -20,6 +20,8 @@ from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import NodeProcess, free_port, until
 from tools.harness.secured import SECURED
 
+pytestmark = pytest.mark.essential
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StorageCluster]:

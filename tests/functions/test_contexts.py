@@ -10,6 +10,8 @@ from dida.testing import local_client
 from tests.functions import context_operators as f
 from tests.support.whole import Whole
 
+pytestmark = pytest.mark.essential
+
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):

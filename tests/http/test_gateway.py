@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from dida.http.openapi import document
 from tests.support.whole import Whole
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.essential]
 JSON = {"Content-Type": "application/json"}
 
 

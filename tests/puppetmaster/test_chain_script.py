@@ -17,7 +17,7 @@ from dida.wire.runs import Result, Run
 from tests.support.fakes import FakeCluster, Port, the_reactor
 from tools.harness.nodes import ROOT, environment
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.essential]
 
 
 class Scheduler(NodeCommands):

@@ -133,6 +133,7 @@ def d(system):
             client.clear_deployment()
 
 
+@pytest.mark.essential
 def test_every_kind_of_operator_runs_in_the_runner(system, d):
     name, setups, greeting, tenant, pid, _ = d.call("about")
     assert (name, setups, greeting, tenant) == ("shop.tasks", 1, "hello there", "about")

@@ -14,6 +14,8 @@ from tools.harness.clusters import StorageCluster
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import ROOT, NodeProcess, until
 
+pytestmark = pytest.mark.essential
+
 DATA = {"13": "1", "14": "one_ahead_of_13", "23": "11", "24": "one_ahead_of_23"}
 CHAIN = "AddOperator UpdateAndChainOperator AddOperator"
 

@@ -77,6 +77,7 @@ def other(tmp_path):
     machine.power_off()
 
 
+@pytest.mark.essential
 def test_a_joiner_gets_the_settings_and_the_records(cluster):
     nodes = cluster.worker.nodes()
     assert nodes["s2"]["records"] == 1 and nodes["s2"]["membership"] == "majority"

@@ -17,7 +17,7 @@ from tests.support.bundles import release
 from tests.support.engines import cluster_of
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.essential]
 CLOSING = """
 @dida.resource
 def pool():

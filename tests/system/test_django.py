@@ -44,6 +44,7 @@ def system(variables):
 
 
 @pytest.mark.parametrize("file", ["with_a_system.py", "with_dida_client.py"])
+@pytest.mark.essential
 def test_the_tests_of_the_project(system, variables, file):
     main = "import django, pytest, sys; django.setup(); sys.exit(pytest.main())"
     options = ["-q", "--disable-plugin-autoload", "-pdida.pytest_plugin", "-pno:cacheprovider"]

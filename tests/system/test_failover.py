@@ -181,6 +181,7 @@ def most_at_once(spans):
 @pytest.mark.parametrize(
     "faults", ["kill_leader", pytest.param("pause_leader kill_leader pause_leader", marks=pytest.mark.long)]
 )
+@pytest.mark.essential
 def test_limits_and_schedules_hold_across_failovers(system, faults):
     d, calls, size = system.client, system.api.calls, max(40, RUNS // 50) * len(faults.split())
     limits = {"narrow": {"concurrency": 2}, "slow": {"rate": RATE}, "keyed": {"per_key": 1}}

@@ -17,6 +17,8 @@ from tests.system import flow_operators as f
 from tools.harness.nodes import ROOT, until
 from tools.harness.systems import DurableSystem, despite_outages
 
+pytestmark = pytest.mark.essential
+
 LARGE = [pytest.mark.long, pytest.mark.timeout(600)]
 
 

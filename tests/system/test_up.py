@@ -52,6 +52,7 @@ def test_a_port_that_is_taken(tmp_path: Path) -> None:
     assert (status, text) == (2, f"dida: port {port} is in use or not permitted: choose another --http\n")
 
 
+@pytest.mark.essential
 def test_a_system_goes_on(tmp_path: Path) -> None:
     """After a line of its script has failed; and what needs no scheduler works without one."""
     (tmp_path / "script").write_text("write 13 1\n\nclient 14 three_increments\nread 13\n")
@@ -75,6 +76,7 @@ def test_a_system_goes_on(tmp_path: Path) -> None:
         assert dida(tmp_path, "down") == (0, "stopped\n")
 
 
+@pytest.mark.essential
 def test_the_script_to_begin_with(tmp_path: Path) -> None:
     assert dida(tmp_path, "init")[0] == 0
     script = tmp_path / "script"
