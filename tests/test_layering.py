@@ -41,7 +41,7 @@ without some of its members: it must be higher than any before, of which nobody 
 
 DATES = {
     "dida.functions.live",  # the types that `once` records
-    "dida.blobs.objects",  # the durations that obstore takes
+    "dida.blobs.objects",  # the durations that obstore takes, its retries, and the exact time in a lease
     "dida.client.filters",  # the dates that searches take
     "dida.cli.cluster",
     "dida.cli.deploy",

@@ -22,6 +22,8 @@ SPARE_INODES = 10_000
 """The same for inodes, which small blobs use up first. The sweep needs one to delete a blob."""
 PIECE = 4 * 2**20
 """The most bytes that are written between two looks at the free space."""
+RESOLUTION = 1.0
+"""The most seconds by which the time of a file is rounded down."""
 
 
 class Draft(Protocol):
@@ -47,7 +49,13 @@ class Files(Protocol):
         """Create or replace a file, in one step and durably."""
 
     def touch(self, name: str) -> None:
-        """Create an empty file, or set its time to now. That need not survive a power loss."""
+        """Create a file, or set its time to now. That need not survive a power loss."""
+
+    def refresh(self, name: str) -> None:
+        """Like `touch`, where that is optional: it tries only once, and may skip a file that was just touched."""
+
+    def touched(self, name: str) -> float:
+        """Return the time of the last `touch`, not rounded down, and by the writer's clock if possible; else 0."""
 
     def sync(self) -> None:
         """Make the files durable that others have just committed."""
@@ -56,7 +64,7 @@ class Files(Protocol):
         """Return a seekable stream, whose reads may raise OSError; None if there is no such file."""
 
     def modified(self, name: str) -> float | None:
-        """Return a file's time, in seconds since 1970; None if there is no such file."""
+        """Return a file's time by the store's clock, in seconds since 1970; None if there is no such file."""
 
     def listing(self) -> dict[str, float]:
         """Return the time of each file."""
@@ -153,6 +161,12 @@ class Directory:
                 os.close(os.open(self._path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
             except PermissionError:  # another user has created it
                 self.write(name, b"")
+
+    def refresh(self, name: str) -> None:
+        self.touch(name)
+
+    def touched(self, name: str) -> float:
+        return self.modified(name) or 0.0
 
     def sync(self) -> None:
         with self.errors():

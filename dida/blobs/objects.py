@@ -1,6 +1,11 @@
 """An S3 bucket as the place of a blob store, through obstore. All calls block.
 
 An object's name is the hash of its content, and S3 cannot rename. So a draft is a temporary file on this machine.
+
+R2 and GCS accept one write a second to a key, and many steps may store the same content at once. But all writes to one
+name have the same purpose, so a write that was refused is done as soon as somebody else's has succeeded.
+
+S3 reports times in whole seconds. `touch` therefore writes the exact time into the object.
 """
 
 from __future__ import annotations
@@ -9,15 +14,19 @@ import io
 import os
 import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
 from importlib.util import find_spec
+from math import inf
+from random import SystemRandom
+from time import monotonic, sleep, time  # noqa: TID251 - dida.protocols.clock is in a higher layer
 from typing import IO, TYPE_CHECKING, BinaryIO
 
-from dida.blobs.files import PARTIAL, Draft
-from dida.blobs.ranges import RangeReader
+from dida.blobs.files import PARTIAL, RESOLUTION, Draft
+from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
+from dida.blobs.s3_errors import is_transient, reason
 from dida.errors import StorageFull, Unavailable, UserError
 from dida.text import escape_controls
 
@@ -26,11 +35,21 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT = timedelta(seconds=5)
 REQUEST_TIMEOUT = timedelta(seconds=60)
+"""The time for one request, besides the time for its bytes."""
 RETRY_TIMEOUT = timedelta(seconds=10)
-"""A request that fails later than this after its first attempt is not repeated."""
+"""How long a request is repeated while the server is overloaded or cannot be reached."""
+PART_RETRY_TIMEOUT = timedelta(minutes=4)
+"""The same for a part of an upload, whose first attempt may be slow. MAX_RETRIES ends quick attempts sooner."""
+MAX_RETRIES = 20
+FIRST_PAUSE = 0.25
+MAX_PAUSE = 2.0
+"""The most seconds between two attempts."""
+RECENT = 2.0
+"""Seconds after a `touch` in which `refresh` writes nothing."""
 PART = 8 * 2**20
 """The bytes of one request of an upload, unless that would take more than MAX_PARTS."""
 MAX_PARTS = 10_000
+CONCURRENT_PARTS = 2
 CREDENTIALS = (
     ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
@@ -56,15 +75,17 @@ class Bucket:
             raise UserError(f"the blob store {url} needs obstore: pip install '.[s3]' in DIDA's source directory")
         self.where = url
         self._bucket, self._prefix = found[1], found[2].lstrip("/")
-        self._store: S3Store | None = None
+        self._stores: dict[tuple[timedelta, timedelta | None, bool], S3Store] = {}
+        """A client for each timeout and retry timeout, which obstore cannot set for a single request."""
 
-    def _connect(self) -> S3Store:
+    def _connect(self, timeout: timedelta, retry_timeout: timedelta | None, is_upload: bool) -> S3Store:
         from obstore.store import S3Store
 
         if not any(all(map(os.environ.get, names)) for names in CREDENTIALS):
             raise Unavailable(
                 f"there are no credentials for the blob store {self.where}: set AWS_ACCESS_KEY_ID and"
-                ' AWS_SECRET_ACCESS_KEY, and give an isolated operator pass_env=["AWS_*"]'
+                " AWS_SECRET_ACCESS_KEY, or AWS_METADATA_ENDPOINT for an instance role, and give an isolated operator"
+                ' pass_env=["AWS_*"]'
             )
         name = next(filter(os.environ.__contains__, ENDPOINTS), "")
         if name and not _SERVER.fullmatch(os.environ[name]):
@@ -72,20 +93,27 @@ class Bucket:
         return S3Store(
             self._bucket,
             prefix=self._prefix or None,
+            disable_bulk_delete=True,  # not every server has it, and objects are deleted one at a time anyway
             client_options={
                 "allow_http": os.environ.get(name, "").startswith("http://"),
                 "connect_timeout": CONNECT_TIMEOUT,
-                "timeout": REQUEST_TIMEOUT,
+                "timeout": timeout,
+                "read_timeout": timeout if is_upload else REQUEST_TIMEOUT,  # it also runs while a body is sent
             },
             retry_config={
-                "max_retries": 4,
-                "retry_timeout": RETRY_TIMEOUT,
-                "backoff": {"init_backoff": timedelta(seconds=0.1), "max_backoff": timedelta(seconds=2), "base": 2},
+                "max_retries": MAX_RETRIES if retry_timeout else 0,
+                "retry_timeout": retry_timeout or RETRY_TIMEOUT,
+                "backoff": {
+                    "init_backoff": timedelta(seconds=FIRST_PAUSE),
+                    "max_backoff": timedelta(seconds=MAX_PAUSE),
+                    "base": 4,  # each pause is drawn at random, so with a base of 2 they would hardly grow
+                },
             },
         )
 
     @contextmanager
-    def _client(self) -> Iterator[S3Store]:
+    def _client(self, retry_timeout: timedelta | None, sent: int = 0, received: int = 0) -> Iterator[S3Store]:
+        """Yield a client for requests that move so many bytes at once. Without `retry_timeout` it tries only once."""
         from obstore.exceptions import BaseError
 
         if _first_process() != os.getpid():
@@ -94,11 +122,12 @@ class Bucket:
                 ' with "spawn", or connect through the gateway'
             )
         try:
-            if self._store is None:
-                self._store = self._connect()
-            yield self._store
+            settings = _timeout(sent + received), retry_timeout, sent > SLOWEST
+            if settings not in self._stores:
+                self._stores[settings] = self._connect(*settings)
+            yield self._stores[settings]
         except (BaseError, OSError, ValueError) as problem:
-            raise Unavailable(f"cannot use the blob store {self.where}: {_reason(problem)}") from None
+            raise Unavailable(f"cannot use the blob store {self.where}: {reason(problem)}") from None
 
     @contextmanager
     def draft(self) -> Iterator[Draft]:
@@ -112,40 +141,87 @@ class Bucket:
 
     def upload(self, name: str, source: IO[bytes] | bytes, size: int) -> None:
         """Create or replace an object, a few parts at a time."""
-        with self._client() as client:
-            client.put(name, source, chunk_size=max(PART, size // MAX_PARTS + 1), max_concurrency=2)
+        if size > PART:
+            part = max(PART, size // MAX_PARTS + 1)
+            with self._client(PART_RETRY_TIMEOUT, sent=CONCURRENT_PARTS * part) as client:
+                client.put(name, source, chunk_size=part, max_concurrency=CONCURRENT_PARTS)
+        else:
+            with _temporary_errors():
+                data = source if isinstance(source, bytes) else source.read()
+            self._put(name, lambda: data)
+
+    def _put(self, name: str, content: Callable[[], bytes]) -> None:
+        """Write an object in one request. Repeat that until it succeeds, or until another writer has succeeded."""
+        from obstore.exceptions import BaseError
+
+        ends = inf
+        pause = FIRST_PAUSE
+        versions: set[object] = set()
+        while True:
+            data = content()
+            with self._client(None, sent=len(data)) as client:
+                try:
+                    client.put(name, data, use_multipart=False)
+                    return
+                except BaseError as problem:
+                    ends = min(ends, monotonic() + RETRY_TIMEOUT.total_seconds())
+                    if not is_transient(problem) or monotonic() > ends:
+                        raise
+            with suppress(Unavailable):
+                version = self._version(name)
+                if version is not None and versions - {version}:
+                    return
+                versions.add(version)
+            sleep(SystemRandom().uniform(pause / 2, pause))
+            pause = min(2 * pause, MAX_PAUSE)
+
+    def _version(self, name: str) -> object:
+        """Return a value that changes when an object is written; None if there is no such object."""
+        with self._client(None) as client, suppress(FileNotFoundError):
+            found = client.head(name)
+            return found["e_tag"], found["last_modified"]
+        return None
 
     def write(self, name: str, data: bytes) -> None:
         self.upload(name, data, len(data))
 
     def touch(self, name: str) -> None:
-        self.write(name, b"")
+        self._put(name, _stamp)
+
+    def refresh(self, name: str) -> None:
+        with self._client(None) as client:
+            if not 0 <= time() - _touched(client, name) < RECENT:
+                client.put(name, _stamp())
+
+    def touched(self, name: str) -> float:
+        with self._client(RETRY_TIMEOUT) as client:
+            return _touched(client, name)
 
     def sync(self) -> None:
         """Do nothing: an object is durable once it is visible."""
 
     def open(self, name: str) -> BinaryIO | None:
-        with self._client() as client, suppress(FileNotFoundError):
+        with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
             return io.BufferedReader(RangeReader(partial(self._range, name), client.head(name)["size"]))
         return None
 
     def _range(self, name: str, start: int, end: int) -> bytes:
-        with self._client() as client:
+        with self._client(RETRY_TIMEOUT, received=RANGE) as client:
             return bytes(client.get_range(name, start=start, end=end))
 
     def modified(self, name: str) -> float | None:
-        with self._client() as client, suppress(FileNotFoundError):
+        with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
             return client.head(name)["last_modified"].timestamp()
         return None
 
     def listing(self) -> dict[str, float]:
-        with self._client() as client:
+        with self._client(RETRY_TIMEOUT) as client:
             found = client.list_with_delimiter()["objects"]
         # No draft is in the bucket, so an object that is named like one is somebody else's.
         return {it["path"]: it["last_modified"].timestamp() for it in found if not it["path"].startswith(PARTIAL)}
 
     def delete(self, name: str) -> None:
-        with self._client() as client, suppress(FileNotFoundError):
+        with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
             client.delete(name)
 
 
@@ -155,24 +231,27 @@ def _first_process() -> int:
     return os.getpid()
 
 
-def _reason(problem: Exception) -> str:
-    """Return one line for an error of obstore, which has dozens."""
-    text = str(problem)
-    if "NoSuchBucket" in text:
-        return "there is no such bucket: create it"
-    if "PermanentRedirect" in text or "incorrectly configured region" in text:
-        return "the bucket is in another region: set AWS_REGION"
-    if found := re.search(r"<Code>(\w+)</Code>|status code: (40[13] \w+)", text):
-        code = re.search(r"<Code>(\w+)</Code>", text) or found
-        word = code[code.lastindex or 0]
-        rights = ", and allow s3:ListBucket, s3:GetObject, s3:PutObject and s3:DeleteObject"
-        is_denied = word in ("AccessDenied", "403 Forbidden")
-        return f"it replies {word}: check the bucket and the AWS_* variables{rights * is_denied}"
-    if "TimedOut" in text:
-        return "it does not reply in time"
-    if found := re.search(r"(https?://[^/\s]+).*error sending request", text):
-        return f"cannot connect to {found[1]}: check the server and AWS_ENDPOINT_URL"
-    return escape_controls(text.partition("\n")[0][:300])
+def _timeout(size: int) -> timedelta:
+    """Return the time for a request with so many bytes. It is rounded up to a power of two, so few clients are made."""
+    if size <= SLOWEST:
+        return REQUEST_TIMEOUT
+    return REQUEST_TIMEOUT + timedelta(seconds=2 ** (size - 1).bit_length() / SLOWEST)
+
+
+def _stamp() -> bytes:
+    return repr(time()).encode()
+
+
+def _touched(client: S3Store, name: str) -> float:
+    try:
+        found = client.get(name)
+    except FileNotFoundError:
+        return 0.0
+    latest = found.meta["last_modified"].timestamp() + RESOLUTION
+    try:
+        return float(bytes(found.bytes()))
+    except ValueError:  # release 0.3 writes empty objects
+        return latest
 
 
 @contextmanager

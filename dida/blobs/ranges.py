@@ -8,6 +8,8 @@ from typing import Any
 
 RANGE = 4 * 2**20
 """The most bytes of one request, and so of the stream's memory."""
+SLOWEST = 16 * 1024
+"""The bytes per second of the slowest link to a server that a transfer's timeout allows for."""
 
 
 class RangeReader(io.RawIOBase):

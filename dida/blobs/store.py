@@ -38,8 +38,8 @@ from dida.errors import Damaged, DidaError, InvalidValue
 
 LEASE, PARTS, KEPT, DOOMED = ".lease", ".parts", ".kept.", ".doomed"
 DOOMED_SECONDS = 60.0
-"""The longest that a writer waits for the sweep to finish with a blob."""
-POLL = 0.1
+"""The age from which a `doomed` marker counts as left behind. Until then, writers wait for the sweep."""
+POLL = 0.25
 
 Source = bytes | bytearray | memoryview | BinaryIO
 
@@ -106,12 +106,22 @@ class FileStore(BlobStore):
         self.where = files.where
 
     def _claim(self, digest: str) -> None:
+        """Renew a blob's lease, and wait for any sweep that may not have seen that."""
         self.files.touch(digest + LEASE)
-        for _ in range(round(DOOMED_SECONDS / POLL)):
-            if self.files.modified(digest + DOOMED) is None:
-                return
+        doomed = self.files.modified(digest + DOOMED)
+        if doomed is None:
+            return
+        now = self.files.modified(digest + LEASE) or doomed  # by the same clock as the marker
+        for _ in range(round((DOOMED_SECONDS - max(now - doomed, 0.0)) / POLL)):
             Event().wait(POLL)
-            self.files.touch(digest + LEASE)  # the sweep may have deleted it too
+            if self.files.modified(digest + DOOMED) is None:
+                self.files.touch(digest + LEASE)  # the sweep may have deleted it too
+                if self.files.modified(digest + DOOMED) is None:
+                    return
+
+    def _refresh(self, digest: str) -> None:
+        with suppress(DidaError):  # a reader need not be allowed to write, and others may be renewing it right now
+            self.files.refresh(digest + LEASE)
 
     def _has(self, digest: str, content: bytes) -> bool:
         if (stream := self.files.open(digest)) is None:
@@ -139,7 +149,7 @@ class FileStore(BlobStore):
                 size += len(chunk)
             self._claim(digest := hash.hexdigest())
             draft.commit(digest)
-        self.files.touch(digest + LEASE)  # the upload may have taken long
+        self._refresh(digest)  # the upload may have taken long
         if token:
             self.files.write(digest + KEPT + token, b"")
         return Reference("kept" if token else "file", digest, size, token)
@@ -150,8 +160,7 @@ class FileStore(BlobStore):
 
     def stream(self, reference: Reference) -> BinaryIO | None:
         if (found := self.files.open(reference.digest)) is not None and reference.kind == "file":
-            with suppress(DidaError):  # a reader need not be allowed to write
-                self.files.touch(reference.digest + LEASE)
+            self._refresh(reference.digest)
         return found
 
 

@@ -6,11 +6,12 @@ whichever scheduler deletes it.
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
-from dida.blobs.files import PARTIAL, Files
+from dida.blobs.files import PARTIAL, RESOLUTION, Files
 from dida.blobs.store import DOOMED, DOOMED_SECONDS, KEPT, LEASE, PARTS
 from dida.errors import DidaError
 
@@ -77,15 +78,41 @@ def check_usable(files: Files) -> None:
     files.delete(name)
 
 
-def erase(files: Files, used: Mapping[str, float], named: Collection[str]) -> int:
-    """Delete blobs at once, unless they are kept, `named`, or were stored again after the time of their last use."""
+def clock_lead(files: Files, wall: Callable[[], float]) -> float:
+    """Return the most seconds by which the store's clock can be ahead of `wall`. Raises DidaError."""
+    name = os.urandom(32).hex() + LEASE  # a sweep deletes it if it is left behind
+    before = wall()
+    files.touch(name)
+    theirs = files.modified(name) or before
+    files.delete(name)
+    return theirs + RESOLUTION - before
+
+
+def erase(files: Files, used: Mapping[str, float], named: Collection[str], lead: float = 0.0) -> int:
+    """Delete blobs at once, unless they are kept, `named`, or were stored again after the time of their last use.
+
+    The store's clock, whose `clock_lead` is given, is coarse, and a writer's clock may be wrong. So a blob stays if
+    either of them says that it was stored again.
+    """
+
+    def is_renewed(digest: str) -> bool:
+        return files.touched(digest + LEASE) > unwanted[digest]
+
     times = files.listing()
     unwanted = {part: when for digest, when in used.items() for part in _with_parts(files, [digest], times)}
-    return _delete(files, times, _with_parts(files, named, times), unwanted | dict(used), _Problems())
+    unwanted |= used
+    live = _with_parts(files, [*named, *filter(is_renewed, unwanted)], times)
+    expiries = {digest: when + lead for digest, when in unwanted.items()}
+    return _delete(files, times, live, expiries, _Problems(), is_renewed)
 
 
 def _delete(
-    files: Files, times: Mapping[str, float], live: set[str], expiries: Mapping[str, float], problems: _Problems
+    files: Files,
+    times: Mapping[str, float],
+    live: set[str],
+    expiries: Mapping[str, float],
+    problems: _Problems,
+    is_renewed: Callable[[str], bool] = lambda digest: False,
 ) -> int:
     def is_fresh(digest: str) -> bool:
         return digest not in expiries or max(times.get(digest + end, 0.0) for end in ("", LEASE)) > expiries[digest]
@@ -97,15 +124,15 @@ def _delete(
     for digest, expiry in expiries.items():
         if not (digest in spared or is_fresh(digest)):
             with problems.deferred():
-                deleted += _delete_blob(files, digest, expiry)
+                deleted += _delete_blob(files, digest, expiry, is_renewed)
     problems.raise_first()
     return deleted
 
 
-def _delete_blob(files: Files, digest: str, expiry: float) -> bool:
+def _delete_blob(files: Files, digest: str, expiry: float, is_renewed: Callable[[str], bool]) -> bool:
     files.touch(digest + DOOMED)
     try:
-        if (files.modified(digest + LEASE) or 0.0) > expiry:
+        if (files.modified(digest + LEASE) or 0.0) > expiry or is_renewed(digest):
             return False
         for end in ("", PARTS, LEASE):
             files.delete(digest + end)

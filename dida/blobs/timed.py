@@ -71,6 +71,12 @@ class TimedFiles:
     def touch(self, name: str) -> None:
         self.call(partial(self._files.touch, name))
 
+    def refresh(self, name: str) -> None:
+        self.call(partial(self._files.refresh, name))
+
+    def touched(self, name: str) -> float:
+        return self.call(partial(self._files.touched, name))
+
     def sync(self) -> None:
         self.call(self._files.sync)
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, BinaryIO, cast
 
 from dida.addresses import Address
-from dida.blobs.ranges import RANGE, RangeReader
+from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
 from dida.blobs.references import Reference, parse
 from dida.blobs.store import BlobStore, MissingBlob, chunks_of
 from dida.client import relay
@@ -23,8 +23,6 @@ from dida.security.client import Access
 
 TIMEOUT = 90.0
 """Seconds for which the gateway may be silent. That is longer than it waits for the store."""
-SLOWEST = 2**20
-"""Bytes per second at which the gateway must pass an upload on to the store."""
 
 
 class GatewayStore(BlobStore):
@@ -65,7 +63,8 @@ class GatewayStore(BlobStore):
         return io.BufferedReader(RangeReader(partial(self._range, reference), reference.size, first))
 
     def _range(self, reference: Reference, start: int, end: int) -> bytes:
-        return self._ask(f"GET /v1/blobs/{reference}", *[f"Range: bytes={start}-{end - 1}"] * (end > start))
+        headers = [f"Range: bytes={start}-{end - 1}"] if end > start else []
+        return self._ask(f"GET /v1/blobs/{reference}", *headers, timeout=TIMEOUT + (end - start) / SLOWEST)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -75,14 +74,14 @@ class GatewayStore(BlobStore):
         except (HTTPException, ValueError, KeyError, TypeError):
             raise Unavailable(f"the reply of {self._gateway} is incomplete, or not that of a gateway") from None
 
-    def _ask(self, line: str, *headers: str, chunks: Iterable[bytes] | None = None) -> bytes:
+    def _ask(self, line: str, *headers: str, chunks: Iterable[bytes] | None = None, timeout: float = TIMEOUT) -> bytes:
         """Return the body of a successful response."""
         if chunks is not None:
             headers += ("Content-Type: application/octet-stream", "Transfer-Encoding: chunked", "Expect: 100-continue")
         head = relay.head(self._gateway, line, self._token, *headers)
         with closing(Connection(self._gateway, self._access, auth=False)) as connection, connection.incoming() as reply:
             with self._errors():
-                connection.send(head, TIMEOUT)
+                connection.send(head, timeout)
                 is_welcome = chunks is not None and reply.peek(12)[9:12] == b"100"
             if chunks is not None and is_welcome:
                 self._send(connection, chunks)
@@ -106,4 +105,5 @@ class GatewayStore(BlobStore):
             with self._errors():
                 connection.send(b"%x\r\n%b\r\n" % (len(chunk), chunk), TIMEOUT)
         with self._errors():
+            # The gateway now passes the upload on to the store, which may be behind a slow link.
             connection.send(b"0\r\n\r\n", TIMEOUT + size / SLOWEST)

@@ -63,7 +63,7 @@ class Sweeper:
     async def erase(self, uses: Mapping[str, float]) -> None:
         """Delete the blobs of deleted runs, unless another run has used them since. Else the sweep gets them."""
         from dida.blobs.store import store_at
-        from dida.blobs.sweep import erase
+        from dida.blobs.sweep import clock_lead, erase
 
         if uses and (location := self._machine.runs.catalog.blobs) and may_delete(self._machine):
             named, done = named_blobs(self._machine, ended_too=True), Deferred[None]()
@@ -71,7 +71,9 @@ class Sweeper:
             def work() -> None:
                 try:
                     with suppress(DidaError, OSError):
-                        erase(store_at(location).files, {key: when + SKEW for key, when in uses.items()}, named)
+                        files = store_at(location).files
+                        used = {digest: when + SKEW for digest, when in uses.items()}
+                        erase(files, used, named, clock_lead(files, self._wall))
                 finally:
                     self._reactor.callFromThread(lambda: None if done.called else done.callback(None))
 

@@ -25,6 +25,7 @@ def variables(monkeypatch):
         monkeypatch.delenv(name)
     for name, value in (seaweed.VARIABLES | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{free_port()}"}).items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setattr(objects, "RETRY_TIMEOUT", timedelta(seconds=0.2))
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +69,8 @@ def test_s3_may_be_down_when_a_scheduler_starts():
 def test_s3_is_not_asked_without_credentials(monkeypatch):
     monkeypatch.setattr("obstore.store.S3Store", None)
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
-    assert "pass_env" in refusal(Bucket("s3://media").touch, "a")
+    problem = refusal(Bucket("s3://media").touch, "a")
+    assert "pass_env" in problem and "AWS_METADATA_ENDPOINT for an instance role" in problem
 
 
 def test_a_bad_s3_endpoint_is_refused(monkeypatch):
