@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 IN_FLOW = "a flow cannot read a blob, because its code is replayed: pass the blob to a step"
 NO_CLIENT = "no client knows this blob's system: keep the client open, and call its blobs.open(blob)"
 _EXPIRING = f'"reference":"{PREFIX}file:'
+_KEPT = re.compile(f'"reference":"({PREFIX}kept:[0-9a-f:]+)"')
 
 current_store: ContextVar[Callable[[], BlobStore] | None] = ContextVar("current_store", default=None)
 """Set while a step or a flow runs."""
@@ -87,3 +89,10 @@ def for_record(text: str, key: str) -> str:
     if _EXPIRING in text:
         raise InvalidValue(f"the value for {key!r} has a blob that would expire: store it with keep=True")
     return text
+
+
+def newly_kept(text: str, old: str | None) -> list[str]:
+    """Return the references of the kept blobs that a record's value has, and that its old value did not have."""
+    if PREFIX not in text:
+        return []
+    return sorted(set(_KEPT.findall(text)) - set(_KEPT.findall(old or "")))

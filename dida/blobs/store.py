@@ -32,6 +32,7 @@ from dida.blobs.references import (
     digests_in,
     opened,
     packed,
+    parse,
     value_reference,
 )
 from dida.errors import Damaged, DidaError, InvalidValue
@@ -66,6 +67,10 @@ class BlobStore(ABC):
         """Stop keeping a kept blob."""
 
     @abstractmethod
+    def is_kept(self, reference: Reference) -> bool:
+        """Return True unless a kept blob has been released."""
+
+    @abstractmethod
     def stream(self, reference: Reference) -> BinaryIO | None:
         """Return a blob's content, unchecked; None if it is missing."""
 
@@ -77,6 +82,10 @@ class BlobStore(ABC):
                 " or store it with keep=True; after a restore, copy the blobs back and run dida restart"
             )
         return io.BufferedReader(VerifyingReader(source, reference, self.where), CHUNK // 16)
+
+    def any_deleted(self, references: Iterable[str]) -> bool:
+        """Return True if any of those kept blobs has been released."""
+        return not all(map(self.is_kept, filter(None, map(parse, references))))
 
     def save(self, contents: Mapping[Reference, bytes]) -> None:
         """Store the contents of a packed text."""
@@ -157,6 +166,9 @@ class FileStore(BlobStore):
     def release(self, reference: Reference) -> None:
         self.files.touch(reference.digest + LEASE)
         self.files.delete(reference.digest + KEPT + reference.token)
+
+    def is_kept(self, reference: Reference) -> bool:
+        return self.files.modified(reference.digest + KEPT + reference.token) is not None
 
     def stream(self, reference: Reference) -> BinaryIO | None:
         if (found := self.files.open(reference.digest)) is not None and reference.kind == "file":

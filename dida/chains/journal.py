@@ -223,6 +223,17 @@ class History:
         """Where the run stands."""
         return Mark(self._linked(), self._updates, self._last)
 
+    @property
+    def blobs(self) -> str:
+        """The location of the run's blob store."""
+        return self._request.blobs
+
+    @property
+    def has_updates_ahead(self) -> bool:
+        """True while this attempt has not yet repeated all updates of an earlier one."""
+        ahead = range(self._first + self._made + 1, self._first + MAX_CALLS)
+        return any(number in ahead and kept.entry[0] == "u" for number, kept in self._known.items())
+
     # --- calls ----------------------------------------------------------------------------------
 
     def call(self, verb: str, key: str, *rest: str) -> Call:

@@ -50,6 +50,7 @@ from dida.errors import (
     UserError,
 )
 from dida.functions.encoding import encode
+from dida.functions.state import AnyDeleted
 from dida.functions.transactions import Backoff
 from dida.permissions import Permission
 from dida.placement import Shards
@@ -752,6 +753,8 @@ class Conversation:
         """Execute a storage request; the result is that of its method in `dida.functions.storage`."""
         if isinstance(request, Backoff):
             return self._wait(request.seconds)
+        if isinstance(request, AnyDeleted):
+            return self._any_deleted(request.references)
         if isinstance(request, ListRecords):
             return self._list(request.from_, request.limit, request.prefix)
         return self._storage(lambda ends: operation_of(request, self.nodes.replicas, self.seen, ends, self._ids))
@@ -759,6 +762,12 @@ class Conversation:
     def _wait(self, seconds: float) -> Call[float]:
         yield Pause(seconds)
         return self._now()
+
+    def _any_deleted(self, references: Sequence[str]) -> Call[bool]:
+        try:
+            return (yield from self.with_blobs(lambda store: store.any_deleted(references)))
+        except DidaError:
+            return False
 
     def _list(self, start: str, limit: int, prefix: str) -> Call[Page]:
         if self.nodes.replicas.unknown:

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from hashlib import sha256
-from http.client import HTTPException, HTTPResponse
+from http.client import HTTPException, HTTPMessage, HTTPResponse
 from types import SimpleNamespace
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, NamedTuple, cast
 
 from dida.addresses import Address
 from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
@@ -23,6 +23,11 @@ from dida.security.client import Access
 
 TIMEOUT = 90.0
 """Seconds for which the gateway may be silent. That is longer than it waits for the store."""
+
+
+class _Reply(NamedTuple):
+    headers: HTTPMessage
+    body: bytes
 
 
 class GatewayStore(BlobStore):
@@ -47,13 +52,20 @@ class GatewayStore(BlobStore):
 
         reply = self._ask("POST /v1/blobs" + "?keep=true" * bool(token), chunks=hashed())
         with self._errors():
-            reference = parse(json.loads(reply)["reference"])
+            reference = parse(json.loads(reply.body)["reference"])
         if reference is None or reference.digest != hash.hexdigest():
             raise Unavailable(f"the blob was changed on its way to {self._gateway}: store it again")
         return reference
 
     def release(self, reference: Reference) -> None:
         self._ask(f"DELETE /v1/blobs/{reference}")
+
+    def is_kept(self, reference: Reference) -> bool:
+        try:
+            reply = self._get(reference, 0, min(1, reference.size))
+        except MissingBlob:
+            return False
+        return reply.headers.get("Dida-Kept") != "false"  # a gateway of release 0.3 does not say
 
     def stream(self, reference: Reference) -> BinaryIO | None:
         try:
@@ -63,6 +75,9 @@ class GatewayStore(BlobStore):
         return io.BufferedReader(RangeReader(partial(self._range, reference), reference.size, first))
 
     def _range(self, reference: Reference, start: int, end: int) -> bytes:
+        return self._get(reference, start, end).body
+
+    def _get(self, reference: Reference, start: int, end: int) -> _Reply:
         headers = [f"Range: bytes={start}-{end - 1}"] if end > start else []
         return self._ask(f"GET /v1/blobs/{reference}", *headers, timeout=TIMEOUT + (end - start) / SLOWEST)
 
@@ -74,8 +89,8 @@ class GatewayStore(BlobStore):
         except (HTTPException, ValueError, KeyError, TypeError):
             raise Unavailable(f"the reply of {self._gateway} is incomplete, or not that of a gateway") from None
 
-    def _ask(self, line: str, *headers: str, chunks: Iterable[bytes] | None = None, timeout: float = TIMEOUT) -> bytes:
-        """Return the body of a successful response."""
+    def _ask(self, line: str, *headers: str, chunks: Iterable[bytes] | None = None, timeout: float = TIMEOUT) -> _Reply:
+        """Return a successful response."""
         if chunks is not None:
             headers += ("Content-Type: application/octet-stream", "Transfer-Encoding: chunked", "Expect: 100-continue")
         head = relay.head(self._gateway, line, self._token, *headers)
@@ -90,7 +105,7 @@ class GatewayStore(BlobStore):
                 response.begin()
                 body = response.read()
                 if response.status < 300:
-                    return body
+                    return _Reply(response.headers, body)
                 if response.status == 413 and not body.startswith(b"{"):
                     raise Unavailable(f"a proxy at {self._gateway} refuses so large a blob: raise its limit on bodies")
                 problem = json.loads(body)

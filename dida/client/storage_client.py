@@ -42,6 +42,7 @@ from dida.client.operations import (
 from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds, RunUpdate
 from dida.errors import BadRequest, DidaError, Unreachable, UserError
+from dida.functions.state import AnyDeleted
 from dida.functions.storage import AsyncListableStorage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
@@ -191,6 +192,8 @@ class StorageClient(AsyncListableStorage):
         """Execute a request for a client that has seen `seen`; raise at once if no storage node would accept it."""
         if type(request) is Backoff:
             return deferLater(self.reactor, request.seconds, self.reactor.seconds)
+        if type(request) is AnyDeleted:
+            return succeed(False)  # it knows no blob store
         ends = self._ends(seconds)
         return self._carry_out(operation_of(request, self.replicas, seen, ends, ids or self.ids, self.max_line))
 

@@ -8,6 +8,7 @@ from typing import Any
 from dida.errors import BadRequest
 from dida.functions.defaults import KeepDefaults
 from dida.functions.live import AwaitChange, EmitItem, RecordOnce
+from dida.functions.state import AnyDeleted
 from dida.functions.transactions import Backoff, StepCommit
 from dida.records import Committed, Record
 from dida.versions import Version
@@ -25,6 +26,7 @@ VERBS: dict[type[Request], tuple[str, Any]] = {
     Commit: ("commit", Committed),
     StepCommit: ("step_commit", Committed),
     Backoff: ("backoff", float | None),
+    AnyDeleted: ("any_deleted", bool),
     KeepDefaults: ("keep_defaults", str),
     EmitItem: ("emit", None),
     RecordOnce: ("once", str | None),
@@ -62,6 +64,8 @@ def arguments_of(
         return (checks, writes, request.output, request.stop) if isinstance(request, StepCommit) else (checks, writes)
     if type(request) is Backoff:
         return (request.seconds,)
+    if type(request) is AnyDeleted:
+        return (request.references,)
     if type(request) is KeepDefaults:
         return texts(request.text, max_line=max_line)
     if type(request) is EmitItem:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dida.blobs.handle import Blob, current_store, kept_reference
 from dida.blobs.references import ESCAPED, MAX_INLINE, PREFIX, Packed, Reference, expanded, pack, value_reference
-from dida.errors import InvalidValue
+from dida.errors import DidaError, InvalidValue
 from dida.functions.link import StepLink
 
 if TYPE_CHECKING:
@@ -37,6 +37,15 @@ def has_store() -> bool:
     """Return True if the step that calls this has a blob store."""
     with suppress(InvalidValue):
         return bool((find := current_store.get()) and find())
+    return False
+
+
+def any_deleted(location: str, references: Iterable[str]) -> bool:
+    """Answer `AnyDeleted` for a step. It blocks."""
+    from dida.blobs import store  # slow to import, and few steps need it
+
+    with suppress(DidaError):
+        return store.store_at(location, timed=True).any_deleted(references)
     return False
 
 

@@ -7,7 +7,7 @@ from copy import deepcopy
 from functools import wraps
 from typing import Any, TypeVar, cast, overload
 
-from dida.blobs.handle import for_record
+from dida.blobs.handle import for_record, newly_kept
 from dida.errors import NO_SUCH_RECORD, DidaError, InvalidValue, Unavailable
 from dida.functions.encoding import codec, encode
 from dida.records import Record
@@ -21,6 +21,15 @@ REQUIRED: Any = ...
 """In place of a default: a missing record is an error."""
 MAX_CONFLICTS = 10_000
 """The most compare-and-swaps that one change may lose to others."""
+
+
+class AnyDeleted(Request, frozen=True):
+    """Never sent: the storage asks the blob store whether any of these kept blobs has been deleted.
+
+    It returns False if it cannot reach the store, which those who only pass handles on do not need to.
+    """
+
+    references: tuple[str, ...]
 
 
 def finish(work: Coroutine[Any, Any, T]) -> T:
@@ -111,10 +120,17 @@ class AsyncState:
     async def _change(self, key: str, default: object, change: Callable[[str | None], tuple[str, T]]) -> T:
         for _ in range(MAX_CONFLICTS):
             record = await self._read(key, default)
-            text, result = change(record.value if record else None)
+            old = record.value if record else None
+            text, result = change(old)
+            await self._check_blobs(key, text, old)
             if await self._call(Create(key, text) if record is None else Replace(key, record.version, text)):
                 return result
         raise Unavailable(f"others changed {key!r} first {MAX_CONFLICTS} times: spread the updates over more keys")
+
+    async def _check_blobs(self, key: str, text: str, old: str | None) -> None:
+        references = newly_kept(text, old)
+        if references and await self._call(AnyDeleted(tuple(references))):
+            raise InvalidValue(f"the value for {key!r} has a blob that was deleted: store it again with keep=True")
 
     async def _value(self, key: str, default: object) -> str | None:
         record = await self._read(key, default)

@@ -57,7 +57,9 @@ class AsyncTransaction(AsyncState):
 
     @AsyncState.must_await
     async def set(self, key: str, value: object) -> None:
-        self._write(key, for_record(encode(value, f"the value for {key!r}"), key))
+        text = for_record(encode(value, f"the value for {key!r}"), key)
+        await self._check_blobs(key, text, self._values.get(key))
+        self._write(key, text)
 
     @AsyncState.must_await
     async def delete(self, key: str) -> bool:
@@ -66,9 +68,13 @@ class AsyncTransaction(AsyncState):
         return existed
 
     async def _change(self, key: str, default: object, change: Callable[[str | None], tuple[str, T]]) -> T:
-        text, result = change(await self._value(key, default))
-        self._write(key, text)
-        return result
+        while True:
+            old = await self._value(key, default)
+            text, result = change(old)
+            await self._check_blobs(key, text, old)
+            if self._values[key] == old:  # else a concurrent call has changed it during the check
+                self._write(key, text)
+                return result
 
     def _write(self, key: str, text: str | None) -> None:
         if not self.open:

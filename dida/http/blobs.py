@@ -124,6 +124,9 @@ def _read(request: Exchange) -> Call[Response]:
             text = f"the blob has {reference.size:,} bytes: ask for a range within them"
             return problem_response(416, "bad-request", text, {"Content-Range": f"bytes */{reference.size}"})
         headers["Content-Range"] = f"bytes {part[0]}-{part[-1]}/{reference.size}"
+    if reference.kind == "kept":
+        is_kept = yield from request.talk.with_blobs(lambda store: store.is_kept(reference))
+        headers["Dida-Kept"] = "true" if is_kept else "false"
     try:
         download = yield from request.talk.with_blobs(partial(_open, reference, part))
     except Damaged as problem:

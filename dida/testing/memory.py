@@ -27,6 +27,7 @@ from dida.client.replicas import ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds
 from dida.client.storage_client import StorageClient
 from dida.functions.encoding import encode
+from dida.functions.state import AnyDeleted
 from dida.functions.storage import Storage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
@@ -67,6 +68,8 @@ class MemoryStorage(Storage):
         if isinstance(request, Backoff):
             node.tick(request.seconds)
             return node.now
+        if isinstance(request, AnyDeleted):
+            return False  # it has no blob store
         return node.carry_out(operation_of(request, node.replicas, self._seen, node.now + self.deadline, self._ids))
 
     @property

@@ -267,3 +267,81 @@ def test_a_parameter_that_takes_a_blob_says_how_to_get_one(dida_client, wrong):
 
     with pytest.raises(dida.InvalidValue, match=r"file of scan: Expected a dida\.Blob, as blobs\.put returns it"):
         dida_client.call(scan, wrong)
+
+
+@dida.operator
+def remember(ctx, blob: dida.Blob) -> None:
+    ctx.state.set("film", blob)
+
+
+@dida.operator
+async def remember_later(ctx, blob: dida.Blob) -> None:
+    await ctx.state.update("film", list[dida.Blob], lambda old: [*old, blob], default=[])
+
+
+@dida.operator(atomic=True)
+def remember_atomically(ctx, blob: dida.Blob) -> None:
+    ctx.state.set("film", Film("Up", blob))
+
+
+@dida.flow
+async def remember_inline(flow, blob: dida.Blob) -> None:
+    await flow.call(remember_beside, blob)
+
+
+@dida.operator(atomic=True, inline=True)
+def remember_beside(ctx, blob: dida.Blob) -> None:
+    ctx.state.set("film", blob)
+
+
+@pytest.mark.parametrize(
+    "give",
+    [
+        lambda d, blob: d.state.set("film", Film("Up", blob)),
+        lambda d, blob: d.state.update("film", dida.Blob, lambda old: blob, default=None),
+        lambda d, blob: d.storage.transact(lambda tx: tx.set("film", blob)),
+        lambda d, blob: d.storage.transact(lambda tx: tx.update("film", dida.Blob, lambda old: blob, default=None)),
+        lambda d, blob: d.call(remember, blob),
+        lambda d, blob: d.call(remember_later, blob),
+        lambda d, blob: d.call(remember_atomically, blob),
+        lambda d, blob: d.call(remember_inline, blob),
+    ],
+)
+def test_a_record_refuses_a_blob_that_was_deleted(d, give):
+    deleted = d.blobs.put(b"x", keep=True)
+    kept = d.blobs.put(b"x", keep=True)
+    d.blobs.delete(deleted)
+    with pytest.raises((dida.InvalidValue, dida.RunFailed), match="'film' has a blob that was deleted"):
+        give(d, deleted)
+    assert d.state.get("film", default=None) is None
+    give(d, kept)
+    assert kept.reference in d.storage.read("film").value
+
+
+def test_a_record_that_already_has_a_deleted_blob_can_still_change(d):
+    blob = d.blobs.put(b"x", keep=True)
+    d.state.set("film", Film("Up", blob))
+    d.blobs.delete(blob)
+    d.state.set("film", Film("Down", blob))
+    d.storage.transact(lambda tx: tx.set("film", Film("Left", tx.get("film", Film).content)))
+    assert d.state.get("film", Film).title == "Left"
+
+
+def test_a_step_that_is_executed_again_repeats_its_write_of_a_blob_that_it_then_deleted(d):
+    @dida.operator(retries=1)
+    def borrows(ctx, blob: dida.Blob) -> int:
+        ctx.state.set("film", blob)
+        ctx.state.delete("film")
+        ctx.blobs.delete(blob)
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return ctx.attempt
+
+    assert d.call(borrows, d.blobs.put(b"x", keep=True)) == 2
+
+
+def test_a_client_that_cannot_reach_the_store_may_still_write_records(dida_client):
+    blob = dida_client.blobs.put(b"x", keep=True)
+    dida_client.system.catalog.blobs = "0123456789abcdef@/not/mounted"
+    dida_client.state.set("film", blob)
+    assert dida_client.state.get("film", dida.Blob) == blob

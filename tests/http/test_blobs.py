@@ -33,6 +33,10 @@ def tail(data: bytes, skip: int = 0) -> str:
 def inflate(file: dida.Blob) -> bytes:
     with file.open() as stream:
         return stream.read()
+
+@dida.operator
+def remember(ctx, file: dida.Blob) -> None:
+    ctx.state.set("avatar", file)
 """
 CONTENT = Random(0).randbytes(9 * 2**20 + 1)
 DIGEST = sha256(CONTENT).hexdigest()
@@ -163,3 +167,17 @@ def test_a_run_takes_a_large_input(http, chunked, form):
 def test_a_large_body_is_checked_like_a_small_one(http, status, body):
     content, headers = body.replace(b"LONG", b"x" * 2**21), {"Content-Type": "application/json"}
     assert http.post("runs", content=content, headers=headers).status_code == status
+
+
+@pytest.mark.parametrize("content", [b"", b"avatar"])
+def test_a_record_refuses_a_deleted_blob_through_the_gateway_and_in_a_step(url, content):
+    with dida.connect(url) as d:
+        kept = d.blobs.put(content, keep=True)
+        deleted = d.blobs.put(content, keep=True)
+        d.blobs.delete(deleted)
+        for give in (lambda blob: d.state.set("avatar", blob), lambda blob: d.call("remember", blob)):
+            with pytest.raises((dida.InvalidValue, dida.RunFailed), match="a blob that was deleted"):
+                give(deleted)
+            give(kept)
+            assert d.state.get("avatar", dida.Blob) == kept
+            d.state.delete("avatar")

@@ -10,6 +10,7 @@ from dida.chains.worker.write_buffer import UNCOMMITTED, WriteBuffer
 from dida.client.verbs import arguments_of
 from dida.errors import NO_SUCH_RECORD, DidaError, Unavailable
 from dida.functions.defaults import KeepDefaults
+from dida.functions.state import AnyDeleted
 from dida.records import Committed, Record
 from dida.wire.messages import Commit, Read, Request
 from dida.worker.runtime.run_storage import RunStorage
@@ -27,6 +28,8 @@ class BufferedStorage(RunStorage):
             return self._refused(problem)
         if type(request) is KeepDefaults:
             return self._answer(succeed(request.text))
+        if type(request) is AnyDeleted:
+            return super().call(request)
         if isinstance(request, Commit) and not any(map(self._shard, (*words[0], *words[1]))):
             self.buffer.add(*words[:2])
             return self._answer(succeed(Committed()))

@@ -25,7 +25,9 @@ from dida.client.storage_client import StorageClient
 from dida.client.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.functions.defaults import KeepDefaults
+from dida.functions.large import any_deleted, in_thread
 from dida.functions.live import AwaitChange, EmitItem, RecordOnce
+from dida.functions.state import AnyDeleted
 from dida.functions.storage import AsyncStorage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
@@ -171,11 +173,18 @@ class RunStorage(AsyncStorage):
                 return self._in_order(deferLater(self._storage_client.reactor, request.seconds), lambda result: None)
             if type(request) is KeepDefaults:
                 return self._in_order(maybeDeferred(self._keep_defaults, request.text), lambda result: None)
+            if type(request) is AnyDeleted:
+                return self._in_order(Deferred.fromCoroutine(self._any_deleted(request)), lambda result: None)
             if isinstance(request, EmitItem | RecordOnce | AwaitChange):
                 return self._in_order(maybeDeferred(self._live, request, *words), lambda result: None)
             return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
             return self._refused(problem)
+
+    async def _any_deleted(self, request: AnyDeleted) -> bool:
+        if self._history.has_updates_ahead:
+            return False  # the record was written already, and the step must take the same way again
+        return await in_thread(partial(any_deleted, self._history.blobs, request.references))
 
     def _live(self, request: EmitItem | RecordOnce | AwaitChange, *words: Any) -> Any:
         """Answer a call that is no part of the journal."""
