@@ -5,6 +5,7 @@ A system call on a hung network mount cannot be interrupted, so each call runs i
 
 from __future__ import annotations
 
+import _thread
 import io
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
@@ -62,8 +63,11 @@ class TimedFiles:
         try:
             yield _Draft(self, draft)
         finally:
-            with suppress(Unavailable):  # the sweep removes what is left
-                self.call(stack.close)
+            if any(each.is_alive() for each in self._stuck):
+                _leave_behind(stack.close)
+            else:
+                with suppress(Unavailable):  # the sweep removes what is left
+                    self.call(stack.close)
 
     def write(self, name: str, data: bytes) -> None:
         self.call(partial(self._files.write, name, data), len(data))
@@ -94,6 +98,19 @@ class TimedFiles:
         self.call(partial(self._files.delete, name))
 
 
+def _leave_behind(close: Callable[[], object]) -> None:
+    """Close a file without waiting. That is a call of the mount too, and it waits for any other call on the file."""
+
+    def run() -> None:
+        with suppress(OSError):
+            close()
+
+    try:
+        _thread.start_new_thread(run, ())  # Thread.start waits for the thread, which never runs during shutdown
+    except RuntimeError:  # there are no threads left
+        run()
+
+
 class _Draft:
     def __init__(self, files: TimedFiles, draft: Draft) -> None:
         self._files = files
@@ -109,22 +126,12 @@ class _Draft:
 
 
 class _Reader:
-    """It does not close its file while a read is stuck, because that would wait for the read."""
-
     def __init__(self, files: TimedFiles, source: BinaryIO) -> None:
         self._files = files
         self._source = source
         self._position = 0
         self._ahead = memoryview(b"")
         """What follows the position. It spares short reads a thread each."""
-        self._is_stuck = False
-
-    def _call(self, work: Callable[[], T], size: int = 0) -> T:
-        try:
-            return self._files.call(work, size)
-        except Unavailable:
-            self._is_stuck = True
-            raise
 
     def tell(self) -> int:
         return self._position
@@ -132,7 +139,7 @@ class _Reader:
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         if whence == io.SEEK_CUR:
             offset, whence = self._position + offset, io.SEEK_SET
-        self._position, self._ahead = self._call(partial(self._source.seek, offset, whence)), memoryview(b"")
+        self._position, self._ahead = self._files.call(partial(self._source.seek, offset, whence)), memoryview(b"")
         return self._position
 
     def read(self, size: int = -1) -> bytes:
@@ -147,14 +154,13 @@ class _Reader:
         if size <= len(self._ahead):
             data, self._ahead = bytes(self._ahead[:size]), self._ahead[size:]
         else:
-            whole = self._call(work, size)
+            whole = self._files.call(work, size)
             data, self._ahead = whole[:size], memoryview(whole[size:])
         self._position += len(data)
         return data
 
     def close(self) -> None:
-        if not self._is_stuck:
-            self._source.close()
+        _leave_behind(self._source.close)
 
     def __enter__(self) -> _Reader:
         return self

@@ -1,9 +1,13 @@
 """Large values hold up no event loop, use up no flow's time, and make no client wait forever."""
 
 import asyncio
+import gc
 import hashlib
+import io
 import os
+import queue
 import threading
+from contextlib import contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -98,6 +102,49 @@ def test_a_client_gives_up_on_a_directory_that_hangs(dida_client, location, tmp_
     (tmp_path / "saved").replace(marker)
     monkeypatch.undo()
     assert blob.open().read() == b"content"
+
+
+class HangingFile(io.BytesIO):
+    """Notes the thread that closes it. On a network mount, that call can hang like any other."""
+
+    def __init__(self, closers):
+        super().__init__(b"content")
+        self.closers = closers
+
+    def close(self):
+        self.closers.put(threading.get_ident())
+        super().close()
+
+
+def test_a_client_does_not_wait_for_a_file_to_close():
+    closers = queue.SimpleQueue()
+    files = timed.TimedFiles(SimpleNamespace(where="mount", open=lambda name: HangingFile(closers)))
+    with files.open("name") as stream:
+        assert stream.read(7) == b"content"
+    assert closers.get(timeout=60) != threading.get_ident()
+
+
+def test_a_client_does_not_clean_up_an_upload_in_a_directory_that_hangs(monkeypatch):
+    closers = queue.SimpleQueue()
+    mounted = threading.Event()
+
+    @contextmanager
+    def draft():
+        with HangingFile(closers):
+            yield SimpleNamespace(write=lambda data: mounted.wait(60))
+
+    def upload():
+        with files.draft() as made:
+            monkeypatch.setattr(timed, "TIMEOUT", 0.01)
+            made.write(b"content")
+
+    monkeypatch.setattr(timed, "MAX_STUCK", 1)
+    files = timed.TimedFiles(SimpleNamespace(where="mount", draft=draft))
+    with pytest.raises(dida.DidaError, match="does not answer"):
+        upload()
+    gc.collect()
+    mounted.set()
+    assert closers.get(timeout=60) != threading.get_ident()
 
 
 @pytest.mark.parametrize(("seconds", "fatal"), [(20, ""), (MAX_CONVERTING + 6, "pass a dida.Blob")])
