@@ -45,6 +45,7 @@ from dida.http.large_body import split_input
 from dida.http.live import Live
 from dida.http.openapi import document
 from dida.http.pages import page
+from dida.http.resuming import PASSING, resumable
 from dida.http.transfers import MAX_DOWNLOADS, MAX_UPLOADS, PATIENCE, Upload
 from dida.metrics import Durations, Metric, gauge
 from dida.permissions import NOTHING, Permission
@@ -590,6 +591,9 @@ def begin(request: Request, response: Response, headers: Mapping[str, str]) -> N
 
 def send(request: Request, response: Response) -> None:
     """Send a response."""
+    if response.status in PASSING:
+        path = request.path.decode("latin-1")
+        response = resumable(request.method.decode("latin-1"), path, _headers(request), response)
     headers: Mapping[str, str] = response.headers
     body = b""
     if response.members is not None:

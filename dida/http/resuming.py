@@ -1,0 +1,28 @@
+"""Keeps a browser's EventSource alive through an outage.
+
+It connects again when a stream ends, but closes for good on any status other than 200
+(https://html.spec.whatwg.org/multipage/server-sent-events.html#sse-processing-model).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dida.http.api import match
+from dida.http.events import EVENT_STREAM
+from dida.http.exchange import RETRY_AFTER, Response
+from dida.wire.grammar import encode_object
+
+PASSING = (429, 503, 504)
+"""The statuses of problems that end by themselves."""
+
+
+def resumable(method: str, path: str, headers: Mapping[str, str], response: Response) -> Response:
+    """Return the response for a passing problem as it is, or as a stream without events if an EventSource has asked."""
+    if EVENT_STREAM not in headers.get("accept", "").lower() and "last-event-id" not in headers:
+        return response
+    found = match(method, path, tuple(path[1:].split("/")))
+    if isinstance(found, Response) or found[0].form != EVENT_STREAM:
+        return response
+    body = b": %b\nretry: %d\n\n" % (encode_object(response.members), 1000 * RETRY_AFTER)
+    return Response(200, body, {"Content-Type": EVENT_STREAM, "Cache-Control": "no-store"})
