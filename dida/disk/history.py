@@ -24,6 +24,8 @@ from dida.wire.history import DELETED, Entry
 
 FILE = "history.sqlite"
 FORMAT = 1
+OLDEST_SQLITE = (3, 15)
+"""The first version that compares rows, as in `(place, id) <= (?, ?)`."""
 PAGE_BYTES = 2**18
 """About the most bytes of entries that are copied at once."""
 MAX_STEPS = 100
@@ -94,6 +96,23 @@ def _json(value: object) -> str:
     return msgspec.json.encode(value).decode()
 
 
+def _check_sqlite() -> None:
+    """Raise Unavailable if Python's SQLite cannot keep an archive. Before 3.38, the JSON functions were optional."""
+    try:
+        with closing(sqlite3.connect(":memory:")) as db:
+            db.execute("SELECT json('[]')")
+    except sqlite3.DatabaseError:
+        found = f"{sqlite3.sqlite_version} without them"
+    else:
+        if sqlite3.sqlite_version_info >= OLDEST_SQLITE:
+            return
+        found = sqlite3.sqlite_version
+    raise Unavailable(
+        f"the history needs SQLite {OLDEST_SQLITE[0]}.{OLDEST_SQLITE[1]} or newer with its JSON functions, and this"
+        f" Python has {found}: install another SQLite, or set history-days to 0"
+    )
+
+
 class Archive:
     """The archive in a directory. `max_age` is in seconds.
 
@@ -114,6 +133,7 @@ class Archive:
         if self._connection is not None and self.path.exists():
             return self._connection
         self.close()
+        _check_sqlite()
         with self._errors():
             db = sqlite3.connect(self.path, check_same_thread=False)
             try:
@@ -276,7 +296,8 @@ class Archive:
     def changes(self, reader: str, cursors: Mapping[str, int]) -> dict[str, Any]:
         """Return the next page of `entries` for the archive `reader`, its new `cursor`, and if there are `more`."""
         query = f"""
-        SELECT number, iif(source = ?, '', {_ENTRY.format("detail")}) FROM runs WHERE number > ? ORDER BY number
+        SELECT number, CASE WHEN source = ? THEN '' ELSE {_ENTRY.format("detail")} END
+        FROM runs WHERE number > ? ORDER BY number
         """  # noqa: S608
         with self._reading() as db:
             (end,) = db.execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()

@@ -48,6 +48,11 @@ def backup(folder: Path, id: str, file: Path) -> int:
         raise UserError(f"{folder} has no {FILE}: its scheduler has not archived any run")
     if file.exists():
         raise UserError(f"{file} exists: choose another name")
+    if sqlite3.sqlite_version_info < (3, 27):  # for VACUUM INTO
+        raise UserError(
+            f"a backup of the history needs SQLite 3.27, and this Python has {sqlite3.sqlite_version}: install a newer"
+            " SQLite"
+        )
     new = file.with_name(f"{file.name}.new")
     with explained(file):
         new.unlink(missing_ok=True)

@@ -1,13 +1,16 @@
 """The archive of ended runs."""
 
+import sqlite3
+
 import pytest
 from msgspec.structs import replace
 
 from dida.chains import archived
 from dida.chains.records import Assignment, Step
 from dida.chains.run_view import RunView
+from dida.disk import history_backup
 from dida.disk.history import NEWEST, Archive
-from dida.errors import NoSuchRun, Unavailable
+from dida.errors import NoSuchRun, Unavailable, UserError
 from dida.records import Access
 from dida.versions import Version
 from dida.wire.durable import Tree
@@ -156,3 +159,58 @@ def test_a_large_family_is_found_in_parts_that_leave_no_call_without_its_flow(ar
         it.put([Entry(id, place, DELETED, 0, 0) for id, place in calls.items()])
         assert it.lost_flows() == []
     assert found(it, operator="ship") == [family[0].id]
+
+
+def without_functions(monkeypatch, names):
+    """Make SQLite refuse those functions, as a build does that lacks them."""
+    connect = sqlite3.connect
+
+    def authorize(action, first, name, *rest):
+        return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_FUNCTION and name in names else sqlite3.SQLITE_OK
+
+    def limited(*arguments, **options):
+        db = connect(*arguments, **options)
+        db.set_authorizer(authorize)
+        return db
+
+    monkeypatch.setattr(sqlite3, "connect", limited)
+
+
+def test_archives_are_copied_on_an_sqlite_before_3_32(archive, monkeypatch):
+    without_functions(monkeypatch, {"iif"})
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 26, 0))
+    source = archive()
+    source.put([order(1, NOW)])
+    assert copy(source, archive()) == 1
+
+
+@pytest.mark.parametrize(("version", "lacking"), [((3, 7, 17), set()), ((3, 31, 1), {"json"})])
+def test_an_sqlite_that_cannot_keep_the_history_is_named_instead_of_the_disk(tmp_path, monkeypatch, version, lacking):
+    without_functions(monkeypatch, lacking)
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
+    with pytest.raises(Unavailable, match=r"needs SQLite 3\.15 or newer with its JSON functions") as caught:
+        Archive(tmp_path, 1, 1).open()
+    assert "disk" not in str(caught.value)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_backup_names_the_sqlite_that_it_needs(archive, tmp_path, monkeypatch):
+    folder = archive().path.parent
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 26, 0))
+    with pytest.raises(UserError, match=r"needs SQLite 3\.27"):
+        history_backup.backup(folder, "sc1", tmp_path / "backup")
+
+
+def test_a_cursor_beyond_the_end_of_an_older_copy_skips_nothing(archive):
+    """The file was put back from a copy, so it has the same name and lower numbers."""
+    source = archive()
+    reader = archive()
+    source.close()
+    older_copy = source.path.read_bytes()
+    source.put([order(n, NOW) for n in range(5)])
+    copy(source, reader)
+    source.close()
+    source.path.write_bytes(older_copy)
+    source.put([later := order(9, NOW)])
+    assert copy(source, reader) == 1
+    assert later.id in found(reader)
