@@ -9,6 +9,7 @@ from twisted.internet.task import Clock
 
 from dida.blobs.store import prepare, store_at
 from dida.disk.history import Archive
+from dida.ledger.leadership import TAKEOVER
 from dida.protocols.clock import time_of_day
 from dida.scheduler import archiving, blobs
 from dida.scheduling.ended import Ended
@@ -93,6 +94,28 @@ def test_blobs_survive_a_clock_that_is_wrong_for_a_while(swept, clock):
     assert not swept.sweep(3) and new.exists()
     clock.off = 0.0
     assert not swept.sweep() and new.exists() and not old.exists()
+
+
+def test_a_scheduler_without_the_ledger_deletes_no_blobs(swept, dida_client):
+    """It cannot know which ones the durable runs name."""
+    swept.sweep()
+    old = swept.put(b"old", 2 * DAY)
+    scheduler = dida_client.system.durable
+    scheduler.machine.election.resign(pause=0.0)
+    assert not swept.sweep(2) and old.exists()
+    scheduler.crash()  # it leads again afterwards
+    assert not swept.sweep() and not old.exists()
+
+
+def test_a_leader_that_may_have_been_replaced_deletes_no_blobs(swept, dida_client, monkeypatch):
+    swept.sweep()
+    old = swept.put(b"old", 2 * DAY)
+    environment = dida_client.system.durable.machine.election.environment
+    later = environment.now() + TAKEOVER
+    with monkeypatch.context() as patch:
+        patch.setattr(environment, "now", lambda: later)
+        assert not swept.sweep(2) and old.exists()
+    assert not swept.sweep() and not old.exists()
 
 
 def test_sweeps_go_on_after_one_could_not_start(swept, monkeypatch):
