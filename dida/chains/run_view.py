@@ -50,6 +50,8 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     """Why it is parked or compensating."""
     warnings: tuple[str, ...] = ()
     unique: str = ""
+    compensated: bool = False
+    """True if it has ended and all its compensations have succeeded, so that it can never be retried."""
 
 
 class RunFailure(NamedTuple):
@@ -90,6 +92,8 @@ class RunView(Struct, frozen=True):
     """When a durable run last left its queue, in seconds since 1970; 0 if it has not."""
     lineage: Lineage | None = None
     tags: Mapping[str, str] = {}
+    retry_problem: str = ""
+    """Why even a fresh retry of a failed durable run would be refused now."""
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The accesses that leave a record as it is."""
 
@@ -197,6 +201,8 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
         members["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
     if detail:
         members |= {"start": run.start, "phase": run.phase}
+        if run.retry_problem:
+            members["retry_problem"] = run.retry_problem
         if run.began:
             members["began"] = run.began
         if failure and failure.attempt:

@@ -104,6 +104,7 @@ def _is_accepted(d: Client, run: str, fresh: bool, continue_: bool) -> bool:
 
 
 def _retry_all(runs: list[Run], fresh: bool, continue_: bool, detach: bool, timeout: float | None, form: str) -> None:
+    from dida.console.reasons import exception_first
     from dida.console.tables import counted
     from dida.protocols.clock import monotonic
 
@@ -126,7 +127,7 @@ def _retry_all(runs: list[Run], fresh: bool, continue_: bool, detach: bool, time
         emit(form, {"runs": rows}, lambda page: lines, [run.id for run in started], "runs")
         failures = [row for row in rows if "reason" in row]
         for row in failures:
-            warn(f"{row['run']}: {row['reason']}")
+            warn(f"{row['run']}: {exception_first(row['reason'])}")
         warn(f"retried {len(started)} of {counted(len(runs), 'run')}, {len(failures) or 'none'} failed", "")
     if failures:
         sys.exit(FAILED)

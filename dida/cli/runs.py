@@ -237,6 +237,7 @@ def map_(
     """
     from dida.client.outcomes import Outcome
     from dida.console.data_files import parse_inputs
+    from dida.console.reasons import exception_first
     from dida.console.tables import counted, printable
     from dida.protocols.clock import monotonic
 
@@ -276,7 +277,7 @@ def map_(
     summary = f"{counted(len(lines), 'run')}, {len(lines) - len(failed)} done, {len(failed) or 'none'} failed"
     click.echo(f"{summary}, {took:.1f} s, {len(lines) / max(took, 0.001):.0f}/s", err=True)
     for number, input, reason in failed[:MAX_SHOWN]:
-        warn(f"{inputs} line {number} ({input[:40]}): {reason}", "  ")
+        warn(f"{inputs} line {number} ({input[:40]}): {exception_first(reason)}", "  ")
     if len(failed) > MAX_SHOWN:
         click.echo(f"  {len(failed) - MAX_SHOWN} more failed", err=True)
     if failed:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from dida.chains.records import short_id
+from dida.console.reasons import exception_first
 from dida.ledger import calendar
 
 PER_FLOW = 30
@@ -56,10 +57,13 @@ def tree_lines(flow: Mapping[str, Any], indent: str = "  ") -> Iterator[str]:
 
 
 def _described(child: Mapping[str, Any]) -> str:
-    name = child["name"] if child["kind"] == "call" else f"{child['kind']} {child['name']}".strip()
+    kind = "request" if child.get("request") else child["kind"]
+    name = child["name"] if kind == "call" else f"{kind} {child['name']}".strip()
     parts = [name, child["phase"], short_id(child["run"]) if "run" in child else "", child.get("input")]
     if child["phase"] == "waiting" and "until" in child:
         parts.append(f"until {calendar.shown(child['until'])}")
-    parts.append(f"-> {child['output']}" if "output" in child else child.get("reason"))
+    if "waiting_for" in child:
+        parts.append(f"(waiting for {child['waiting_for']})")
+    parts.append(f"-> {child['output']}" if "output" in child else exception_first(child.get("reason", "")))
     parts.append("(before the retry)" if child.get("before_retry") else "")
     return "  ".join(filter(None, parts))

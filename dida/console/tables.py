@@ -13,6 +13,7 @@ from typing import Any
 from attrs import field, frozen
 
 from dida.chains.records import Step, short_id
+from dida.console.reasons import exception_first
 from dida.console.style import BAD, FAINT, ODD, PLAIN, STRONG, Style, bar, columns, cut, padded, wrapped
 from dida.ledger import calendar
 from dida.versions import Version
@@ -217,6 +218,9 @@ def runs_table(
             rows = [[*row, cell] for row, cell in zip(rows, [member.replace("_", " "), *cells], strict=True)]
     if any(tags := [tags_text(run.get("tags")) for run in runs]):
         rows = [[*row, cell] for row, cell in zip(rows, ["tags", *tags], strict=True)]
+    reasons = [exception_first(run.get("reason", "")) if run.get("phase") == "failed" else "" for run in runs]
+    if any(reasons):
+        rows = [[*row, cell] for row, cell in zip(rows, ["reason", *reasons], strict=True)]
     if dated:
         times = ["submitted", *(minute(run["start"]) for run in runs)]
         rows = [[*row[:3], cell, *row[3:]] for row, cell in zip(rows, times, strict=True)]

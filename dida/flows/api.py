@@ -230,7 +230,7 @@ class Flow:
         if not (isinstance(name, str) and 0 < len(name) <= 200):
             raise InvalidValue(f"a {kind}'s name must have 1 to 200 characters, not {name!r}")
         seconds = None if timeout is None else _seconds(timeout)
-        wait = Command("wait", name, type_name(type), seconds=seconds)
+        wait = Command("wait", name, type_name(type), seconds=seconds, request=kind == "request")
         return await self._replay.signal(wait, codec(type, self._replay.legacy), kind)
 
     def publish(self, name: str, value: object) -> None:

@@ -51,6 +51,7 @@ class _Paged:
 class AwaitedSignal:
     name: str
     type: str
+    request: bool | None
 
 
 class _RunLabels:
@@ -70,6 +71,7 @@ class _RunLabels:
     signals: list[AwaitedSignal] | None
     last_error: str | None
     failed_compensations: list[str] | None
+    compensated: bool | None
 
 
 class Step(StepInfo):
@@ -114,6 +116,7 @@ class Run(RunStatus, _RunLabels, _Warned):
     attempt: int | None
     printed: str | None
     traceback: str | None
+    retry_problem: str | None
 
 
 class AcceptedRun(_Warned):
@@ -194,6 +197,9 @@ class Child:
     run: str | None
     flow: bool | None
     inline: bool | None
+    request: bool | None
+    worker: str | None
+    waiting_for: str | None
     type: str | None
     input: str | None
     output: str | None

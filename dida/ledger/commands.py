@@ -88,7 +88,8 @@ class Commands:
         value = spare.input if spare else value
         run = call_id(job.id, job.generation, number) if it.kind in ("call", "owe") else ""
         until = 0.0 if it.seconds is None else now + it.seconds
-        history.append(RecordedCommand(it.kind, now, it.name, value, spare.id if spare else run, it.target, until))
+        recorded_run = spare.id if spare else run
+        history.append(RecordedCommand(it.kind, now, it.name, value, recorded_run, it.target, until, it.request))
         if spare and spare.kind == "failure":
             self.call_again(job, number, it)
         elif spare:

@@ -62,7 +62,7 @@ def _said(it: RecordedCommand | Command, value: str) -> str:
     texts = {
         "call": f"a call of {it.name}({value})",
         "owe": f"the compensation {it.name}({value})",
-        "wait": f"a wait for signal {it.name}" if it.name else "a sleep",
+        "wait": f"a wait for {'request' if it.request else 'signal'} {it.name}" if it.name else "a sleep",
         "take": f"a rejected signal ({value})" if value else "a received signal",
         "raise": value,
     }

@@ -182,6 +182,7 @@ class RecordedCommand(Struct, frozen=True, array_like=True, omit_defaults=True, 
     run: str = ""
     target: int = -1
     until: float = 0.0
+    request: bool = False
 
 
 class Marker(Struct, frozen=True, array_like=True, omit_defaults=True, tag="m", gc=False):

@@ -46,9 +46,9 @@ def waiting_for(jobs: Jobs, job: Job) -> str:
     history = jobs.flows.histories[job.id]
     named = list(dict.fromkeys(_awaited(jobs, job, each) for each in islice(history.open.values(), MAX_NAMED)))
     text = ", ".join(named) + (f" and {len(history.open) - len(named)} more" if len(history.open) > len(named) else "")
-    rejected = next(reversed(history.signals.values()), "")
+    id, rejected = next(reversed(history.signals.items()), ("", ""))
     if text and rejected and isinstance(rejected, str):
-        return f"{text} (the last signal was rejected: {rejected})"
+        return f"{text} (the last {'request' if id.startswith('?') else 'signal'} was rejected: {rejected})"
     is_waiting = history.seen == len(history.events) or job.id in jobs.families.children
     return text if is_waiting else f"a worker to run {job.operator}"
 
@@ -64,7 +64,8 @@ def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
         elif child and (label := jobs.labels.label_of(child)) and not jobs.environment.labelled_threads(label):
             name += f" (which needs a worker with the label {label})"
         return name
-    return (f"signal {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
+    kind = "request" if it.request else "signal"
+    return (f"{kind} {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
 
 
 def awaited_change(job: Job) -> str:
@@ -73,10 +74,12 @@ def awaited_change(job: Job) -> str:
     return f"a change of {keys}" + f" or {len(job.awaited) - MAX_NAMED} more" * (len(job.awaited) > MAX_NAMED)
 
 
-def awaited_signals(history: History) -> list[dict[str, str]]:
-    """Return the names and types of the first few signals that a flow is waiting for."""
+def awaited_signals(history: History) -> list[dict[str, object]]:
+    """Return the names and types of the first few signals and requests that a flow is waiting for."""
     waits = (each for each in history.open.values() if each.kind == "wait" and each.name)
-    return [{"name": each.name, "type": each.value} for each in islice(waits, 10)]
+    return [
+        {"name": it.name, "type": it.value, **({"request": True} if it.request else {})} for it in islice(waits, 10)
+    ]
 
 
 def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
@@ -143,6 +146,7 @@ def _shown(jobs: Jobs, it: RecordedCommand | Marker, end: _End, phase: str) -> d
         shown |= {"run": "" if inline else it.run, "inline": inline, "input": it.value[: SHOWN + 1], "start": it.time}
     else:
         shown |= {"kind": "signal" if it.name else "sleep", "type": it.value, "start": it.time, "until": it.until}
+        shown["request"] = it.request
     if end and phase == FAILED:
         shown["reason"] = f"{end.name}: {end.value[:200]}" if end.kind == "error" else "timed out"
     elif end and end.kind == "result":

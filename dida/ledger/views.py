@@ -11,10 +11,13 @@ from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
 from dida.chains.run_record import RunRecord
 from dida.chains.run_view import Durable, Lineage, RunFailure, RunView
+from dida.errors import DidaError, Unavailable
 from dida.ledger import calendar
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, WAITING, Job
 from dida.ledger.tree import awaited_change, awaited_signals, waiting_for
+from dida.wire.durable import Tree
+from dida.wire.messages import Ok
 from dida.wire.runs import GOING_ON, PHASES, ListRuns
 
 _PHASES = {DONE: (DONE,), FAILED: (FAILED, CANCELLED), GOING_ON: tuple(set(PHASES) - set(ENDED))}
@@ -95,6 +98,7 @@ class Views:
                 reason=failure.reason if failure is not None and job.phase in (PARKED, COMPENSATING) else "",
                 warnings=job.warnings,
                 unique=job.option("unique"),
+                compensated=phase in ENDED and job.compensated and not unpaid,
             ),
         )
         if phase not in ENDED:
@@ -107,11 +111,30 @@ class Views:
             state=DONE if phase == DONE else FAILED,
             ms=round(max(0.0, job.ended - job.began) * 1000, 3) if job.began else 0.0,
             lineage=Lineage(jobs.families.root(job), bool(job.retry_id), caller),
+            retry_problem="" if phase == DONE or job.parent else self._retry_problem(job),
             failure=failure
             and RunFailure(
                 failure.reason + also, position, failure.printed, failure.traceback, failure.error, failure.attempt
             ),
         )
+
+    def tree(self, request: Tree) -> Ok:
+        """Answer `tree`. Each running call also has its `worker`, and what it is `waiting_for` if it lacks one."""
+        reply = self._ledger.answer(request)
+        for item in reply.object["children"]:
+            job = self._ledger.jobs.all.get(item.get("run", ""))
+            execution = job and self._runs.children.get(job.child)
+            if job and execution and item["phase"] == RUNNING:
+                members = {"worker": execution.chain[0].worker, "waiting_for": self._obstacle(job, execution)}
+                item.update({name: value for name, value in members.items() if value})
+        return reply
+
+    def _retry_problem(self, job: Job) -> str:
+        try:
+            self._ledger.retries.check(job, fresh=True, continue_=False)
+        except DidaError as problem:
+            return "" if isinstance(problem, Unavailable) else problem.words[-1]
+        return ""
 
     def _obstacle(self, job: Job, child: RunRecord | None) -> str:
         if self._ledger.jobs.halted and child is None and job.phase in (QUEUED, RUNNING):

@@ -14,6 +14,7 @@ from dida.errors import BadRequest, Unavailable
 from dida.ledger.effects import LedgerEffect, LedgerEnvironment
 from dida.ledger.ledger import check_plain_retry
 from dida.ledger.rows import Job
+from dida.ledger.views import Views
 from dida.records import is_child
 from dida.scheduling.context import Context
 from dida.scheduling.dispatch import Dispatcher
@@ -91,7 +92,9 @@ class SchedulerMachine:
         if isinstance(request, AboutLiveRun):
             return self._on_live_request(view, request)
         if view.durable:
-            if isinstance(request, Retryable | Tree):
+            if isinstance(request, Tree):
+                return Views(self.election.ledger(), self.runs).tree(request)
+            if isinstance(request, Retryable):
                 return self.election.ledger().answer(request)
             return self.requests.signal(request) if isinstance(request, Signal) else self.requests.change(request)
         run = self.runs[view.id]

@@ -108,6 +108,8 @@ class Command(Struct, frozen=True, omit_defaults=True):
     """True if a call may be an inline step (`dida.ledger.inline`). The leader decides."""
     atomic: bool = False
     """True if it is atomic too, has no options, and is all that the flow waits for. Such a call may run ahead."""
+    request: bool = False
+    """True if a wait is that of `flow.request`. This is only shown: a replay does not compare it."""
 
 
 class RunAhead(Struct, frozen=True, array_like=True, gc=False):

@@ -15,17 +15,20 @@ const warning = (...text) => h("p", { className: "message warning" }, text);
 export const schedulerNotes = (nodes) =>
   nodes.filter((node) => node.role === "scheduler").map((node) => node.notes?.map((text) => warning(link("nodes", node.id), `: ${text}`)));
 
-export function inProgress(signal) {
+/** `onCounted` gets the sum of the counts that are shown. It is not exact if a phase has more runs than are sampled. */
+export function inProgress(signal, onCounted) {
   async function sample(phase) {
     const runs = [];
     for await (const page of listRuns({ state: "going on", phase }, SAMPLE, signal)) runs.push(...page.runs);
     return runs;
   }
   return polled(signal, 3000, async () => {
-    const [{ queues }, { schedules }, ...samples] = await Promise.all([get("v1/queues", signal), get("v1/schedules", signal), ...PHASES.map(sample)]);
+    const [{ queues }, { schedules }, newestQueued, ...samples] = await Promise.all([get("v1/queues", signal), get("v1/schedules", signal), sample("queued"), ...PHASES.map(sample)]);
     const urgency = (run) => [run.reason, run.last_error, run.signals, true].findIndex(Boolean);
     const runs = [...new Map(samples.flat().map((run) => [run.run, run])).values()].sort((a, b) => urgency(a) - urgency(b) || a.start - b.start);
-    const totals = [...PHASES.map((phase, at) => [phase, samples[at].length < SAMPLE ? samples[at].length : `${SAMPLE}+`]), ["queued", queues.reduce((sum, each) => sum + each.queued, 0)]];
+    const queued = queues.reduce((sum, each) => sum + each.queued, 0) + newestQueued.filter((run) => !run.durable).length;
+    onCounted({ total: samples.flat().length + queued, isExact: samples.every((each) => each.length < SAMPLE) });
+    const totals = [...PHASES.map((phase, at) => [phase, samples[at].length < SAMPLE ? samples[at].length : `${SAMPLE}+`]), ["queued", queued]];
     return [
       queues.filter((it) => (it.paused && it.queued) || it.oldest_wait > LONG_WAIT).sort((a, b) => b.oldest_wait - a.oldest_wait).slice(0, SHOWN).map((it) =>
         warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(it.queued, "run")}.`, it.oldest_wait > 0 && ` The oldest has waited ${took(1000 * it.oldest_wait)}.`)),

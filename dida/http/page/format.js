@@ -33,5 +33,17 @@ export const phaseOf = (run) => run.phase ?? (run.state === "going on" ? "runnin
 /** What a run is waiting for, with deadlines in local time. */
 export const awaited = (run) => run.waiting_for.replace(/until (\S+\+00:00)/g, (all, iso) => (Date.parse(iso) ? `until ${time(Date.parse(iso) / 1000)}` : all));
 
+const REASONS = [ // the same forms as in console/reasons.py
+  [/^(\S+) at position \d+ on (\S+?),? (?:raised |failed: )?(.+)$/s, "$3 ($1, on $2)"],
+  [/^(\S+) failed(?: at .+? line \d+)?: (\S+) raised (.+)$/s, "$3 ($2, in $1)"],
+  [/^(\S+) (?:raised|failed:) (.+)$/s, "$2 ($1)"],
+];
+
+/** A failure's reason for lists, which cut long texts at the end. */
+export function exceptionFirst(reason = "") {
+  const form = REASONS.find(([pattern]) => pattern.test(reason));
+  return form ? reason.replace(...form) : reason;
+}
+
 /** Why a run has failed or is not moving; empty if all is well. */
-export const cause = (run) => run.reason || (run.last_error && `retrying: ${run.last_error}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";
+export const cause = (run) => exceptionFirst(run.reason) || (run.last_error && `retrying: ${run.last_error}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";

@@ -3,7 +3,7 @@ import { get, now as clock } from "./api.js";
 import { inProgress, schedulerNotes } from "./attention.js";
 import charts from "./charts.js";
 import { h, render } from "./dom.js";
-import { count, phaseOf, time, took } from "./format.js";
+import { count, exceptionFirst, phaseOf, time, took } from "./format.js";
 import { OTHER, WINDOW, assignColours, paint } from "./lanes.js";
 import { watch } from "./stream.js";
 import { facts, nodeName, runLink, runsLink, section, state, table } from "./ui.js";
@@ -15,7 +15,8 @@ export default function live(main, { signal }) {
   const [figures, problems, failures, cluster] = [h("div"), h("div"), h("div"), h("div", { className: "columns" })];
   const canvas = h("canvas", { role: "img" });
   const legend = h("p", { className: "legend" });
-  main.append(figures, charts(signal), problems, inProgress(signal), section("Recent failures", failures),
+  let counted = null; // the sum of the counts under "In progress"
+  main.append(figures, charts(signal), problems, inProgress(signal, (found) => { counted = found; }), section("Recent failures", failures),
     section("Finished steps by worker", h("div", { className: "sheet" }, canvas), legend), cluster);
   const colours = new Map();
   let failed = []; // the latest first
@@ -61,8 +62,9 @@ export default function live(main, { signal }) {
     const percentile = (share) => took(sorted[Math.ceil(share * ended) - 1]);
     const recent = ends.filter(([at]) => at > Date.now() / 1000 - WINDOW);
     const rate = (which) => (recent.length ? (recent.at(-1)[which] - recent[0][which]) / Math.max(1, Date.now() / 1000 - recent[0][0]) : 0).toFixed(1);
-    const open = nodes.reduce((sum, node) => sum + (node.going_on ?? 0), 0);
-    update(figures, { "runs/s": rate(1), "failed/s": rate(2), "p50 latency": percentile(0.5), "p99 latency": percentile(0.99), "in progress": count(open) }, (numbers) => facts("figures", numbers));
+    const withCalls = nodes.reduce((sum, node) => sum + (node.going_on ?? 0), 0);
+    const open = counted && (counted.isExact ? counted.total : Math.max(counted.total, withCalls));
+    update(figures, { "runs/s": rate(1), "failed/s": rate(2), "p50 latency": percentile(0.5), "p99 latency": percentile(0.99), "in progress": counted ? count(open) : "–" }, (numbers) => facts("figures", numbers));
     assignColours(colours, operators);
     paint(canvas, [...workers].sort(), runs.values(), now, colours);
     canvas.setAttribute("aria-label", `Steps of the last ${WINDOW} seconds on ${workers.size} workers`);
@@ -87,7 +89,7 @@ function lastActive(run) {
 }
 
 const failureTable = (runs) => [
-  table(["run", "input:text code", "reason:text", "submitted:number"], runs.map((run) => [runLink(run.run), run.input, run.reason, time(run.start)]), "None."),
+  table(["run", "input:text code", "reason:text", "submitted:number"], runs.map((run) => [runLink(run.run), run.input, exceptionFirst(run.reason), time(run.start)]), "None."),
   runs.length > 0 && h("p", { className: "small" }, runsLink({ state: "failed" }, "All failures")),
 ];
 
@@ -95,7 +97,7 @@ function nodeTables(nodes) {
   const some = (title, role, columns, numbers) => section(title, table(["node", "state", ...columns.map((name) => `${name}:number`)],
     nodes.filter((node) => node.role === role).map((node) => [nodeName(node), state(node.state), ...numbers(node)]), "None is known."));
   return [
-    some("Schedulers", "scheduler", ["in progress"], (node) => [node.going_on]),
+    some("Schedulers", "scheduler", ["open runs and calls"], (node) => [node.going_on]),
     some("Workers", "worker", ["active steps", "executed"], (node) => [node.active, node.executed]),
     some("Storage", "storage", ["view", "records", "lag"], (node) => [node.view, node.records, Object.values(node.lag ?? {}).reduce((sum, each) => sum + each, 0)]),
   ];

@@ -11,7 +11,7 @@ const MANY = 10;
 const MAX_REPLY = 1000; // characters that are shown
 
 export const canCancel = (run) => run.state === "going on";
-export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent && !run.archived);
+export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent && !run.archived && !run.compensated && !run.retry_problem);
 
 /** Apply a verb to each run. Returns the refusals. */
 async function applyToAll(runs, verb, body) {
@@ -117,14 +117,14 @@ export async function upgradeFlows(route) {
 
 const whyStaying = (flows) => `${plural(flows.length, "flow")} cannot move. Run ${flows[0].run} stays on its code: ${flows[0].reason}`;
 
-/** A form for each signal or request that a flow is waiting for. */
+/** A form for each signal or request that a flow is waiting for. Release 0.3 has recorded requests as signals. */
 export function signalForms(run) {
-  return (run.signals ?? []).map(({ name, type }) => {
+  return (run.signals ?? []).map(({ name, type, request }) => {
     const properties = { name: "value", ...needs("runner") };
     const input = type === "bool" ? h("select", properties, h("option", {}, "true"), h("option", {}, "false"))
       : h("input", { ...properties, size: 36, autocomplete: "off", placeholder: type === "str" ? "text" : "JSON" });
-    return h("form", { "data-key": name, onsubmit: performing((form, submitter) => (submitter?.value === "request" ? sendRequest : sendSignal)(run, name, form.elements.value.value)) },
-      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, "Send signal"),
-      h("button", { value: "request", ...needs("runner") }, "Send request"));
+    return h("form", { "data-key": name, onsubmit: performing((form, submitter) => (request || submitter?.value === "request" ? sendRequest : sendSignal)(run, name, form.elements.value.value)) },
+      h("label", {}, h("span", {}, "Value of ", code(name), type && ` (${type})`), input), h("button", { className: "primary", ...needs("runner") }, request ? "Send request" : "Send signal"),
+      !request && h("button", { value: "request", ...needs("runner") }, "Send request"));
   });
 }

@@ -33,6 +33,7 @@ function explanation(run) {
     run.reason && message("reason", "", h("pre", { role: "alert", tabIndex: 0 }, run.reason),
       run.phase === "parked" && h("p", {}, "The flow is parked. Fix or roll back its code, then retry it."),
       run.state === "failed" && run.parent && h("p", {}, "This is a call of a flow. To run it again, retry ", link(path`runs/${run.parent}`, "the flow"), "."),
+      run.retry_problem && !run.archived && h("p", {}, "It cannot be retried, because ", h("bdi", {}, run.retry_problem), "."),
       run.failed_compensations && h("p", {}, "Retry runs the failed compensations again: ", run.failed_compensations.map((id) => [runLink(id), " "]))),
     run.archived && message("archived", "warning", h("p", {}, "This run is archived, so it is too old to retry.", run.cut && " Long values are cut.")),
     run.warnings && message("warnings", "warning", run.warnings.map((text) => h("p", {}, "Warning: ", h("bdi", {}, text)))),

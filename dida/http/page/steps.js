@@ -2,6 +2,7 @@
 import { now } from "./api.js";
 import { h } from "./dom.js";
 import { count, phaseOf, time, took } from "./format.js";
+import { stalled } from "./stream.js";
 import { note, section, state, table, timeline, value } from "./ui.js";
 
 export default function steps(run) {
@@ -16,6 +17,9 @@ export default function steps(run) {
   } else if (next) {
     all.push({ operator: next, worker: run.worker, phase: phaseOf(run) });
   }
+  const running = all.find((step) => step.phase === "running");
+  const stall = running && !run.flow && stalled(running.worker, run.waiting_for);
+  if (stall) Object.assign(running, { phase: "waiting", stall, progress: null });
   all.push(...later.map((operator) => ({ operator, phase: run.state === "going on" ? "pending" : "not run" })));
   if (run.flow && all.length === 1) return null; // the tree says it all
 
@@ -23,7 +27,7 @@ export default function steps(run) {
   const axis = [Math.min(run.start, ...timed.map((step) => step.start)), Math.max(...timed.map(end))];
   const bar = (step, before) => timeline(axis, { ...step, queued: before?.start ? end(before) : axis[0], end: end(step) }, `started at ${time(step.start)}, ${took(step.ms)}`);
   return section("Steps", table(["#", "operator", "state", "worker", "attempt:number", "timeline:bars", "duration:number", "output:text"],
-    all.map((step, at) => [at, step.operator, [state(step.phase), step.progress && progress(step.progress)], [step.worker, step.why && note(step.why)], step.attempt,
+    all.map((step, at) => [at, step.operator, [state(step.phase), step.stall && note(step.stall), step.progress && progress(step.progress)], [step.worker, step.why && note(step.why)], step.attempt,
       step.start > 0 && bar(step, all[at - 1]), step.ms >= 0 && took(step.ms), step.output && value(step.output)]), "No steps are recorded."));
 }
 

@@ -12,6 +12,13 @@ export function watch(listener, signal) {
   signal?.addEventListener("abort", () => listeners.delete(listener));
 }
 
+/** What a step that counts as running is waiting for instead; empty if its worker is executing it. */
+export function stalled(worker, waitingFor) {
+  if (waitingFor) return `for ${waitingFor}`;
+  const node = last.nodes?.nodes.find((each) => each.role === "worker" && each.id === worker);
+  return ["silent", "dead"].includes(node?.state) ? `for ${worker}, which is ${node.state}` : "";
+}
+
 function say(text, bad) {
   const link = document.getElementById("link");
   if (link.textContent !== text) link.textContent = text;

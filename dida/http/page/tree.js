@@ -2,8 +2,9 @@
 import { button } from "./actions.js";
 import { get, now, path, search } from "./api.js";
 import { h } from "./dom.js";
-import { count, plural, relative, time, took } from "./format.js";
+import { count, exceptionFirst, plural, relative, time, took } from "./format.js";
 import { refresh } from "./poll.js";
+import { stalled } from "./stream.js";
 import { code, link, note, problem, remember, section, state, table, tag, timeline } from "./ui.js";
 
 const PAGE = 50;
@@ -50,7 +51,7 @@ export default function flowTree(root, query, signal) {
       const [below, place] = [item.level, [...numbers, item.number + 1]];
       const toggle = item.flow && button("", () => show(item.run, below ? null : {}), { className: "toggle", "aria-expanded": Boolean(below), "aria-label": `Calls of ${item.name} ${place.join(".")}` });
       const name = h("div", { className: "branch", style: `--depth: ${numbers.length}` }, toggle, h("span", { className: "quiet small" }, `${place.join(".")} `),
-        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.kind), item.inline && tag("inline"), item.before_retry && tag("before the retry"), " ", code(item.input));
+        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.request ? "request" : item.kind), item.inline && tag("inline"), item.before_retry && tag("before the retry"), " ", code(item.input));
       const header = below && (below.error ? problem(below.error) : below.total > PAGE && controls(below));
       return [[name, ...cells(item, axis)], ...(header ? [h("tr", { "data-key": item.run }, h("td", { colSpan: COLUMNS.length, className: "text" }, header))] : []), ...(below ? rows(below, axis, place) : [])];
     });
@@ -73,6 +74,8 @@ function cells(item, axis) {
   const start = item.phase === "queued" ? end : item.began ?? item.start;
   const duration = took(item.start && item.phase !== "queued" && (item.end || isOpen(item)) ? 1000 * (end - start) : null);
   const deadline = isOpen(item) && item.until && note(`${item.kind === "sleep" ? "ends" : "times out"} ${relative(item.until)}`);
-  return [state(item.phase), item.start && timeline(axis, { queued: item.start, start, end, phase: item.phase }, `${time(item.start)}, ${duration}`), duration,
-    item.reason || deadline || (item.output && code(item.output))];
+  const stall = item.phase === "running" && stalled(item.worker, item.waiting_for);
+  const phase = stall ? "waiting" : item.phase;
+  return [[state(phase), stall && note(stall)], item.start && timeline(axis, { queued: item.start, start, end, phase }, `${time(item.start)}, ${duration}`), duration,
+    exceptionFirst(item.reason) || deadline || (item.output && code(item.output))];
 }

@@ -1,0 +1,151 @@
+"""What the dashboard says of runs is true, in Chromium."""
+
+import re
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from playwright.sync_api import expect
+
+import dida
+from tests.console.test_reasons import REASONS
+from tests.support.whole import Whole
+from tools.harness.chromium import chromium
+from tools.harness.nodes import until
+from tools.harness.secured import SECURED
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)"),
+    pytest.mark.skipif(SECURED, reason="the browser has no certificate"),
+]
+CODE = """
+import asyncio
+import dida
+
+@dida.operator
+def boom() -> None:
+    raise ConnectionError("mail server down")
+
+@dida.operator
+def refund() -> None:
+    pass
+
+@dida.operator(timeout=200)
+async def export() -> None:
+    await asyncio.sleep(200)
+
+@dida.flow
+async def report(flow) -> None:
+    await flow.call(export)
+
+@dida.flow
+async def order(flow) -> None:
+    flow.on_failure(refund)
+    await flow.call(boom)
+
+@dida.flow
+async def till(flow) -> None:
+    request = await flow.request("add", int)
+    request.reply(request.value + 1)
+"""
+SLOW = {"timeout": 60_000}
+
+
+@pytest.fixture(scope="module")
+def system(tmp_path_factory):
+    whole = Whole(tmp_path_factory.mktemp("truth"), code=CODE)
+    gateway, port = whole.start_gateway()
+    try:
+        with dida.connect(url := f"http://127.0.0.1:{port}") as d, chromium() as browser:
+            until("the worker is known", d.operators)
+            yield SimpleNamespace(d=d, page=browser.new_page(base_url=url), worker=whole.worker)
+    finally:
+        gateway.end()
+        whole.end()
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def test_lists_of_failures_begin_with_the_exception(system):
+    page = system.page
+    system.d.submit("boom").outcome()
+    for path in ("/", "/runs?state=failed"):
+        page.goto(path)
+        expect(page.get_by_text("ConnectionError: mail server down (boom, on w1)", exact=True)).to_be_visible(**SLOW)
+    reorder = "async (reasons) => reasons.map((await import('/page/format.js')).exceptionFirst)"
+    assert page.evaluate(reorder, [reason for reason, _ in REASONS]) == [shown for _, shown in REASONS]
+
+
+def test_a_request_is_called_a_request(system):
+    page = system.page
+    run = system.d.submit("till")
+    page.goto(f"/runs/{run.id}")
+    expect(page.locator("[data-key=wait]")).to_contain_text("Waiting for request add", **SLOW)
+    expect(page.get_by_role("row", name="add")).to_contain_text("request")
+    expect(button(page, "Send signal")).to_have_count(0)
+    page.get_by_label("Value of add").fill("1")
+    page.keyboard.press("Enter")
+    expect(page.locator("#notice")).to_contain_text("Reply to add: 2", **SLOW)
+
+
+def test_retry_is_not_offered_for_a_flow_that_was_compensated(system):
+    page = system.page
+    run = system.d.submit("order")
+    run.outcome()
+    page.goto(f"/runs/{run.id}")
+    expect(button(page, "Run again…")).to_be_visible(**SLOW)
+    expect(button(page, "Retry")).to_have_count(0)
+    expect(page.locator("[data-key=reason]")).to_contain_text("was compensated")
+    page.goto("/runs?state=failed")
+    expect(page.get_by_label(f"Choose {run.id}")).to_be_disabled(**SLOW)
+
+
+def test_retry_is_offered_only_once_the_unique_key_is_free(system):
+    page = system.page
+    failed = system.d.options(unique="k").submit("boom")
+    failed.outcome()
+    holder = system.d.options(unique="k", delay=200).submit("boom")
+    page.goto(f"/runs/{failed.id}")
+    expect(button(page, "Run again…")).to_be_visible(**SLOW)
+    expect(button(page, "Retry")).to_have_count(0)
+    holder.cancel()
+    expect(button(page, "Retry")).to_be_visible(**SLOW)
+
+
+def test_the_runs_in_progress_are_the_sum_of_their_states(system):
+    page = system.page
+    runs = [system.d.submit("report"), system.d.submit("export"), system.d.options(delay=200).submit("boom")]
+    until("the flow's call is running", lambda: runs[0].children().counts.get("running"))
+    page.goto("/")
+    chips = page.locator("section[data-key='In progress'] .chips a")
+    expect(chips.first).to_be_visible(**SLOW)
+    total = sum(int(text.split()[-1]) for text in chips.all_text_contents())
+    expect(page.get_by_role("row", name="sc1")).to_be_visible(**SLOW)
+    expect(page.locator("[data-key='in progress'] dd")).to_have_text(str(total), **SLOW)
+    assert total >= len(runs)
+    for run in runs:
+        run.cancel()
+
+
+def test_a_step_on_a_silent_or_dead_worker_is_not_running(system):
+    """It kills the worker, so it is the last test."""
+    page = system.page
+    runs = [system.d.submit("export"), system.d.options(durable=True).submit("export"), system.d.submit("report")]
+
+    def expect_state(state):
+        for run in runs:
+            page.goto(f"/runs/{run.id}")
+            cell = page.get_by_role("row", name="export").locator("[data-label=state]")
+            expect(cell).to_contain_text(re.compile(state), **SLOW)
+
+    expect_state("running")
+    system.worker.pause()
+    try:
+        expect_state("waiting")
+    finally:
+        system.worker.kill()
+    until("the scheduler has noticed", lambda: runs[1].status().waiting_for)
+    expect_state("waiting.*for a worker")
