@@ -32,14 +32,15 @@ from dida.blobs.references import (
     digests_in,
     opened,
     packed,
+    parse,
     value_reference,
 )
 from dida.errors import Damaged, DidaError, InvalidValue
 
 LEASE, PARTS, KEPT, DOOMED = ".lease", ".parts", ".kept.", ".doomed"
 DOOMED_SECONDS = 60.0
-"""The longest that a writer waits for the sweep to finish with a blob."""
-POLL = 0.1
+"""The age from which a `doomed` marker counts as left behind. Until then, writers wait for the sweep."""
+POLL = 0.25
 
 Source = bytes | bytearray | memoryview | BinaryIO
 
@@ -66,6 +67,10 @@ class BlobStore(ABC):
         """Stop keeping a kept blob."""
 
     @abstractmethod
+    def is_kept(self, reference: Reference) -> bool:
+        """Return True unless a kept blob has been released."""
+
+    @abstractmethod
     def stream(self, reference: Reference) -> BinaryIO | None:
         """Return a blob's content, unchecked; None if it is missing."""
 
@@ -77,6 +82,10 @@ class BlobStore(ABC):
                 " or store it with keep=True; after a restore, copy the blobs back and run dida restart"
             )
         return io.BufferedReader(VerifyingReader(source, reference, self.where), CHUNK // 16)
+
+    def any_deleted(self, references: Iterable[str]) -> bool:
+        """Return True if any of those kept blobs has been released."""
+        return not all(map(self.is_kept, filter(None, map(parse, references))))
 
     def save(self, contents: Mapping[Reference, bytes]) -> None:
         """Store the contents of a packed text."""
@@ -106,12 +115,22 @@ class FileStore(BlobStore):
         self.where = files.where
 
     def _claim(self, digest: str) -> None:
+        """Renew a blob's lease, and wait for any sweep that may not have seen that."""
         self.files.touch(digest + LEASE)
-        for _ in range(round(DOOMED_SECONDS / POLL)):
-            if self.files.modified(digest + DOOMED) is None:
-                return
+        doomed = self.files.modified(digest + DOOMED)
+        if doomed is None:
+            return
+        now = self.files.modified(digest + LEASE) or doomed  # by the same clock as the marker
+        for _ in range(round((DOOMED_SECONDS - max(now - doomed, 0.0)) / POLL)):
             Event().wait(POLL)
-            self.files.touch(digest + LEASE)  # the sweep may have deleted it too
+            if self.files.modified(digest + DOOMED) is None:
+                self.files.touch(digest + LEASE)  # the sweep may have deleted it too
+                if self.files.modified(digest + DOOMED) is None:
+                    return
+
+    def _refresh(self, digest: str) -> None:
+        with suppress(DidaError):  # a reader need not be allowed to write, and others may be renewing it right now
+            self.files.refresh(digest + LEASE)
 
     def _has(self, digest: str, content: bytes) -> bool:
         if (stream := self.files.open(digest)) is None:
@@ -139,7 +158,7 @@ class FileStore(BlobStore):
                 size += len(chunk)
             self._claim(digest := hash.hexdigest())
             draft.commit(digest)
-        self.files.touch(digest + LEASE)  # the upload may have taken long
+        self._refresh(digest)  # the upload may have taken long
         if token:
             self.files.write(digest + KEPT + token, b"")
         return Reference("kept" if token else "file", digest, size, token)
@@ -148,10 +167,12 @@ class FileStore(BlobStore):
         self.files.touch(reference.digest + LEASE)
         self.files.delete(reference.digest + KEPT + reference.token)
 
+    def is_kept(self, reference: Reference) -> bool:
+        return self.files.modified(reference.digest + KEPT + reference.token) is not None
+
     def stream(self, reference: Reference) -> BinaryIO | None:
         if (found := self.files.open(reference.digest)) is not None and reference.kind == "file":
-            with suppress(DidaError):  # a reader need not be allowed to write
-                self.files.touch(reference.digest + LEASE)
+            self._refresh(reference.digest)
         return found
 
 

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from hashlib import sha256
-from http.client import HTTPException, HTTPResponse
+from http.client import HTTPException, HTTPMessage, HTTPResponse
 from types import SimpleNamespace
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, NamedTuple, cast
 
 from dida.addresses import Address
-from dida.blobs.ranges import RANGE, RangeReader
+from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
 from dida.blobs.references import Reference, parse
 from dida.blobs.store import BlobStore, MissingBlob, chunks_of
 from dida.client import relay
@@ -23,8 +23,11 @@ from dida.security.client import Access
 
 TIMEOUT = 90.0
 """Seconds for which the gateway may be silent. That is longer than it waits for the store."""
-SLOWEST = 2**20
-"""Bytes per second at which the gateway must pass an upload on to the store."""
+
+
+class _Reply(NamedTuple):
+    headers: HTTPMessage
+    body: bytes
 
 
 class GatewayStore(BlobStore):
@@ -49,13 +52,20 @@ class GatewayStore(BlobStore):
 
         reply = self._ask("POST /v1/blobs" + "?keep=true" * bool(token), chunks=hashed())
         with self._errors():
-            reference = parse(json.loads(reply)["reference"])
+            reference = parse(json.loads(reply.body)["reference"])
         if reference is None or reference.digest != hash.hexdigest():
             raise Unavailable(f"the blob was changed on its way to {self._gateway}: store it again")
         return reference
 
     def release(self, reference: Reference) -> None:
         self._ask(f"DELETE /v1/blobs/{reference}")
+
+    def is_kept(self, reference: Reference) -> bool:
+        try:
+            reply = self._get(reference, 0, min(1, reference.size))
+        except MissingBlob:
+            return False
+        return reply.headers.get("Dida-Kept") != "false"  # a gateway of release 0.3 does not say
 
     def stream(self, reference: Reference) -> BinaryIO | None:
         try:
@@ -65,7 +75,11 @@ class GatewayStore(BlobStore):
         return io.BufferedReader(RangeReader(partial(self._range, reference), reference.size, first))
 
     def _range(self, reference: Reference, start: int, end: int) -> bytes:
-        return self._ask(f"GET /v1/blobs/{reference}", *[f"Range: bytes={start}-{end - 1}"] * (end > start))
+        return self._get(reference, start, end).body
+
+    def _get(self, reference: Reference, start: int, end: int) -> _Reply:
+        headers = [f"Range: bytes={start}-{end - 1}"] if end > start else []
+        return self._ask(f"GET /v1/blobs/{reference}", *headers, timeout=TIMEOUT + (end - start) / SLOWEST)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -75,14 +89,14 @@ class GatewayStore(BlobStore):
         except (HTTPException, ValueError, KeyError, TypeError):
             raise Unavailable(f"the reply of {self._gateway} is incomplete, or not that of a gateway") from None
 
-    def _ask(self, line: str, *headers: str, chunks: Iterable[bytes] | None = None) -> bytes:
-        """Return the body of a successful response."""
+    def _ask(self, line: str, *headers: str, chunks: Iterable[bytes] | None = None, timeout: float = TIMEOUT) -> _Reply:
+        """Return a successful response."""
         if chunks is not None:
             headers += ("Content-Type: application/octet-stream", "Transfer-Encoding: chunked", "Expect: 100-continue")
         head = relay.head(self._gateway, line, self._token, *headers)
         with closing(Connection(self._gateway, self._access, auth=False)) as connection, connection.incoming() as reply:
             with self._errors():
-                connection.send(head, TIMEOUT)
+                connection.send(head, timeout)
                 is_welcome = chunks is not None and reply.peek(12)[9:12] == b"100"
             if chunks is not None and is_welcome:
                 self._send(connection, chunks)
@@ -91,7 +105,7 @@ class GatewayStore(BlobStore):
                 response.begin()
                 body = response.read()
                 if response.status < 300:
-                    return body
+                    return _Reply(response.headers, body)
                 if response.status == 413 and not body.startswith(b"{"):
                     raise Unavailable(f"a proxy at {self._gateway} refuses so large a blob: raise its limit on bodies")
                 problem = json.loads(body)
@@ -106,4 +120,5 @@ class GatewayStore(BlobStore):
             with self._errors():
                 connection.send(b"%x\r\n%b\r\n" % (len(chunk), chunk), TIMEOUT)
         with self._errors():
+            # The gateway now passes the upload on to the store, which may be behind a slow link.
             connection.send(b"0\r\n\r\n", TIMEOUT + size / SLOWEST)
