@@ -13,7 +13,7 @@ from dida.errors import UserError
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}
 """The tables of node options, and the role each applies to."""
-MANAGED = {"id", "url", "replica", "storage", "worker", "pcs", "project", "wait", "data", "tls", "app"}
+MANAGED = {"id", "url", "replica", "storage", "worker", "pcs", "project", "wait", "data", "tls", "app", "blobs"}
 """Node options that `dida up` sets itself."""
 
 
@@ -40,13 +40,16 @@ def _role_options(role: str, settings: Mapping[str, Any], where: str) -> list[st
     parser = import_module(f"dida.services.{role}").Options()
     parser.postOptions = lambda: None  # checks across options need the full command line: the node makes them
     takes_value = {name.rstrip("="): name.endswith("=") for name in parser.longOpt if name not in ("help", "version")}
+    allowed = takes_value.keys() - MANAGED
     for key in settings:
-        if key.replace("-", "_") in Project.__struct_fields__ and key not in (*ROLES, "operators"):
+        if key in allowed:  # even if a system setting has the same name, as with cluster and operators
+            continue
+        if key.replace("-", "_") in Project.__struct_fields__ and key not in ROLES:
             raise UserError(f"{where}: {key} applies to the whole system: move it above the first table")
         if key in MANAGED:
             raise UserError(f"{where}: {key} is set by dida up: remove it")
     options = []
-    for name, given in known_settings(settings, takes_value.keys() - MANAGED, where).items():
+    for name, given in known_settings(settings, allowed, where).items():
         for value in given if isinstance(given, list) else [given]:
             if type(value) not in ((str, int, float) if takes_value[name] else (bool,)):
                 expected = "a string or a number" if takes_value[name] else "true or false"

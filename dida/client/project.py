@@ -22,6 +22,7 @@ Count = Annotated[int, Meta(ge=1, le=99)]
 NonEmpty = Annotated[str, Meta(min_length=1)]
 
 CONFIG = "dida.toml"
+NODE_TABLES = {"storage", "worker", "scheduler", "gateway"}
 CLUSTER_DATA = "data"
 """The data directory of a cluster's machine, unless its settings name another."""
 
@@ -75,6 +76,8 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
                 raise UserError(f"{path}: both operators and {APP} name the code: remove operators")
         if isinstance(cluster := settings.get("cluster"), dict):
             settings["cluster"] = known_settings(cluster, Cluster.__struct_encode_fields__, f"{path} [cluster]")
+        for name in NODE_TABLES & settings.keys():  # a cluster stores and sends them as JSON
+            settings[name] = with_floats(settings[name], but="")
         return msgspec.convert({**defaults, **settings}, kind)
     except FileNotFoundError:
         return msgspec.convert(defaults, kind)

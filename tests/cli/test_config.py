@@ -35,6 +35,7 @@ def test_node_options(tmp_path, encoding):
         (b'[worker]\ndebug = "no"', "expected true or false"),
         (b'[storage]\ndata = "d"', "move it above the first table"),
         (b'[storage]\nid = "s"', "set by dida up"),
+        (b'[scheduler]\nblobs = "b"', "move it above the first table"),
         (b'scheduler-nodes = 2\n[storage]\nmembership = "available"', 'a standby needs membership = "majority"'),
         (b'[storage]\nmembership = "majorty"', r"f \[storage\]: membership: .*'majorty'.*available or majority"),
         (b'[scheduler]\npolicy = "round_robin"', "policy: .*least-active, round-robin or affinity"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -17,6 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
+from dida.disk import archive
 from tests.support.whole import OPERATORS
 from tools.harness.nodes import environment, free_port, until
 
@@ -223,3 +225,16 @@ def test_populate_from_a_script(tmp_path):
     (tmp_path / "script").write_text("\n".join([f"storage s1 localhost:{free_port()}", *lines]))
     status, text = dida(tmp_path, "play", "script")
     assert status == 0 and text.count("note: f line 1") == 1 and "\x1b" not in text, text
+
+
+INPUTS = Path(__file__).parents[1] / "cli" / "inputs"
+
+
+def test_the_records_of_a_named_storage_cluster_are_opened(tmp_path):
+    """Release 0.2 has written the name into the data directory, so no other setting opens it."""
+    archive.create(tmp_path / "data" / "s1", "s1", 1, "shop")
+    shutil.copy(INPUTS / "storage-cluster.toml", tmp_path / "dida.toml")
+    with running(tmp_path):
+        assert dida(tmp_path, "put", "k", "v")[0] == 0
+    with running(tmp_path):
+        assert dida(tmp_path, "get", "k") == (0, "v\n")
