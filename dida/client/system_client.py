@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 from twisted.internet import defer
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
-from twisted.internet.endpoints import connectProtocol
 from twisted.internet.task import deferLater
 
 from dida.addresses import Address
@@ -25,6 +24,7 @@ from dida.client.driver import Driver
 from dida.errors import TIMED_OUT, DidaError, Unreachable
 from dida.protocols import tls
 from dida.protocols.clock import steady
+from dida.protocols.endpoints import connectProtocol
 from dida.protocols.links import CONNECT_TIMEOUT, OneRequest, ReconnectingClient
 from dida.security.client import Access
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Reply

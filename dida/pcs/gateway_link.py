@@ -9,11 +9,11 @@ from typing import Any, cast
 
 import msgspec
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.endpoints import connectProtocol
 from twisted.internet.error import ConnectError, DNSLookupError
 
 from dida.addresses import Address
 from dida.errors import UNKNOWN_VERB, DidaError, Unavailable
+from dida.protocols.endpoints import connectProtocol
 from dida.protocols.links import OneRequest, ReconnectingClient
 from dida.protocols.tls import endpoint
 from dida.wire.messages import Ok, Reply, Request, Status, verb_of

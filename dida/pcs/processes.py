@@ -16,7 +16,6 @@ from threading import Condition, Thread
 from typing import Any, BinaryIO
 
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import ConnectError, DNSLookupError
 from twisted.internet.interfaces import IReadDescriptor
 from twisted.internet.protocol import Factory, ProcessProtocol, Protocol
@@ -27,6 +26,7 @@ from zope.interface import implementer
 
 from dida.addresses import Address
 from dida.pcs.log_folder import KEPT_LOGS
+from dida.protocols.endpoints import HostnameEndpoint
 
 POLL_INTERVAL = 0.5
 """Seconds between checks of an adopted process, where the system cannot report its end."""

@@ -18,7 +18,6 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from msgspec import Raw
-from twisted.application.internet import ClientService
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
 from twisted.internet.interfaces import IDelayedCall, IReactorTime, IStreamClientEndpoint
@@ -32,6 +31,7 @@ from dida import errors
 from dida.errors import DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.permissions import Permission
 from dida.protocols.clock import steady
+from dida.protocols.endpoints import ClientService
 from dida.protocols.tls import close, endpoint
 from dida.protocols.tuning import tune
 from dida.protocols.writing import Writer

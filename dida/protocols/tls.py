@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.defer import Deferred, fail
-from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import (
     IHandshakeListener,
     IOpenSSLClientConnectionCreator,
@@ -31,6 +30,7 @@ from zope.interface import implementer
 
 from dida.addresses import is_loopback
 from dida.errors import SpeaksHttp, Unreachable, UserError
+from dida.protocols.endpoints import HostnameEndpoint
 from dida.protocols.refusals import Refusals
 from dida.wire import grammar
 from dida.wire.messages import Auth

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 TLS = "DIDA_TLS"
 TOKEN = "DIDA_TOKEN"  # noqa: S105 - the name of a variable
+TLS_PACKAGES = {"cryptography": "cryptography", "OpenSSL": "pyOpenSSL", "service_identity": "service_identity"}
+"""The modules that certificates and TLS servers need, each with its name on PyPI."""
 
 
 class Access(Struct):
@@ -143,7 +146,11 @@ def _context(where: Path) -> ssl.SSLContext:
 
 def require_tls() -> None:
     """Raise UserError unless the packages for making certificates and serving TLS are installed."""
-    from importlib.util import find_spec
-
-    if not all(map(find_spec, ("cryptography", "OpenSSL", "service_identity"))):
-        raise UserError("certificates need more packages: pip install '.[tls]' in DIDA's source directory")
+    missing = []
+    for module, package in TLS_PACKAGES.items():
+        try:
+            import_module(module)
+        except ImportError:
+            missing.append(package)
+    if missing:
+        raise UserError(f"TLS needs more packages: pip install {' '.join(missing)}, or install DIDA with [tls]")

@@ -41,11 +41,12 @@ def protect(options: Mapping[str, Any], name: str) -> None:
         folder = Path(where)
         if folder.is_file():  # a client's certificate, which is in the same folder
             folder = folder.parent
-        try:
-            from dida.security.credentials import Credentials
-            from dida.security.tokens import Tokens
-        except ImportError:
-            raise UserError("--tls needs more packages: pip install '.[tls]' in DIDA's source directory") from None
+        from dida.security.client import require_tls  # a node without TLS loads nothing of that package
+
+        require_tls()
+        from dida.security.credentials import Credentials
+        from dida.security.tokens import Tokens
+
         file = os.environ.get(TOKENS)
         os.umask(os.umask(0o077) | 0o077)  # logs and data are for nobody else on this machine, either
         tls.use(Credentials(folder, name), Tokens(Path(file)) if file else None)
