@@ -40,8 +40,8 @@ def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> by
         raise BadRequest(*problem.words) from None
     except BadRequest as problem:
         raise _located(problem, root) from None
-    if selected.warning:
-        warn(selected.warning)
+    for text in selected.warnings():
+        warn(located(text, str(config)))
     return bundles.pack(selected.files)
 
 

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
 from attrs import frozen
-from pathspec import GitIgnoreSpec, Pattern
 
+from dida.client.git_patterns import Pattern, parse
 from dida.text import without_bom
-
-_END = "/.git"
-"""Appended to each pattern and path. pathspec also matches whatever is inside a matching directory, so that `!src`
-would bring back `src/x.log`. With a common last name, a pattern matches only the path itself."""
 
 
 @frozen
@@ -24,8 +19,6 @@ class Rule:
     file: Path
     line: int
     pattern: Pattern
-    negated: bool
-    directories_only: bool
 
 
 class GitIgnore:
@@ -44,10 +37,10 @@ class GitIgnore:
         for directory in path.parents:
             if directory not in self._rules:
                 self._rules[directory] = list(_rules_in(directory / ".gitignore"))
-            name = path.relative_to(directory).as_posix() + _END if self._rules[directory] else ""
+            name = path.relative_to(directory).as_posix() if self._rules[directory] else ""
             for rule in reversed(self._rules[directory]):
-                if (is_directory or not rule.directories_only) and rule.pattern.match_file(name):
-                    return None if rule.negated else rule
+                if rule.pattern.matches(name, is_directory):
+                    return None if rule.pattern.negated else rule
             if directory == self._top:
                 break
         return None
@@ -56,13 +49,6 @@ class GitIgnore:
 def _rules_in(file: Path) -> Iterator[Rule]:
     lines = os.fsdecode(without_bom(file.read_bytes())).split("\n") if file.is_file() else []
     for number, line in enumerate(lines, 1):
-        text = re.sub(r"(\\.)| +$", r"\1", line.removesuffix("\r")).removeprefix("!")
-        glob = text.removesuffix("/")
-        if not glob or line.startswith("#") or re.sub(r"\\.", "", glob).endswith("\\"):
-            continue
-        glob = f"/{glob.removeprefix('/')}" if "/" in glob else f"**/{glob}"
-        try:
-            patterns = GitIgnoreSpec.from_lines([glob + "/*" * glob.endswith("/**") + _END]).patterns
-        except (ValueError, re.error):  # for git it matches nothing
-            continue
-        yield from (Rule(file, number, each, line.startswith("!"), text.endswith("/")) for each in patterns)
+        pattern = parse(line.removesuffix("\r"))
+        if pattern is not None:
+            yield Rule(file, number, pattern)

@@ -23,6 +23,8 @@ NonEmpty = Annotated[str, Meta(min_length=1)]
 
 CONFIG = "dida.toml"
 NODE_TABLES = {"storage", "worker", "scheduler", "gateway"}
+APP_LISTS = ("modules", "path", "include")
+"""The settings of `[app]` for which one string stands for a list."""
 CLUSTER_DATA = "data"
 """The data directory of a cluster's machine, unless its settings name another."""
 
@@ -68,7 +70,7 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
             for key in (key for key in app if key.replace("-", "_") in Project.__struct_fields__):
                 raise UserError(f"{path} {APP}: {key} applies to the whole system: move it above the first table")
             app = known_settings(app, App.__struct_encode_fields__, f"{path} {APP}")
-            lists = {key: [each] for key, each in app.items() if key in ("modules", "path") and isinstance(each, str)}
+            lists = {key: [each] for key, each in app.items() if key in APP_LISTS and isinstance(each, str)}
             if isinstance(labels := app.get("labels"), dict):
                 app["labels"] = {key: [each] if isinstance(each, str) else each for key, each in labels.items()}
             settings["app"] = app | lists

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path, PurePosixPath
 
@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dida.client.gitignore import GitIgnore
+from dida.client.include import Include
 from dida.client.own_package import with_project_as_dot
 from dida.client.project import CONFIG, Project, load
 from dida.client.sensitive import is_data_directory, sensitive_file
@@ -22,6 +23,12 @@ from dida.wire.requirements import Line, Requirements, is_outside
 
 MAX_NAMED = 5
 """The most withheld files that a warning names."""
+MAX_NAMED_PER_RULE = 3
+"""The most ignored files that a warning names for one line of a `.gitignore`."""
+SNIFFED = 2**20
+"""The bytes of an ignored file that are searched for secrets."""
+NOT_MISSED = (".pyc", ".pyo", ".egg-info", ".dist-info", ".env", "~")
+"""The endings of caches, backups and files of secrets, which need no warning when git ignores them."""
 
 
 def folder_files(folder: Path) -> dict[str, bytes]:
@@ -76,11 +83,13 @@ class AppFiles:
         self._skipped: dict[str, str] = {}
         """The others that were left out."""
         self._size = 0
+        self._include = Include(app.include)
         self._given, self._project = os.path.abspath(directory), directory.resolve()
         roots = tuple(self._name_of(each, "path") for each in app.path)
         app = replace(
             app, path=roots, requirements=app.requirements and self._name_of(app.requirements, "requirements")
         )
+        self._app = app
         with _explained():
             self._gitignore = GitIgnore(self._project)
             named = {
@@ -92,16 +101,82 @@ class AppFiles:
             self.files[APP_FILE] = msgspec.json.encode(app)
             for root in roots:
                 self._add_named(root, f"{APP} path", ignorable=True)
+            if app.include:
+                self._add_included()
             self._check_modules(app)
             if app.requirements:
                 self._add_requirements(app.requirements)
 
-    @property
-    def warning(self) -> str:
-        """What to tell the user about the withheld files; empty if there are none."""
-        named = [f"{name} ({what})" for name, what in self.withheld.items()]
-        named[MAX_NAMED:] = [f"and {len(named) - MAX_NAMED} more"] if len(named) > MAX_NAMED else []
-        return f"not shipped: {', '.join(named)}" if named else ""
+    def warnings(self) -> Iterator[str]:
+        """Yield what to tell the user about the files that were left out."""
+        if self.withheld:
+            named = [f"{name} ({what})" for name, what in self.withheld.items()]
+            named[MAX_NAMED:] = [f"and {len(named) - MAX_NAMED} more"] if len(named) > MAX_NAMED else []
+            yield f"not shipped: {', '.join(named)}"
+        groups = [
+            f"{', '.join(names[:MAX_NAMED_PER_RULE])}{' and more' * (len(names) > MAX_NAMED_PER_RULE)} ({place})"
+            for place, names in self._missed().items()
+        ]
+        if groups:
+            advice = f"if the code needs them, add them to include in {APP}"
+            yield f"not shipped, because git ignores them: {'; '.join(groups)}: {advice}"
+        unmatched = self._include.unmatched(self.files.keys() - {APP_FILE})
+        if unmatched:
+            yield f"{APP} include: no file that can be shipped matches {', '.join(unmatched)}"
+
+    def _missed(self) -> dict[str, list[str]]:
+        """Return the first ignored files that the code may need, by the line that ignores them.
+
+        Those are the files in shipped packages, and compiled translations, which Django also reads from elsewhere.
+        """
+        packages = self._packages()
+        found: dict[str, list[str]] = {}
+        for name in self._skipped:
+            if not name.endswith(".mo") and packages.isdisjoint(map(str, PurePosixPath(name).parents)):
+                continue
+            place = self._ignoring_line(name)
+            if place:
+                names = found.setdefault(place, [])
+                files = self._walk(name, lambda directory: not directory.endswith(NOT_MISSED))
+                names += islice(filter(self._is_missed, files), MAX_NAMED_PER_RULE + 1 - len(names))
+        return {place: names for place, names in found.items() if names}
+
+    def _packages(self) -> set[str]:
+        """Return the directories that have a shipped `__init__.py`, or lead to a module that the settings name."""
+        found = {str(path.parent) for path in map(PurePosixPath, self.files) if path.name == "__init__.py"}
+        labelled = [module for modules in self._app.labels.values() for module in modules]
+        for module in filter(None, (*self._app.modules, self._app.django, *labelled)):
+            found.update(str(PurePosixPath(root, module.partition(".")[0])) for root in self._app.path)
+        return found
+
+    def _is_missed(self, name: str) -> bool:
+        """Return False for an ignored file that `include` decides on, and for a cache or a secret."""
+        if name.endswith(NOT_MISSED) or self._include.verdict(name, is_directory=False) is not None:
+            return False
+        path = self._project / name
+        with suppress(OSError), path.open("rb") as file:
+            return not (self._reason_to_withhold(name, ignorable=False) or sensitive_file(path, file.read(SNIFFED)))
+        return False
+
+    def _walk(self, name: str, enters: Callable[[str], bool], above: tuple[Path, ...] = ()) -> Iterator[str]:
+        """Yield the files at a path, whether git ignores them or not, in the directories that `enters` accepts."""
+        path = self._project / name
+        if self._reason_to_skip(name, ignorable=False):
+            return
+        if os.path.isfile(path):
+            yield name
+        elif os.path.isdir(path) and path.resolve() not in above and enters(name):
+            if not os.access(path, os.R_OK | os.X_OK) or self._reason_to_withhold(name, ignorable=False):
+                return
+            for entry in sorted(os.listdir(path)):
+                yield from self._walk(f"{name}/{entry}", enters, (*above, path.resolve()))
+
+    def _add_included(self) -> None:
+        """Add what `include` names in ignored directories and outside the import roots."""
+        for entry in sorted(os.listdir(self._project)):
+            for name in self._walk(entry, self._include.may_reach, (self._project,)):
+                if self._include.verdict(name, is_directory=False) and self._admits(name, ignorable=False):
+                    self._add(name, ())
 
     def _name_of(self, path: str, setting: str) -> str:
         absolute = os.path.normpath(os.path.join(self._given, os.path.expanduser(path)))
@@ -151,14 +226,24 @@ class AppFiles:
         path = self._project / name
         if path.name.startswith("."):
             return "hidden"
-        if ignorable and (rule := self._gitignore.rule_for(path, os.path.isdir(path))):
-            return f"ignored by {os.path.relpath(rule.file, self._project)} line {rule.line}"
+        if ignorable and self._include.verdict(name, os.path.isdir(path)) is False:
+            return "excluded by a ! in include"
+        if ignorable and (place := self._ignoring_line(name)):
+            return f"ignored by {place}"
         real = os.path.relpath(path.parent.resolve() / path.name, self._project)
         if real != name and not is_outside(real):  # it is reached through a link to a directory
             return self._reason_to_skip(real, ignorable)
         if path.name in ("__pycache__", "node_modules") or (os.path.isdir(path) and is_environment(path)):
             return "a directory of installed or generated files"
         return "" if os.path.exists(path) else "a broken link"
+
+    def _ignoring_line(self, name: str) -> str:
+        """Return the line of a `.gitignore` that leaves a path out; empty if none does, or if `include` decides."""
+        path = self._project / name
+        if self._include.verdict(name, os.path.isdir(path)) is not None:
+            return ""
+        rule = self._gitignore.rule_for(path, os.path.isdir(path) and not path.is_symlink())
+        return f"{os.path.relpath(rule.file, self._project)} line {rule.line}" if rule else ""
 
     def _reason_to_withhold(self, name: str, ignorable: bool) -> str:
         path = self._project / name

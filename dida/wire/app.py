@@ -31,6 +31,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     requirements: str = ""
     labels: dict[str, tuple[_Text, ...]] = {}
     """The modules that only the workers with a label import."""
+    include: tuple[_Text, ...] = ()
+    """Patterns for files that are shipped even if git ignores them, or if they are outside the import roots."""
 
     def problem(self) -> tuple[str, str] | None:
         """Return a setting that is invalid, and what to do about it."""

@@ -12,11 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dida.client.deployments import bundle_of, default_folder
+from dida.client.shipping import app_files
 from dida.disk.folder import DataFolder
 from dida.errors import BadRequest
 from dida.permissions import Permission
 from dida.security import tokens
-from dida.wire.app import APP_FILE
+from dida.wire.app import APP_FILE, App
 from dida.wire.bundles import MAX_FILES, MAX_UNPACKED, app_in, unpack
 from dida.wire.requirements import Requirements
 from tests.support.apps import write
@@ -40,7 +41,11 @@ NAMES = st.sampled_from(["a", "b", "a.log", "b c", "#a", "!a"])
 PATTERNS = st.builds(
     lambda before, parts, after: before + "/".join(parts) + after,
     st.sampled_from(["", "", "!", "/", "!/", "\\", " "]),
-    st.lists(NAMES | st.sampled_from(["*", "**", "*.log", "?", "[ab]", "[!a]", "a*"]), min_size=1, max_size=3),
+    st.lists(
+        NAMES | st.sampled_from(["*", "**", "*.log", "?", "[ab]", "[!a]", "[^a]", "[[:alpha:]]", "a*"]),
+        min_size=1,
+        max_size=3,
+    ),
     st.sampled_from(["", "", "/", " ", "\r"]),
 )
 
@@ -66,6 +71,112 @@ def test_gitignore_means_what_it_does_to_git(paths, ignores):
             ["git", "ls-files", "-zo", "--exclude-per-directory=.gitignore", "root"], cwd=top
         )
         assert shipped(folder) == {each for each in listed.decode().split("\0") if each and "/." not in each}
+
+
+BRACKETS = [
+    *(f"x[{mark}[:{name}:]]" for name in ("digit", "alpha", "alnum", "upper", "lower", "xdigit") for mark in ("", "^")),
+    *(f"x[[:{name}:]]" for name in ("punct", "space", "blank", "graph", "print", "cntrl", "nonsense", "")),
+    *("x[^a]", "x[!a]", "x[a^]", "x[]]", "x[]a]", "x[!]]", "x[^]a]", "x[]", "x[!]", "x[a", "x[&&~~||]"),
+    *("x[a-c]", "x[c-a]", "x[a-]", "x[-a]", "x[a-c-e]", "x[--0]", r"x[\]]", r"x[\\]", r"x[a\-c]", r"x[\a-\c]"),
+    *("x[[]", "x[[:digit]", "x[[:digit:]a]", "x[[:digit:]-b]", "x[a-[:digit:]]", "x?", "x??", "x[é]", "x[é][é]"),
+    *("d[/]x", "d[!a]x", "d?x", "d[.-0]x", "d/**", "d/**/", "**/x", "d/**/x", "d/***/x", "x***"),
+    *(r"x\?", r"**\/x", r"d\/x"),
+    *("x\\", "x\\ ", "x ", "x\t", "d//", "//d", "/", "!", "**", "**/", "/**/x", "d/**x"),
+]
+
+
+@pytest.mark.system
+@pytest.mark.skipif(not shutil.which("git"), reason="it takes git")
+def test_brackets_and_escapes_mean_what_they_do_to_git(tmp_path):
+    names = [*(f"x{each}" for each in "abcdeAF07-]^![:\\?&~| \t\v\x01é"), "xa]", "xd]", "x[a", "d/x", "d/e/x", "d/e/yx"]
+    for number, pattern in enumerate(BRACKETS):
+        write(tmp_path / str(number), dict.fromkeys(names, ""))
+        (tmp_path / str(number) / ".gitignore").write_text(f"{pattern}\n")
+    subprocess.run(["git", "init", "-q", "--template=", tmp_path], check=True)
+    listed = subprocess.check_output(["git", "ls-files", "-zo", "--exclude-per-directory=.gitignore"], cwd=tmp_path)
+    theirs = {each for each in listed.decode().split("\0") if each and "/." not in each}
+    ours = set(app_files(tmp_path, App(("json",), (".",)))) - {APP_FILE}
+    assert sorted((BRACKETS[int(each.partition("/")[0])], each) for each in ours ^ theirs) == []
+
+
+def test_a_pattern_for_directories_does_not_match_a_link(tmp_path):
+    project(tmp_path, {".gitignore": "current/", "v1/a": ""})
+    (tmp_path / "current").symlink_to("v1")
+    assert shipped(tmp_path) == {"v1/a", "current/a"}
+
+
+SITE = {
+    ".gitignore": "*.mo\n*.py[co]\n*.log\ndist/\n*.pem\n*.sqlite3\n.env\nnode_modules\n*.egg-info\n/media\nenv",
+    "shop/locale/de/django.po": "",
+    "shop/locale/de/django.mo": "",
+    "locale/de/django.mo": "",
+    "blog/__init__.py": "",
+    **{f"blog/static/dist/{name}.js": "" for name in "abcd"},
+}
+UNNAMED = {
+    "debug.log": "",
+    "media/a.png": "",
+    "docs/conf.py": "",
+    "docs/dist/index.html": "",
+    "shop/old.pyc": "",
+    "shop/__pycache__/tasks.cpython-311.pyc": "",
+    "shop/dist/__pycache__/a.pyc": "",
+    "shop/shop.egg-info/PKG-INFO": "",
+    "shop/node_modules/a/a.mo": "",
+    "shop/env/pyvenv.cfg": "",
+    "shop/env/lib/a.mo": "",
+    "shop/.env": "",
+    "shop/key.pem": KEY,
+    "shop/db.sqlite3": "",
+}
+
+
+def test_ignored_files_in_shipped_packages_are_named_but_for_caches_and_secrets(tmp_path):
+    found = shipped(project(tmp_path, SITE | UNNAMED), warnings := [])
+    assert found == {"shop/locale/de/django.po", "blog/__init__.py", "docs/conf.py"}
+    assert warnings == [
+        "not shipped, because git ignores them: blog/static/dist/a.js, blog/static/dist/b.js, blog/static/dist/c.js"
+        " and more (.gitignore line 4); locale/de/django.mo, shop/locale/de/django.mo (.gitignore line 1):"
+        " if the code needs them, add them to include in [app]"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("include", "more"),
+    [
+        ('"*.mo"', ["shop/locale/de/django.mo", "locale/de/django.mo"]),
+        ('["shop/locale/**/*.mo"]', ["shop/locale/de/django.mo"]),
+        ('["./locale"]', ["locale/de/django.mo"]),
+        ('["blog/static/dist/a.js", "/media/"]', ["blog/static/dist/a.js", "media/a.png"]),
+        ('["blog/static", "![b-d].js"]', ["blog/static/dist/a.js"]),
+        ('["shop"]', ["shop/locale/de/django.mo", "shop/old.pyc", "shop/shop.egg-info/PKG-INFO"]),
+    ],
+)
+def test_include_ships_what_git_ignores(tmp_path, include, more):
+    before = shipped(project(tmp_path, SITE | UNNAMED))
+    assert shipped(project(tmp_path, config=f"{CONFIG}include = {include}"), warnings := []) == before | set(more)
+    assert not [name for name in more for text in warnings if f" {name}" in text]
+
+
+def test_a_negated_include_ends_the_warning(tmp_path):
+    shipped(project(tmp_path, SITE, CONFIG + 'include = ["*.mo", "!dist"]'), warnings := [])
+    assert warnings == []
+
+
+def test_include_reaches_beyond_the_roots_and_brings_generated_modules(tmp_path):
+    files = {"src/shop/tasks.py": "", "src/gen/a.py": "", "templates/a.html": "", "notes": "", ".gitignore": "gen"}
+    project(tmp_path, files, '[app]\nmodules = ["shop.tasks", "gen"]\ninclude = ["templates", "src/gen"]')
+    assert shipped(tmp_path) == {"src/shop/tasks.py", "src/gen/a.py", "templates/a.html"}
+
+
+def test_include_ships_no_secret_and_says_so(tmp_path):
+    files = SITE | UNNAMED | {"shop/prod.log": "A=b"}
+    include = 'env-file = "shop/prod.log"\ninclude = ["*.mo", "dist", "*.pem", "shop/*.log", ".env", "*.moo"]'
+    assert not shipped(project(tmp_path, files, CONFIG + include), warnings := []) & {"shop/key.pem", "shop/prod.log"}
+    assert warnings == [
+        "not shipped: shop/key.pem (a private key), shop/prod.log (the env-file)",
+        "dida.toml line 4: [app] include: no file that can be shipped matches *.pem, shop/*.log, .env, *.moo",
+    ]
 
 
 def test_the_gitignore_files_above_count_only_within_a_repository(tmp_path):
@@ -143,6 +254,7 @@ def test_only_the_roots_are_shipped_and_the_version_is_the_same_anywhere(tmp_pat
         ({"gen/a.py": "", ".gitignore": "gen"}, 'path = [".", "gen"]', r"line 3: \[app\] path: gen cannot be shipped"),
         ({}, 'path = [".", ".."]', r"dida.toml line 3: \[app\] path: \.\. is outside the project"),
         ({}, 'path = ["nowhere"]', r"dida.toml line 3: \[app\] path: nowhere is not a directory"),
+        ({}, 'include = ["../a"]', r"dida.toml line 3: \[app\] include: '../a' leaves the project"),
         ({}, 'requirements = "r.txt"', r"dida.toml line 3: \[app\] requirements: there is no file r.txt"),
         (
             {".r.txt": ""},
