@@ -16,6 +16,7 @@ from dida.cli.queues import warn_of_missing
 from dida.client.project import CONFIG, config_around, project_around
 from dida.errors import UserError
 from dida.wire.app import APP, App
+from dida.wire.deployments import by_installers
 
 if TYPE_CHECKING:
     from dida.client.results import DeploymentInfo
@@ -51,6 +52,8 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
         if declared:
             declared.check(d)
         now = d.deploy(code, progress=_show_progress) if code else d.rollback() if rollback else d.clear_deployment()
+        if now.installers:
+            warn(f"requirements were installed {by_installers(now.installers)}", prefix="")
         text = (
             f"{'rolled back to' if rollback else 'deployed'} {now.version} ({now.files} file{'s' * (now.files != 1)})"
         )

@@ -9,8 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import unquote
 
+from packaging.utils import canonicalize_name
+
 from dida.text import decode_text
-from dida.wire.requirements import normalized
 
 _EDITABLE = r"(?:-e|--editable)[=\s]*"
 _CHECKOUT = re.compile(rf"{_EDITABLE}\w+\+\S+[#&]egg=([\w.-]+)(?:[\[&]\S*)?")
@@ -37,7 +38,7 @@ def with_project_as_dot(requirements: bytes, name: str, project: Path) -> bytes:
 
 def _is_project(line: str, project: Path) -> bool:
     if checkout := _CHECKOUT.fullmatch(line):
-        return normalized(checkout[1]) == normalized(project_name(project))
+        return canonicalize_name(checkout[1]) == canonicalize_name(project_name(project))
     with suppress(OSError, ValueError):
         if directory := _DIRECTORY.fullmatch(line):
             return os.path.samefile(directory[2] or unquote(directory[1]), project)

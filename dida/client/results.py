@@ -188,6 +188,8 @@ class DeploymentInfo(_Members):
     files: int
     bytes: int
     warning: str | None
+    installers: dict[str, str] | None
+    """Only from a deploy with requirements: for each worker, whether uv or pip has installed them."""
 
 
 class UpgradeInfo(_Members):

@@ -40,6 +40,7 @@ from dida.wire.deployments import (
     ListDeployments,
     Manifest,
     Upload,
+    by_installers,
 )
 from dida.wire.grammar import structure
 from dida.wire.messages import Error, Ok, Reply, Request, System
@@ -48,6 +49,16 @@ COLLECT_EVERY = 10.0
 """Seconds between two searches for bundles that nothing needs."""
 
 _log = Logger()
+
+
+@define
+class Checked:
+    """What the workers have said of a bundle that they can import."""
+
+    manifest: Manifest
+    warnings: list[str] = Factory(list)
+    installers: dict[str, str] = Factory(dict)
+    """For each worker, the program that has installed the requirements."""
 
 
 @define(eq=False)
@@ -102,7 +113,7 @@ class Deploying:
         if bool(request.files) + bool(request.version) != (request.action == "set"):
             raise BadRequest("deploy set takes either files or a version; rollback and clear take neither")
         deployments = self._election.ledger().deployments
-        manifest, warnings = Manifest(), list[str]()
+        checked = Checked(Manifest())
         if request.action == "set" and request.id not in deployments.rollout.requests:
             if len(self._checking) >= MAX_UPLOADS:
                 raise Unavailable("too many deployments are being checked: try again")
@@ -114,7 +125,7 @@ class Deploying:
             try:
                 deployments.verify(version)
                 left = await self._await_installation(version, request.deadline * 0.9)
-                manifest, warnings = await self._check(version, min(DEPLOY_TIMEOUT * 0.9, left))
+                checked = await self._check(version, min(DEPLOY_TIMEOUT * 0.9, left))
                 if not deployments.rollout.history:
                     await self._let_standbys_notice()
             except BadRequest:
@@ -123,10 +134,12 @@ class Deploying:
             finally:
                 self._checking.remove(version)
         ledger = self._election.ledger()
-        ledger.deployments.change(request, manifest)
+        ledger.deployments.change(request, checked.manifest)
         found = ledger.deployments.describe(current := ledger.deployments.current)
-        if warnings:
-            found["warning"] = "; ".join(warnings)
+        if checked.warnings:
+            found["warning"] = "; ".join(checked.warnings)
+        if checked.installers:
+            found["installers"] = checked.installers
         reply = await self._driver.run(
             self._machine.requests.committed(request, Ok((current,) if current else (), found))
         )
@@ -171,8 +184,8 @@ class Deploying:
             await deferLater(self._reactor, INSTALL_POLL)
         return max(for_check, float(ends - self._reactor.seconds()))
 
-    async def _check(self, version: str, seconds: float) -> tuple[Manifest, list[str]]:
-        """Have every worker import the bundle. Return what it has, and warnings."""
+    async def _check(self, version: str, seconds: float) -> Checked:
+        """Have every worker import the bundle."""
         await self._workers.ask_for_operators()
         ids, request = list(self._workers.reachable), Inspect(version, self._election.url, deadline=seconds)
         manifests, warnings = [], []
@@ -182,9 +195,12 @@ class Deploying:
             ids = [id for id in ids if id not in old]
         asked = [self._workers[id].link.ask(request, seconds) for id in ids]
         refusals: dict[str, list[str]] = {}
+        installers = {}
         for id, (_, reply) in zip(ids, await DeferredList(asked, consumeErrors=True), strict=True):
             if isinstance(reply, Ok):
                 manifests.append(structure(reply.object, Manifest))
+                if manifests[-1].installer:
+                    installers[id] = manifests[-1].installer
             elif isinstance(reply, Error) and reply.code == errors.UNKNOWN_VERB:
                 warnings.append(f"{id} is too old for deployments and gets no runs: upgrade it")
             elif isinstance(reply, Error) and reply.code != errors.UNAVAILABLE:
@@ -201,7 +217,10 @@ class Deploying:
         }
         flows = tuple(dict.fromkeys(name for each in manifests for name in each.flows))
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
-        return replace(manifests[0], **merged, flows=flows, warnings=()), warnings
+        if len(set(installers.values())) > 1:
+            advice = "they can read one file differently, so give all workers the same"
+            warnings.append(f"the requirements were installed {by_installers(installers)}: {advice}")
+        return Checked(replace(manifests[0], **merged, flows=flows, warnings=(), installer=""), warnings, installers)
 
     async def _let_standbys_notice(self) -> None:
         """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import Meta, Struct
@@ -44,6 +45,16 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """True for an application, which workers of release 0.2 cannot run."""
     warnings: tuple[str, ...] = ()
     """For whoever deploys it; they are not stored."""
+    installer: str = ""
+    """The program that has installed its requirements on this worker. It is not stored either."""
+
+
+def by_installers(installers: Mapping[str, str]) -> str:
+    """Describe which installer each worker has used, as in "by uv on w1, w2 and by pip on w3"."""
+    workers: dict[str, list[str]] = {}
+    for worker, installer in sorted(installers.items()):
+        workers.setdefault(installer, []).append(worker)
+    return " and ".join(f"by {installer} on {', '.join(ids)}" for installer, ids in workers.items())
 
 
 class Upload(Request, frozen=True):

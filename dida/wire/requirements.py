@@ -9,11 +9,14 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Literal
 from urllib.parse import unquote
 
 from msgspec import Struct
 from msgspec.structs import replace
+from packaging import utils
+from packaging.requirements import InvalidRequirement, Requirement
 
 from dida.errors import BadRequest, UserError
 from dida.text import decode_text
@@ -22,11 +25,12 @@ from dida.wire.app import APP
 PACKAGE_SUFFIXES = (".whl", ".tar.gz", ".tgz", ".zip")
 MAX_FILES = 100
 """The most files that may include each other."""
-_NAME = r"([A-Za-z0-9](?:[\w.-]*[A-Za-z0-9])?)\s*(\[[^\]]*\])?\s*"
 _OPTION = re.compile(r"(--[a-z-]+|-[a-z])[=\s]*(.*)")
+_ONE_OPTION = re.compile(r"""(?:-e|--editable).*|-(?:"[^"]*"|'[^']*'|\S|\s+(?![\s-]))*""")
+"""An option with its value. All that follows `--editable` belongs to that package."""
 _SHORT = {"-r": "--requirement", "-c": "--constraint", "-f": "--find-links", "-e": "--editable"}
-_LOCATION = re.compile(rf"(?:{_NAME}@\s*)?(.+?)(\[[^\]]*\])?((?:\s*;\s|\s+;|\s+--).*)?")
-_SPECIFIER = re.compile(rf"{_NAME}\(?\s*((?:[<>]|[=!~]=)[^;]*?)?\)?(?:\s*;.*|\s+--.*)?")
+_LOCATION = re.compile(r"(?:([\w.-]+)\s*(\[[^\]]*\])?\s*@\s*)?(.+?)(\[[^\]]*\])?((?:\s*;\s|\s+;|\s+--).*)?")
+"""pip's forms of a path or a URL, which the standard does not cover: name, extras, location, extras, and the rest."""
 
 
 class Line(Struct, frozen=True):
@@ -55,11 +59,6 @@ class Line(Struct, frozen=True):
         if self.kind == "links":
             return (posixpath.dirname(file) or ".") == self.path and file.endswith(PACKAGE_SUFFIXES)
         return bool(self.path) and f"{file}/".startswith(f"{self.path}/")
-
-
-def normalized(name: str) -> str:
-    """Return the name of a package as indexes compare it."""
-    return re.sub(r"[-_.]+", "-", name).lower()
 
 
 class Requirements:
@@ -95,13 +94,15 @@ class Requirements:
         except UserError as problem:
             raise BadRequest(*problem.words) from None
         for number, each in _logical_lines(text):
-            self._take(Line(file, number, each, constraint))
+            for part in _separated(each):
+                self._take(Line(file, number, part, constraint))
 
     def _take(self, line: Line) -> None:
         if (found := _OPTION.fullmatch(line.text)) is None:
             self._take_package(line)
             return
         option, value = _SHORT.get(found[1], found[1]), re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2])
+        value = value.replace("\\ ", " ")
         beside = posixpath.normpath(posixpath.join(posixpath.dirname(line.file), value))
         if option in ("--requirement", "--constraint"):
             if _relative(value) is None:
@@ -116,11 +117,11 @@ class Requirements:
 
     def _take_package(self, line: Line) -> None:
         line = replace(line, kind="package")
-        specifier, location = _SPECIFIER.fullmatch(line.text), _LOCATION.fullmatch(line.text)
-        if specifier and not specifier[1].endswith(PACKAGE_SUFFIXES):
-            exact = re.search(r"(?:^|,)\s*===?\s*([^\s,*]+)\s*(?:,|$)", specifier[3] or "")
-            line = replace(line, name=normalized(specifier[1]), pinned=bool(exact))
-            if line.name == "dida" and exact and exact[1] != self._release:
+        location = _LOCATION.fullmatch(line.text)
+        name, version = _name_and_version(line.text)
+        if name:
+            line = replace(line, name=name, pinned=bool(version))
+            if name == "dida" and version and version != self._release:
                 self.warnings.append(f"{line.place} is skipped: deployments use their worker's DIDA, {self._release}")
         elif location and ("/" in location[3] or location[3][0] == "." or location[3].endswith(PACKAGE_SUFFIXES)):
             line = self._with_location(line, location)
@@ -133,8 +134,7 @@ class Requirements:
 
     def _with_location(self, line: Line, found: re.Match[str]) -> Line:
         name, extras, location, rest = found[1], found[2] or found[4] or "", found[3], found[5] or ""
-        last = re.search(r"[#&]egg=([\w.-]+)|([\w.]+?)-\d[^/]*\.(?:whl|tar\.gz)$|/(dida)(?:\.git)?(?:@.*)?$", location)
-        line = replace(line, name=normalized(name or (last[last.lastindex or 0] if last else "")))
+        line = replace(line, name=utils.canonicalize_name(name or _name_at(location)))
         if (path := _relative(location)) is None:
             if location.startswith("git+") and not re.search("@[0-9a-f]{40}", location) and line.name != "dida":
                 self.warnings.append(f"{line.place} names no commit, so machines may differ: add @COMMIT")
@@ -151,6 +151,44 @@ class Requirements:
             if each == "." or (not is_outside(each) and self._exists(each)):
                 return each
         raise BadRequest(f"{line.place}: {_inside(candidates[0], line.place)} is missing or empty")
+
+
+def _separated(text: str) -> list[str]:
+    """Return a line, or each of its options if it consists of options. pip takes several in a line, but uv only one."""
+    if not text.startswith("-"):
+        return [text]
+    options = _ONE_OPTION.findall(text)
+    # On a line of its own, --index-url makes pip forget the extra indexes before it.
+    return sorted(options, key=lambda option: not option.startswith(("-i", "--index-url")))
+
+
+def _name_and_version(text: str) -> tuple[str, str]:
+    """Return the name of a package from an index, and its version if that is pinned. A path or a URL has neither."""
+    text = re.split(r"\s--", text)[0]
+    try:
+        requirement = Requirement(text)
+        pins = [each.version for each in requirement.specifier if each.operator in ("==", "===")]
+    except InvalidRequirement:  # installers also take ${VERSION}, and forms from before the standard such as >=1.*
+        head, *rest = re.split(r"[\s(]*(?=[<>;]|[=!~]=)", text, maxsplit=1)
+        try:
+            requirement = Requirement(head)
+        except InvalidRequirement:
+            return "", ""
+        pins = re.findall(r"===?\s*([^\s,)]+)", "".join(rest).partition(";")[0])
+    if requirement.url or requirement.name.endswith(PACKAGE_SUFFIXES):
+        return "", ""
+    return utils.canonicalize_name(requirement.name), next((each for each in pins if "*" not in each), "")
+
+
+def _name_at(location: str) -> str:
+    """Return the name of the package at a path or a URL; empty if that does not tell."""
+    egg = re.search(r"[#&]egg=([\w.-]+)", location)
+    if egg:
+        return egg[1]
+    file = unquote(posixpath.basename(location.partition("#")[0]))
+    with suppress(ValueError):
+        return (utils.parse_wheel_filename if file.endswith(".whl") else utils.parse_sdist_filename)(file)[0]
+    return "dida" if re.search(r"/dida(?:\.git)?(?:@.*)?$", location) else ""
 
 
 def is_outside(path: str) -> bool:

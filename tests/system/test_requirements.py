@@ -3,7 +3,10 @@
 import hashlib
 import json
 import os
+import re
 import shutil
+import subprocess
+import sys
 from urllib.request import Request, urlopen
 
 import pytest
@@ -17,7 +20,7 @@ from dida.worker.code.environment_cache import LOCK, MAX_UNUSED, READY, remove_u
 from dida.worker.runtime.confined import landlock_version
 from tests.support.apps import System, is_alive, write
 from tests.support.wheels import installer_variables, wheel
-from tools.harness.nodes import until
+from tools.harness.nodes import ROOT, until
 
 TASKS = """
 import os, dida, pricing, wcwidth
@@ -96,6 +99,61 @@ def test_a_rebuilt_wheel_with_hashes_gets_another_environment(d, tmp_path):
         line = f"./wheels/{built.name} \\\n  --hash=sha256:{hashlib.sha256(built.read_bytes()).hexdigest()}"
         d.deploy(write(tmp_path, {"requirements.txt": "--no-index\n-r more.txt", "more.txt": line}))
         assert d.call("shared")[0] == code[-2]
+
+
+@pytest.mark.parametrize("file", ["options-first.txt", "options-last.txt"])
+def test_several_options_in_one_line(d, tmp_path, file):
+    wheel(tmp_path / "wheels", "six", "1.16.0")
+    write(shop(tmp_path, "1"), {"src/tasks.py": TASKS.replace("pricing, ", "six as pricing, ")})
+    shutil.copy(ROOT / "tests" / "cli" / "inputs" / file, tmp_path / "requirements.txt")
+    d.deploy(tmp_path)
+    assert d.call("shared")[0] == "1.16.0"
+
+
+def test_a_deploy_names_the_installer_even_if_the_environment_exists(system, d, tmp_path):
+    assert d.deploy(shop(tmp_path, "1.0")).installers == {"w1": system.installer, "w2": system.installer}
+    done = system.cli("deploy", folder=shop(tmp_path, "1.0", code="# other code"))
+    assert done.stderr == f"requirements were installed by {system.installer} on w1, w2\n"
+    assert f"requirements.txt was installed by {system.installer}" in "".join(it.output for it in system.workers)
+
+
+def test_workers_with_different_installers_get_a_warning(tmp_path):
+    with System(tmp_path) as system, system.connect() as d:
+        for installer in ("uv", "pip"):
+            (machine := tmp_path / installer).mkdir()
+            system.worker(more=installer_variables(machine, installer))
+        assert "installed by uv on w1 and by pip on w2" in d.deploy(shop(tmp_path / "project", "1")).warning
+
+
+BACKEND = """
+import glob, shutil
+
+def build_wheel(directory, config_settings=None, metadata_directory=None):
+    return shutil.copy(*glob.glob("*.whl"), directory).rpartition("/")[2]
+"""
+
+
+def test_the_guides_export_of_a_uv_workspace_deploys(system, d, tmp_path):
+    """One member needs another, which needs a library that has a hash."""
+    links = wheel(tmp_path / "index", "leaf", "1").parent
+    project = shop(tmp_path / "project", "7")
+    for folder, name, needs in ((".", "shop", "pricing"), ("libs/a", "pricing", "tax"), ("libs/b", "tax", "leaf")):
+        wheel(project / folder, name, "7", [needs])
+        settings = f'[project]\nname = "{name}"\nversion = "7"\ndependencies = ["{needs}"]\n'
+        settings += '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+        settings += f"[tool.uv.sources]\n{needs} = {{ workspace = true }}\n" * (needs != "leaf")
+        settings += '[tool.uv.workspace]\nmembers = ["libs/*"]\n' * (folder == ".")
+        write(project / folder, {"pyproject.toml": settings, "backend.py": BACKEND})
+    (built,) = links.iterdir()
+    digest = hashlib.sha256(built.read_bytes()).hexdigest()
+    write(links, {"leaf/index.html": f'<a href="../{built.name}#sha256={digest}">{built.name}</a>'})
+    (command,) = re.findall(r"(?m)^    (uv export .*)", (ROOT / "docs" / "howto" / "deploy.md").read_text())
+    variables = installer_variables(tmp_path, "uv") | {"UV_DEFAULT_INDEX": links.as_uri(), "UV_PYTHON": sys.executable}
+    subprocess.run(command, shell=True, cwd=project, env=variables, check=True)
+    with (project / "requirements.txt").open("a") as file:
+        file.write(f"--no-index --find-links {links}\n")
+    d.deploy(project)
+    assert d.call("shared")[0] == "7"
 
 
 def test_unpinned_packages_are_named(d, tmp_path):

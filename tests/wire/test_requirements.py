@@ -39,6 +39,15 @@ def read(text, **more):
         ("-e ./libs/own/", "", False, "libs/own", "./libs/own"),
         ("--editable=file:libs/own#egg=own", "own", False, "libs/own", "./libs/own"),
         ("--find-links='dist'", "", False, "dist", None),
+        ("a===1.0-local", "a", True, "", None),
+        ("a-1b.zip_tool>=1", "a-1b-zip-tool", False, "", None),
+        ("a==${VERSION}", "a", True, "", None),
+        ("a[x]>=1.0.*", "a", False, "", None),
+        ("a>dev ; os.name = 'posix'", "a", False, "", None),
+        ("a ; platform_version == 'x --y'", "a", False, "", None),
+        ("a@https://example.org/a.zip", "a", False, "", None),
+        ("https://example.org/My-Lib-1.0.tar.gz#sha256=0", "my-lib", False, "", None),
+        ("https://example.org/py_3to2-1.0%2Bcpu-py3-none-any.whl", "py-3to2", False, "", None),
         ("-f /srv/wheels", "", False, "", None),
         ("--index-url https://${TOKEN}@example.org/simple", "", False, "", None),
     ],
@@ -47,6 +56,24 @@ def test_a_line(text, name, pinned, path, for_installer):
     (line,) = (found := read(f"# a comment\n\n{text}")).lines
     assert (line.number, line.name, line.pinned, line.path, line.text) == (3, name, pinned, path, for_installer or text)
     assert not found.warnings
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        ("--no-index --find-links dist", [("--no-index", ""), ("--find-links dist", "dist")]),
+        ("--find-links dist\t--no-index", [("--find-links dist", "dist"), ("--no-index", "")]),
+        ("-fdist -f 'libs/own' --pre", [("-fdist", "dist"), ("-f 'libs/own'", "libs/own"), ("--pre", "")]),
+        ('-f "/a -b" --pre', [('-f "/a -b"', ""), ("--pre", "")]),
+        ("-f /my wheels", [("-f /my wheels", "")]),
+        ("--extra-index-url /b -i /a", [("-i /a", ""), ("--extra-index-url /b", "")]),
+        ("--no-index -r sub/a.txt", [("--no-index", ""), ("a==1", "")]),
+        ("--pre -e libs/own --config-settings a=b", [("--pre", ""), ("./libs/own --config-settings a=b", "libs/own")]),
+    ],
+)
+def test_options_that_share_a_line_get_one_each(text, options):
+    """pip takes several in a line and uv only one. On a line of its own, --index-url makes pip forget other indexes."""
+    assert [(line.text, line.path) for line in read(text, a="a==1").lines] == options
 
 
 def test_included_files_are_read_once_and_keep_their_places():
@@ -85,6 +112,7 @@ def test_a_branch_is_not_pinned():
     ("text", "error"),
     [
         ("a=1", "this is not a requirement"),
+        ("a 1.0", "this is not a requirement"),
         ("-r none.txt", "there is no file none.txt"),
         ("-c https://example.org/c.txt", "the included file is not in the project"),
         ("../a-1-py3-none-any.whl", "../a-1-py3-none-any.whl is outside the project"),

@@ -15,15 +15,18 @@ import signal
 import subprocess
 import sys
 import sysconfig
+import tomllib
 import venv
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from threading import RLock, Thread
 from typing import NoReturn
 
 import msgspec
+from packaging.utils import canonicalize_name
 
 from dida import __version__
 from dida.protocols.clock import sleep
@@ -132,6 +135,7 @@ class _Build:
     def _installer(self) -> tuple[str, list[str]]:
         if uv := shutil.which("uv"):
             options = ["--python", self._python, "--compile-bytecode", "--color", "never"]
+            options += ["--no-sources"] * _are_workspace_members(self._inputs, self._job.lines)
             return "uv", [os.path.abspath(uv), "pip", "install", *options]
         install = ["install", "--no-input", "--no-user", "--no-color", "--disable-pip-version-check"]
         if find_spec("pip"):
@@ -181,6 +185,25 @@ def _listed(lines: Sequence[Line], constraints: bool) -> list[Line]:
     return [line for line in lines if (line.constraint and line.kind == "package") == constraints]
 
 
+def _are_workspace_members(directory: Path, lines: Sequence[Line]) -> bool:
+    """Return True if the listed directories need each other as members of a uv workspace.
+
+    uv would look for the root of that workspace, which is not installed. Without `tool.uv.sources` it takes the
+    members from the list, as pip does.
+    """
+    listed = set()
+    needed = set()
+    for line in lines:
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):  # uv reports a malformed file
+            if line.kind == "package" and line.path:
+                settings = tomllib.loads((directory / line.path / "pyproject.toml").read_text("utf-8"))
+                listed.add(canonicalize_name(settings["project"]["name"]))
+                for name, source in settings["tool"]["uv"]["sources"].items():
+                    if isinstance(source, dict) and source.get("workspace"):
+                        needed.add(canonicalize_name(name))
+    return bool(needed) and needed <= listed  # any other would be taken from an index
+
+
 def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence[Line]) -> str:
     """Return an installer's error as one line, which begins with the lines of the requirements that it is about."""
     first = next((at for at, each in enumerate(output) if re.match(r"(?i)error:|×", each)), max(0, len(output) - 5))
@@ -201,7 +224,8 @@ def _explained(output: Sequence[str], installer: str, file: str, lines: Sequence
         culprits = [line for line in lines if line.kind == "package" and not line.name]
     places = " and ".join(line.place for line in culprits[:MAX_BLAMED]) or file
     error = re.sub(reference, lambda found: line.place if (line := line_at(found)) else file, error)
-    return f"{places}: {installer} failed: {_shortened(re.sub(listed, file, error))}"
+    advice = ": leave out the hashes, as uv export --no-hashes does" * ("Can't verify hashes for these" in error)
+    return f"{places}: {installer} failed: {_shortened(re.sub(listed, file, error))}{advice}"
 
 
 def _named_in(error: str, lines: Sequence[Line]) -> list[Line]:

@@ -18,12 +18,13 @@ from tempfile import TemporaryFile
 from typing import IO
 
 import msgspec
+from packaging.utils import canonicalize_name
 from twisted.logger import Logger
 
 import dida
 from dida.errors import BadRequest
 from dida.protocols.clock import monotonic
-from dida.wire.requirements import Requirements, normalized
+from dida.wire.requirements import Requirements
 from dida.worker.code import layer
 from dida.worker.code.environment_cache import READY, cache_directory, site_packages, try_lock
 from dida.worker.code.installer import Job
@@ -88,6 +89,8 @@ class Environment:
             if status:
                 ended = f"{self.file}: the installer ended unexpectedly ({ending(status)})"
                 self._fail(self._last_line() if status == 1 and self._last_line() else ended)
+            elif name := self.installer():
+                _log.info("{file} was installed by {name}", file=self.file, name=name)
             self._stop_installer()
         return self._installer is not None
 
@@ -120,11 +123,18 @@ class Environment:
         found = sorted(
             f"{each.name}=={each.version}"
             for each in distributions(path=[str(site_packages(self.path))])
-            if normalized(each.name) not in pinned and not each.read_text("direct_url.json")
+            if canonicalize_name(each.name) not in pinned and not each.read_text("direct_url.json")
         )
         found[MAX_NAMED:] = [f"{len(found) - MAX_NAMED} more"] if len(found) > MAX_NAMED else []
         unpinned = f"{self.file} has unpinned packages, so machines may differ: pin {', '.join(found)}"
         return self._requirements.warnings + [unpinned] * bool(found)
+
+    def installer(self) -> str:
+        """Return the program that has installed its packages, uv or pip; empty if it has none."""
+        for record in site_packages(self.path).glob("*.dist-info/INSTALLER"):
+            with suppress(OSError):
+                return record.read_text("utf-8", "replace").strip()
+        return ""
 
     def close(self) -> None:
         """Stop installing, and allow the environment to be removed."""

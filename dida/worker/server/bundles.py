@@ -328,4 +328,6 @@ def _inspected(
     source: CodeSource, environment: Environment | None, engines: list[str], seconds: float, project: str
 ) -> Manifest:
     found = inspect_code(source, engines, seconds, project)
-    return replace(found, warnings=(*found.warnings, *environment.warnings())) if environment else found
+    if environment is None:
+        return found
+    return replace(found, warnings=(*found.warnings, *environment.warnings()), installer=environment.installer())
