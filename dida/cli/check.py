@@ -12,10 +12,11 @@ from dida.cli.config import node_options
 from dida.cli.inputs import read_input
 from dida.cli.local import check_script
 from dida.cli.output import say, warn
-from dida.client.project import Project, config_around, load, located, resolved
+from dida.cli.review import review
+from dida.client.project import CONFIG, Project, config_around, load, located, resolved
 from dida.console.data_files import MAX_SIZE, decoded_lines
-from dida.errors import UserError
-from dida.wire.app import APP
+from dida.errors import BadRequest, UserError
+from dida.wire.app import APP, App
 
 if TYPE_CHECKING:
     from dida.wire.deployments import Manifest
@@ -25,13 +26,16 @@ IMPORT_TIMEOUT = 60.0
 
 
 @click.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-def check(file: Path) -> None:
-    """Check a script, application, operator file or dida.toml for errors.
+@click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
+def check(file: Path | None) -> None:
+    """Check the project, or a script, application or operator file, for errors.
+
+    FILE defaults to the dida.toml of the project around the working directory.
 
     An operator file is imported, in a separate process. For dida.toml all the project's operators are, and the inputs
     of its schedules must fit them.
     """
+    file = file or _own_config()
     if file.suffix.lower() == ".toml":
         _check_project(file)
     elif file.suffix == ".py":
@@ -40,12 +44,20 @@ def check(file: Path) -> None:
         _check_text(file)
 
 
+def _own_config() -> Path:
+    config = config_around(Path.cwd())
+    if config is None:
+        raise UserError(f"there is no {CONFIG} in this directory or above it: name a file, or run dida init")
+    return Path(os.path.relpath(config))
+
+
 def _check_project(file: Path) -> None:
     from dida.client.declared import Declared
     from dida.functions.encoding import encode
     from dida.services.stock import stock_folder
 
     project = load(file, Project)
+    review(project, file)
     if project.cluster is not None:
         from dida.cli.founding import settings_of
         from dida.cli.settings import for_cluster
@@ -55,6 +67,8 @@ def _check_project(file: Path) -> None:
     declared = Declared(project)
     for warning in declared.warnings:
         warn(f"warning: {file}: {warning}")
+    if project.app and project.app.requirements:
+        _check_requirements(project.app, file)
     folder = file.parent if project.app else _operators_of(project, file)
     if not (has_code := folder.is_dir()):
         if project.operators:
@@ -70,6 +84,16 @@ def _check_project(file: Path) -> None:
             if has_code and operator not in found.operators:
                 warn(f"warning: {file} [schedules.{name}]: there is no operator {operator}: {_hint(operator, found)}")
     say(f"{file}: ok")
+
+
+def _check_requirements(app: App, config: Path) -> None:
+    """Read them, with the files that they refer to, as `dida deploy` does. Nothing is installed."""
+    from dida.client.shipping import app_files
+
+    try:
+        app_files(config.parent, App(requirements=app.requirements, env_file=app.env_file))
+    except BadRequest as problem:
+        raise UserError(located(" ".join(problem.words), str(config))) from None
 
 
 def _hint(operator: str, found: Manifest) -> str:

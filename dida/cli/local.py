@@ -11,10 +11,12 @@ import click
 
 from dida.cli.inputs import read_input
 from dida.cli.layout import FreePorts, on_one_machine
+from dida.cli.review import review
 from dida.cli.scripted import PUPPETMASTER, check_after_nodes
 from dida.cli.settings import given_flags, options_of, settings
 from dida.cli.state import claim, refuse_second_system
 from dida.client.locate import FOLDER, MEMBERSHIP
+from dida.client.project import CONFIG
 from dida.console.data_files import MAX_SIZE
 from dida.errors import UserError
 from dida.security.client import require_tls
@@ -62,6 +64,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     refuse_second_system(folder)
     machine = MachineFolder(folder / MEMBERSHIP).read()
     project = settings(flags, machine)
+    review(project, Path(CONFIG))
     check_data_root(project.data)
     member = None
     if project.tls:

@@ -14,6 +14,7 @@ import click
 from dida.addresses import Address
 from dida.cli.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
 from dida.cli.output import report, say, warn
+from dida.cli.review import review
 from dida.cli.settings import fixed_part, options_of, settings
 from dida.cli.state import running_pid
 from dida.client.declared import Declared
@@ -53,6 +54,7 @@ def restart(what: str) -> None:
     fixed = fixed_part(project, in_cluster := machine is not None or project.cluster is not None)
     if changed := [name for name, value in fixed.items() if name in state.fixed and state.fixed[name] != value]:
         raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {ANEW}")
+    review(project, Path(CONFIG))
     declared, control = Declared(project), Control(Address.parse(state.pcs), state.tls, say)
     (folder / "logs").mkdir(exist_ok=True)
     with alone_in(folder / "logs"):

@@ -107,6 +107,11 @@ def known_settings(table: Mapping[str, Any], names: Collection[str], where: str)
     return settings
 
 
+def looks_like_no_directory(path: str) -> bool:
+    """Return True for a URL, even a mistyped one, and for a path with a variable, which nothing would expand."""
+    return re.search(r"(?i)^[a-z][a-z0-9+]*:/|^s3(:|//)|://|\$\{|(^|/)(\$[a-z_]|%\w+%)", path) is not None
+
+
 def resolved(app: App, directory: Path, config: str = "") -> App:
     """Return an application's settings with its import roots spelt out. Raises UserError if they are invalid.
 

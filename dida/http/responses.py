@@ -249,6 +249,7 @@ class CurrentCode(_Warned):
     deployed: float | None
     files: int | None
     bytes: int | None
+    installers: dict[str, str] | None
 
 
 class DeploymentList:

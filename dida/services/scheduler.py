@@ -141,8 +141,11 @@ def _archive(options: Options) -> Archive:
 
 def _blob_store(options: Options) -> str:
     from dida.blobs.store import prepare
+    from dida.client.project import looks_like_no_directory
 
     place = options["blobs"]
+    if looks_like_no_directory(place) and not ("://" in place or os.path.isabs(place) or os.path.isdir(place)):
+        fail(options.command, "--blobs: write a directory or s3://BUCKET/PREFIX, without variables")
     try:
         return prepare(place if "://" in place else os.path.abspath(place))
     except DidaError as problem:

@@ -7,8 +7,7 @@ import sys
 
 from msgspec import Struct
 
-from dida.errors import UserError
-from dida.wire.app import APP, App
+from dida.wire.app import App
 from dida.worker.code.aliases import add_aliases
 from dida.worker.code.app import AppCode
 from dida.worker.code.loading import OperatorFolder
@@ -63,23 +62,7 @@ def file_variables(app: App | None, directory: str) -> dict[str, str]:
     """Return the variables of an application's `env-file` that the environment lacks. Raises UserError."""
     if app is None or not app.env_file:
         return {}
-    from dotenv.main import resolve_variables
-    from dotenv.parser import parse_stream
+    from dida.worker.code.env_file import EnvFile  # a runner need not import python-dotenv
 
-    path = os.path.join(directory, os.path.expanduser(app.env_file))
-    try:
-        with open(path, encoding="utf-8-sig") as stream:
-            lines = list(parse_stream(stream))
-    except FileNotFoundError:  # in production the variables often come from the environment itself
-        return {}
-    except (OSError, UnicodeError) as problem:
-        raise UserError(
-            f"{APP} env-file: cannot read {path}: {getattr(problem, 'strerror', 'it is not UTF-8')}"
-        ) from None
-    for line in lines:
-        if line.error or "\0" in line.original.string or "=" in (line.key or ""):
-            text = line.original.string
-            number = line.original.line + text[: len(text) - len(text.lstrip())].count("\n")
-            raise UserError(f"{app.env_file} line {number}: cannot be parsed: write NAME=value, and close any quotes")
-    values = resolve_variables(((line.key, line.value) for line in lines if line.key), override=False)
-    return {name: value for name, value in values.items() if value is not None and name not in os.environ}
+    variables = EnvFile(directory, app.env_file).variables()
+    return {name: value for name, value in variables.items() if name not in os.environ}
