@@ -12,17 +12,18 @@ from dida.cli.config import node_options
 from dida.cli.inputs import read_input
 from dida.cli.local import check_script
 from dida.cli.output import say, warn
+from dida.cli.progress import showing_progress
 from dida.cli.review import review
 from dida.client.project import CONFIG, Project, config_around, load, located, resolved
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import BadRequest, UserError
-from dida.wire.app import APP, App
+from dida.wire.app import APP, App, import_timeout
 
 if TYPE_CHECKING:
     from dida.wire.deployments import Manifest
 
 IMPORT_TIMEOUT = 60.0
-"""Seconds for importing the operators."""
+"""Seconds for importing the operators, unless the project sets `import-timeout`."""
 
 
 @click.command()
@@ -150,7 +151,8 @@ def _imported(
     app = declared and resolved(declared, folder, str(config))
     here = () if app else (str(directory.resolve()),)  # as twistd has it
     source = CodeSource(str(folder.resolve()), app, search_path=(*here, *search_path(app)))
-    found = check_code(source, Check(file, inputs), IMPORT_TIMEOUT, str(directory))
+    with showing_progress(app, lambda: "the import of the application"):
+        found = check_code(source, Check(file, inputs), import_timeout(app, IMPORT_TIMEOUT), str(directory))
     if isinstance(found, str):
         raise UserError(located(found, str(config)) if config else found)
     for text in found.warnings:

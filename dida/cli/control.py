@@ -9,19 +9,27 @@ from typing import Any
 
 from dida.addresses import Address
 from dida.cli.layout import Layout, Node
+from dida.cli.output import report
+from dida.cli.progress import showing_progress
 from dida.client.sockets import Connections
 from dida.errors import DidaError, Unavailable, plain
 from dida.pcs.client import NodeTable, stop_error
-from dida.pcs.messages import STOP_ORDER, NodeEntry, Output, Stop, WatchNodes
+from dida.pcs.messages import STOP_ORDER, NodeEntry, Output, Stop, Tell, WatchNodes
 from dida.protocols.clock import monotonic
 from dida.security.client import Access
+from dida.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout
 from dida.wire.grammar import structure
 from dida.wire.messages import Request, expect_ok
 
 START = 60.0
-"""Seconds for a node to become ready."""
+"""Seconds for a node to become ready. A worker also gets its application's `import-timeout`."""
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
+
+
+def start_timeout(app: App | None) -> float:
+    """Return the seconds for the nodes of a project with that application to become ready."""
+    return START + import_timeout(app, 0)
 
 
 class Control:
@@ -45,13 +53,36 @@ class Control:
         for node in nodes:
             self.ask(layout.request(node, options))
 
-    def await_ready(self, nodes: Sequence[Node], optional: Collection[str] = (), patience: float = 0.0) -> list[Node]:
+    def await_ready(
+        self, nodes: Sequence[Node], optional: Collection[str] = (), patience: float = 0.0, app: App | None = None
+    ) -> list[Node]:
         """Wait for nodes that were just started, and name each. Raises Unavailable if one fails.
 
         Nodes of the `optional` roles get only `patience` seconds after the others. Those that need more are returned.
+        `app` is the application that the workers import.
         """
-        began, waiting, number = monotonic(), {node.id: node for node in nodes}, None
-        ends, rest_is_ready, width = began + START, False, max([6, *map(len, waiting)])
+        waiting = {node.id: node for node in nodes}
+        if not any(node.role == "worker" for node in nodes):
+            app = None
+        seconds = start_timeout(app)
+
+        def awaited() -> str:
+            workers = [node.id for node in nodes if node.role == "worker" and node.id in waiting]
+            return f"{', '.join(workers)} to import the application" if workers else ""
+
+        with showing_progress(app, awaited):
+            self._remove_ready(waiting, seconds, optional, patience)
+        if late := [node for node in waiting.values() if node.role not in optional]:
+            entry = next(entry for entry in self.table().nodes if entry.id == late[0].id)
+            last = "".join(f": {line}" for line in self.ask(Output(entry.id, 1))["lines"])
+            advice = f"; if the application is slow to import, {RAISE_IMPORT_TIMEOUT}" * (app is not None)
+            raise Unavailable(f"{entry.id} is not ready after {seconds:g} s (see {entry.log}){last}{advice}")
+        return list(waiting.values())
+
+    def _remove_ready(self, waiting: dict[str, Node], limit: float, optional: Collection[str], patience: float) -> None:
+        """Take each node out of `waiting` when it is ready, until the time is up."""
+        began, number = monotonic(), None
+        ends, rest_is_ready, width = began + limit, False, max([6, *map(len, waiting)])
         while waiting and monotonic() < ends:
             table = self.table(number, 0.5)
             number = table.number
@@ -63,11 +94,22 @@ class Control:
                     raise Unavailable(f"{entry.id} cannot start ({entry.last_failure or entry.ended}): see {entry.log}")
             if not rest_is_ready and (rest_is_ready := all(node.role in optional for node in waiting.values())):
                 ends = monotonic() + patience
-        if late := [node for node in waiting.values() if node.role not in optional]:
-            entry = next(entry for entry in self.table().nodes if entry.id == late[0].id)
-            last = "".join(f": {line}" for line in self.ask(Output(entry.id, 1))["lines"])
-            raise Unavailable(f"{entry.id} is not ready after {START:g} s (see {entry.log}){last}")
-        return list(waiting.values())
+
+    def check_imports(self, nodes: Iterable[Node], app: App | None, strict: bool = True) -> None:
+        """Warn if ready workers cannot import their application. They go on, since saving a fix reloads it.
+
+        If it is `strict`, an import that has exceeded the project's own `import-timeout` raises Unavailable instead.
+        """
+        workers: dict[str, list[str]] = {}
+        for node in (node for node in nodes if node.role == "worker" and app is not None):
+            with suppress(DidaError):  # it has ended since, which is reported elsewhere
+                workers.setdefault(self.ask(Tell(node.id, "status")).get("app_problem", ""), []).append(node.id)
+        workers.pop("", None)
+        for problem, ids in workers.items():
+            text = f"{', '.join(ids)} cannot import the application: {problem}"
+            if strict and import_timeout(app, 0) and RAISE_IMPORT_TIMEOUT in problem:
+                raise Unavailable(text)
+            report(f"warning: {text}", error=True)
 
     def stop(self, entry: NodeEntry, within: float | None = None, forget: bool = False) -> str:
         """Stop a node, at once after `within` seconds. Return what went wrong if it keeps data; otherwise nothing."""

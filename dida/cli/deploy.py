@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from dida.cli.connection import asks, system
 from dida.cli.output import as_table, emit, warn
+from dida.cli.progress import showing_progress
 from dida.cli.queues import warn_of_missing
-from dida.client.project import CONFIG, config_around, project_around
+from dida.client.project import CONFIG, app_config, config_around, project_around
 from dida.errors import UserError
 from dida.wire.app import APP, App
 from dida.wire.deployments import by_installers
@@ -51,7 +52,12 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
             return
         if declared:
             declared.check(d)
-        now = d.deploy(code, progress=_show_progress) if code else d.rollback() if rollback else d.clear_deployment()
+        if code:
+            app = project_around(code).app if app_config(code) else None
+            with showing_progress(app, lambda: "the workers to prepare and import the application"):
+                now = d.deploy(code, progress=_show_progress)
+        else:
+            now = d.rollback() if rollback else d.clear_deployment()
         if now.installers:
             warn(f"requirements were installed {by_installers(now.installers)}", prefix="")
         text = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from dida.cli.scripted import PUPPETMASTER, check_after_nodes
 from dida.cli.settings import given_flags, options_of, settings
 from dida.cli.state import claim, refuse_second_system
 from dida.client.locate import FOLDER, MEMBERSHIP
-from dida.client.project import CONFIG
+from dida.client.project import CONFIG, Project, app_config, load
 from dida.console.data_files import MAX_SIZE
 from dida.errors import UserError
 from dida.security.client import require_tls
@@ -102,7 +103,12 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
 @click.option("--keep", is_flag=True, help="leave the nodes running at the end")
 def play(script: Path, keep: bool) -> None:
     """Play a puppetmaster script, then stop its nodes."""
-    _become_puppetmaster(script, *(["--keep"] if keep else []))
+    from dida.cli.control import start_timeout
+
+    app = None
+    with suppress(UserError):  # any worker that follows the file reports it
+        app = load(Path(CONFIG), Project).app if app_config(Path()) else None
+    _become_puppetmaster(script, f"--deadline={start_timeout(app)}", *(["--keep"] if keep else []))
 
 
 def check_script(script: Path) -> None:

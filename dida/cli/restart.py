@@ -24,6 +24,7 @@ from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.pcs.messages import NodeEntry
 from dida.security.files import alone_in
 from dida.security.machine import MachineFolder
+from dida.wire.app import App
 
 if TYPE_CHECKING:
     from dida.cli.control import Control
@@ -76,7 +77,7 @@ def restart(what: str) -> None:
         elif project.tls:
             issue_certificates(folder / "tls", chosen)
         for node in chosen:
-            _replace(control, layout, node, options, in_cluster)
+            _replace(control, layout, node, options, in_cluster, project.app)
         if what in ("all", "workers"):
             _retire(control, layout, entries, what)
     if what == "all" and (declared.queues or declared.schedules):
@@ -129,7 +130,9 @@ def _postponing_signals(notice: str) -> Iterator[None]:
         signal.raise_signal(received[0])
 
 
-def _replace(control: Control, layout: Layout, node: Node, options: list[str], in_cluster: bool) -> None:
+def _replace(
+    control: Control, layout: Layout, node: Node, options: list[str], in_cluster: bool, app: App | None
+) -> None:
     with _postponing_signals(f"{node.id} is started again first; another Ctrl-C leaves it down"):
         for entry in (entry for entry in control.table().nodes if entry.id == node.id):
             if entry.state != "ended":
@@ -142,7 +145,8 @@ def _replace(control: Control, layout: Layout, node: Node, options: list[str], i
         control.await_ready([node], ["storage"], 5.0)
         return
     try:
-        control.await_ready([node])
+        control.await_ready([node], app=app)
+        control.check_imports([node], app)
     except Unavailable as problem:
         raise Unavailable(f"{problem.words[0]}; no further node was restarted") from None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import signal
 import sys
@@ -17,10 +18,11 @@ import click
 from msgspec import json
 
 import dida
-from dida.cli.control import START
+from dida.cli.control import START, start_timeout
 from dida.cli.down import DISCARDED
 from dida.cli.layout import Layout, issue_certificates
 from dida.cli.output import report, warn
+from dida.cli.progress import showing_progress
 from dida.cli.queues import warn_of_missing
 from dida.cli.scripted import Puppetmaster
 from dida.cli.settings import fixed_part
@@ -63,14 +65,15 @@ class Running:
         """Have a puppetmaster start the nodes and play a script, and end with it."""
         project, certificate = self._project, self._certificates(layout)
         _warn_of_vanished_data(project.data, self._folder)
-        words = ["--metrics", "0", "--logs", str(self._logs), "--deadline", str(START)]
+        words = ["--metrics", "0", "--logs", str(self._logs), "--deadline", str(start_timeout(project.app))]
         words += ["--operators", project.operators] if project.operators else []
         words += ["--data", project.data] if project.data else []
         words += [f"--node-option={option}" for option in self._options]
         with self._until_interrupted(lambda: puppetmaster.stop(self._logs)) as interruptible:
             puppetmaster = Puppetmaster(script, layout, words, _environment(certificate))
             interruptible()
-            state = self._state(layout, certificate, puppetmaster.await_ready())
+            with showing_progress(project.app, lambda: "the workers to import the application"):
+                state = self._state(layout, certificate, puppetmaster.await_ready())
             self._declare(state, len(layout.schedulers) > 1)
             if detached:
                 click.echo(f"script   continues in the background; its results go to {FOLDER}/up.log")
@@ -92,7 +95,8 @@ class Running:
         with self._until_interrupted(lambda: _stop(supervisor, HURRIED)) as interruptible:
             interruptible()
             self._start(supervisor, layout)
-            supervisor.control.await_ready(layout.nodes)
+            supervisor.control.await_ready(layout.nodes, app=project.app)
+            supervisor.control.check_imports(layout.nodes, project.app)
             state = self._state(layout, certificate)
             self._declare(state, len(layout.schedulers) > 1)
             self._announce(state, browser)
@@ -118,8 +122,9 @@ class Running:
             upkeep.check()
             upkeep.start()
             self._start(supervisor, layout)
-            for node in supervisor.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE):
+            for node in supervisor.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app):
                 report(f"waiting  {node.id} serves once it has the records, and a majority of the servers is running")
+            supervisor.control.check_imports(layout.nodes, self._project.app, strict=False)  # others need this machine
             upkeep.check()
             applied = json.encode([self._project.queues, self._project.schedules], enc_hook=str)
             if not (note := folder.path / DECLARED).exists() and machine.name != machine.settings.servers[0]:
@@ -297,12 +302,20 @@ def go_on_in_background(folder: Path) -> None:
             os.dup2(output.fileno(), 2)
             return
     status = 0
-    while not (folder / STATE).exists():
-        ended, status = os.waitpid(child, os.WNOHANG)
-        if ended:
-            break
-        sleep(0.05)  # a file can't be awaited
-    text = log.read_text().replace("Next, in another terminal in this folder:", "Next:")
-    for line in text.replace("\nCtrl-C stops ", "\ndida down stops ").splitlines():
-        click.echo(line, err=line.startswith("dida: "))
+    is_over = False
+    with log.open("rb") as file:
+        unshown = b""
+        while not is_over:
+            sleep(0.05)  # a file can't be awaited
+            ended, status = os.waitpid(child, os.WNOHANG)
+            is_over = bool(ended) or (folder / STATE).exists()
+            *lines, unshown = (unshown + file.read()).split(b"\n")
+            for line in lines:
+                _pass_on(line.decode(errors="replace"))
     sys.exit(os.waitstatus_to_exitcode(status))
+
+
+def _pass_on(line: str) -> None:
+    """Print a line of the process in the background, with the advice that holds for a detached system."""
+    line = line.replace("Next, in another terminal in this folder:", "Next:")
+    click.echo(re.sub("^Ctrl-C stops ", "dida down stops ", line), err=line.startswith("dida: "))

@@ -24,6 +24,7 @@ from dida.wire.deployments import (
     Install,
     ListDeployments,
     Upload,
+    deploy_timeout,
 )
 
 
@@ -79,8 +80,11 @@ def _upload(talk: Conversation, bundle: bytes) -> Call[str]:
 
 def _install(
     talk: Conversation, version: str, progress: Callable[[str, str], object] | None, is_app: bool
-) -> Call[None]:
-    """Wait until the workers have installed a bundle's requirements. Each has its own deadline for that."""
+) -> Call[float]:
+    """Wait until the workers have installed a bundle's requirements. Each has its own deadline for that.
+
+    Return the bundle's `import-timeout`, or 0 if it has none.
+    """
     shown: dict[str, str] = {}
     for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):
         try:
@@ -88,12 +92,12 @@ def _install(
         except UnknownVerb:  # release 0.2 would take an application for a plain folder
             if is_app:
                 raise BadRequest(f"the scheduler is too old to deploy {APP}: upgrade the system first") from None
-            return
+            return 0
         for worker, text in (installing := reply.object["installing"]).items():
             if progress and text != shown.get(worker):
                 progress(worker, text)
         if not (shown := installing):
-            return
+            return float(reply.object.get("import_timeout", 0))
         yield Pause(INSTALL_POLL)
     raise Unavailable(f"the requirements are still being installed on {', '.join(shown)}: see the workers' logs")
 
@@ -105,14 +109,17 @@ def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
 
         bundle = bundles.pack({name: text.encode() for name, text in request.files.items()})
         request = replace(request, version=(yield from _upload(talk, bundle)), files={})
+    import_timeout = 0.0
     if request.action == "set" and request.version and not request.files:
-        yield from _install(talk, request.version, None, is_app)
-    return (yield from _switch(talk, request))
+        import_timeout = yield from _install(talk, request.version, None, is_app)
+    return (yield from _switch(talk, request, import_timeout))
 
 
-def _switch(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
+def _switch(talk: Conversation, request: Deploy, import_timeout: float) -> Call[DeploymentInfo]:
     slow = request.action == "set"
-    reply = yield from talk.ask_leader(replace(request, deadline=DEPLOY_TIMEOUT) if slow else request, slow)
+    if slow:
+        request = replace(request, deadline=deploy_timeout(import_timeout))
+    reply = yield from talk.ask_leader(request, slow)
     return DeploymentInfo(reply.object)
 
 
@@ -140,10 +147,11 @@ class CodeDeployment:
 
         root = default_folder() if folder is None else Path(folder)
         version = yield from _upload(self._talk, bundle := bundle_of(root, self._talk.warn_once))
+        import_timeout = 0.0
         try:
             if APP_FILE in bundles.names_in(bundle):
-                yield from _install(self._talk, version, progress, is_app=True)
-            return (yield from _switch(self._talk, Deploy("set", version)))
+                import_timeout = yield from _install(self._talk, version, progress, is_app=True)
+            return (yield from _switch(self._talk, Deploy("set", version), import_timeout))
         except BadRequest as problem:
             raise _located(problem, root) from None
 

@@ -12,10 +12,11 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from dida.errors import UserError, shown
+from dida.errors import BadRequest, UserError, shown
 from dida.functions.json_text import read_float, with_floats
 from dida.text import decode_text, without_bom
 from dida.wire.app import APP, App
+from dida.wire.settings import parse_duration
 
 S = TypeVar("S", bound=Struct)
 Count = Annotated[int, Meta(ge=1, le=99)]
@@ -73,6 +74,8 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
             lists = {key: [each] for key, each in app.items() if key in APP_LISTS and isinstance(each, str)}
             if isinstance(labels := app.get("labels"), dict):
                 app["labels"] = {key: [each] if isinstance(each, str) else each for key, each in labels.items()}
+            if isinstance(app.get("import-timeout"), str):
+                app["import-timeout"] = parse_duration(app["import-timeout"], "import-timeout")
             settings["app"] = app | lists
             if "operators" in settings:
                 raise UserError(f"{path}: both operators and {APP} name the code: remove operators")
@@ -83,6 +86,8 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
         return msgspec.convert({**defaults, **settings}, kind)
     except FileNotFoundError:
         return msgspec.convert(defaults, kind)
+    except BadRequest as problem:
+        raise UserError(f"{path} {APP}: {problem.words[0]}") from None
     except tomllib.TOMLDecodeError as problem:
         raise UserError(f"{path} can't be read: {problem}") from None
     except msgspec.ValidationError as problem:

@@ -26,8 +26,8 @@ from dida.scheduler.presence import ANNOUNCE_EVERY
 from dida.scheduler.workers import Workers
 from dida.scheduling.election import Election
 from dida.scheduling.machine import SchedulerMachine
-from dida.wire.app import APP, APP_FILE
-from dida.wire.bundles import has_requirements, names_in, pack, parts_of, version_of
+from dida.wire.app import APP, APP_FILE, import_timeout
+from dida.wire.bundles import app_of, has_requirements, names_in, pack, parts_of, version_of
 from dida.wire.deployments import (
     DEPLOY_TIMEOUT,
     INSTALL_POLL,
@@ -41,6 +41,7 @@ from dida.wire.deployments import (
     Manifest,
     Upload,
     by_installers,
+    deploy_timeout,
 )
 from dida.wire.grammar import structure
 from dida.wire.messages import Error, Ok, Reply, Request, System
@@ -86,7 +87,10 @@ class Deploying:
         if isinstance(request, Deploy):
             return await self._deploy(request)
         if isinstance(request, Install):
-            return Ok((), {"installing": await self._install(request.version, 0.8 * request.deadline)})
+            found: dict[str, Any] = {"installing": await self._install(request.version, 0.8 * request.deadline)}
+            if not found["installing"] and (seconds := self._import_timeout(request.version)):
+                found["import_timeout"] = seconds
+            return Ok((), found)
         assert isinstance(request, Upload | Download)
         ledger = self._election.ledger()
         if isinstance(request, Upload):
@@ -125,7 +129,7 @@ class Deploying:
             try:
                 deployments.verify(version)
                 left = await self._await_installation(version, request.deadline * 0.9)
-                checked = await self._check(version, min(DEPLOY_TIMEOUT * 0.9, left))
+                checked = await self._check(version, min(deploy_timeout(self._import_timeout(version)) * 0.9, left))
                 if not deployments.rollout.history:
                     await self._let_standbys_notice()
             except BadRequest:
@@ -146,6 +150,10 @@ class Deploying:
         _log.info("new runs use {code}", code=f"deployment {current}" if current else "the workers' folders")
         self._workers.ask_for_operators()
         return reply
+
+    def _import_timeout(self, version: str) -> float:
+        """Return a stored bundle's `import-timeout`; 0 if it has none."""
+        return import_timeout(app_of(b"".join(self._election.ledger().deployments.parts(version))), 0)
 
     async def _install(self, version: str, seconds: float) -> dict[str, str]:
         """Have the workers install a bundle's requirements. Return the progress of those that have not finished."""
@@ -254,6 +262,8 @@ class Deploying:
         ledger = self._election.state.ledger
         if ledger is not None and self._workers.all_reported and now >= self._collected + COLLECT_EVERY:
             self._collected = now
+            for version in self._checking:  # a slow import may outlast an upload
+                ledger.deployments.keep(version)
             ledger.deployments.collect(chain(self._checking, (run.code for run in self._runs.open)))
 
     def metrics(self) -> Iterator[Metric]:

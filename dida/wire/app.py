@@ -12,6 +12,10 @@ APP_FILE = ".dida-app.json"
 """Its name in a bundle. No other hidden file is shipped, so a plain folder never has it."""
 APP = "[app]"
 """Stands in place of an operator's name for a problem of the whole application."""
+MAX_IMPORT_TIMEOUT = 14_400
+"""The longest `import-timeout`, in seconds."""
+RAISE_IMPORT_TIMEOUT = f"raise import-timeout in {APP}"
+"""The advice in every error about an import that has taken too long."""
 
 _Text = Annotated[str, Meta(min_length=1)]
 
@@ -33,6 +37,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """The modules that only the workers with a label import."""
     include: tuple[_Text, ...] = ()
     """Patterns for files that are shipped even if git ignores them, or if they are outside the import roots."""
+    import_timeout: Annotated[float, Meta(gt=0, le=MAX_IMPORT_TIMEOUT)] | None = None
+    """Seconds for one import. Workers of release 0.3.0 ignore it."""
 
     def problem(self) -> tuple[str, str] | None:
         """Return a setting that is invalid, and what to do about it."""
@@ -55,6 +61,11 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
         if not (self.modules or self.django or listed):
             return "modules", 'name the modules that have your operators, as in modules = ["shop.tasks"]'
         return None
+
+
+def import_timeout(app: App | None, default: float) -> float:
+    """Return the seconds that importing some code may take. A plain operators folder has no `app`."""
+    return app.import_timeout if app and app.import_timeout else default
 
 
 def _is_dotted(name: str) -> bool:

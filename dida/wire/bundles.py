@@ -88,15 +88,21 @@ def names_in(bundle: bytes) -> list[str]:
         return []
 
 
-def has_requirements(bundle: bytes) -> bool:
-    """Return True for an application with `requirements`. It unpacks no other file; False if the bundle is invalid."""
+def app_of(bundle: bytes) -> App | None:
+    """Return a bundle's `[app]` without unpacking any other file; None if it has none, or is invalid."""
     try:
         with ZipFile(BytesIO(bundle)) as archive:
             if archive.getinfo(APP_FILE).compress_type not in (ZIP_STORED, ZIP_DEFLATED):
-                return False
-            return bool(msgspec.json.decode(archive.open(APP_FILE).read(MAX_BUNDLE), type=App).requirements)
+                return None
+            return msgspec.json.decode(archive.open(APP_FILE).read(MAX_BUNDLE), type=App)
     except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError, KeyError, msgspec.DecodeError):
-        return False
+        return None
+
+
+def has_requirements(bundle: bytes) -> bool:
+    """Return True for an application with `requirements`."""
+    app = app_of(bundle)
+    return app is not None and bool(app.requirements)
 
 
 def app_in(files: Mapping[str, bytes]) -> App | None:

@@ -49,6 +49,14 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """The program that has installed its requirements on this worker. It is not stored either."""
 
 
+def deploy_timeout(import_timeout: float) -> float:
+    """Return the seconds for checking a bundle with that `import-timeout`, or with 0 if it has none.
+
+    A worker imports it twice, to inspect it and to start its runner, and each node keeps some time for its reply.
+    """
+    return DEPLOY_TIMEOUT + 3 * import_timeout
+
+
 def by_installers(installers: Mapping[str, str]) -> str:
     """Describe which installer each worker has used, as in "by uv on w1, w2 and by pip on w3"."""
     workers: dict[str, list[str]] = {}

@@ -129,3 +129,11 @@ def test_a_chain_through_processes(start_node: Callable[..., NodeProcess], tmp_p
         assert client.ask("run hello Shout Shuot") == 'error no-such-operator Shuot "did you mean Shout?"'
         assert client.ask("result r9").startswith("error no-such-run r9")
     assert "Traceback" not in scheduler.output
+
+
+def test_a_mistyped_bucket_is_not_taken_for_a_directory(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    options = parsed("--id", "sc1", "--url", f"127.0.0.1:{free_port()}", "--blobs", "s3:/bucket/x")
+    with pytest.raises(SystemExit, match="--blobs: write a directory or s3://BUCKET/PREFIX"):
+        makeService(options, the_reactor())
+    assert not list(tmp_path.iterdir())

@@ -113,7 +113,7 @@ def test_several_options_in_one_line(d, tmp_path, file):
 def test_a_deploy_names_the_installer_even_if_the_environment_exists(system, d, tmp_path):
     assert d.deploy(shop(tmp_path, "1.0")).installers == {"w1": system.installer, "w2": system.installer}
     done = system.cli("deploy", folder=shop(tmp_path, "1.0", code="# other code"))
-    assert done.stderr == f"requirements were installed by {system.installer} on w1, w2\n"
+    assert f"requirements were installed by {system.installer} on w1, w2\n" in done.stderr
     assert f"requirements.txt was installed by {system.installer}" in "".join(it.output for it in system.workers)
 
 

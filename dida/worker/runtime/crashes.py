@@ -13,7 +13,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from dida.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout
 from dida.worker.code.roots import is_own_file
+from dida.worker.code.source import CodeSource
 
 MAX_DUMP = 256 * 1024
 """The most bytes of a dump that are read."""
@@ -61,9 +63,19 @@ def ending(status: int) -> str:
     return f"signal {-status}"
 
 
-def failed_import(dump: bytes, directory: str, status: int, seconds: float) -> str:
+def failed_import(dump: bytes, source: CodeSource, status: int, seconds: float) -> str:
     """Return why a process has ended during `watched_import`."""
-    place = (place := place_in(dump, directory)) and f"{place}: "
+    place = (place := place_in(dump, source.directory)) and f"{place}: "
     if dump.startswith(b"Timeout"):
-        return f"{place}importing takes over {seconds:.0f} s: move slow work into a @dida.resource"
+        return place + slow_import(source.app, seconds)
     return f"{place}importing the code ended its process ({ending(status)})"
+
+
+def slow_import(app: App | None, seconds: float) -> str:
+    """Return the error for an import that was given up after so many seconds."""
+    advice = "move slow work into a @dida.resource"
+    if seconds < import_timeout(app, 0):
+        advice = "the request ends before import-timeout is up: give it a longer deadline, or upgrade the scheduler"
+    elif app is not None:
+        advice = f"{RAISE_IMPORT_TIMEOUT}, or {advice}"
+    return f"importing takes over {round(seconds, 1):g} s: {advice}"

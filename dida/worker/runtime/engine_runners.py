@@ -157,7 +157,7 @@ class _Runner:
                 return
         if (status := process.poll()) is not None:
             dump.seek(0)
-            self.problem = failed_import(dump.read(MAX_DUMP), source.directory, status, self._code.import_timeout)
+            self.problem = failed_import(dump.read(MAX_DUMP), source, status, self._code.import_timeout)
         elif monotonic() >= self._import_ends:
             self.problem = "its process does not start"
 

@@ -34,10 +34,12 @@ from dida.functions.warnings import add_warning
 from dida.protocols.shortage import lack_of, lack_of_descriptors
 from dida.protocols.tracing import activate, step_traceparent
 from dida.wire import grammar
+from dida.wire.app import import_timeout
 from dida.worker.code.loading import OperatorFolder
 from dida.worker.code.source import CodeSource
 from dida.worker.runtime.attempt import StepAttempt
 from dida.worker.runtime.buffered_storage import BufferedStorage
+from dida.worker.runtime.crashes import slow_import
 from dida.worker.runtime.engine_bundles import EngineBundle
 from dida.worker.runtime.environments import INSTALL_TIMEOUT
 from dida.worker.runtime.forks import Forks
@@ -58,7 +60,7 @@ from dida.worker.runtime.loops import AsyncioStorage
 from dida.worker.runtime.policy import ExecutionPolicy, engine_option, policy_of
 from dida.worker.runtime.printing import LogOfSteps, Printed
 from dida.worker.runtime.run_storage import LiveCalls, RunStorage
-from dida.worker.runtime.runners import MIN_IMPORT_TIMEOUT, Runners, RunnerSettings
+from dida.worker.runtime.runners import Runners, RunnerSettings
 from dida.worker.runtime.threads import Threads, TimedOut
 
 if TYPE_CHECKING:
@@ -356,6 +358,8 @@ class Operators:
             except (OSError, MemoryError, RuntimeError) as problem:
                 raise lacking(lack_of(problem) or "the resources to start a process") from None
             late = self._reactor.callLater(limit, process.give_up)
+            if seconds := import_timeout(source.app, 0):
+                self._allow_for_import(process, it, late, seconds)
             try:
                 outcome = await process.outcome
             finally:
@@ -366,7 +370,21 @@ class Operators:
             self._processes.release()
         if "lacking" in outcome:
             raise lacking(lack_of(OSError(outcome["lacking"], "")) or "the resources to start a process")
+        if not outcome and budget.queued and budget.flexible:
+            raise StepFailed(f"could not be loaded: {slow_import(source.app, import_timeout(source.app, 0))}")
         return _output_in(outcome, budget) if outcome else TimedOut(True)
+
+    def _allow_for_import(self, process: OperatorProcess, it: StepAttempt, late: Any, seconds: float) -> None:
+        """Start an isolated step's timeout only after its import, which counts as a wait for a thread."""
+
+        def on_imported() -> None:
+            if it.budget.queued and late.active():
+                it.budget.set_queued(False, self._reactor.seconds())
+                late.reset(it.seconds)
+
+        it.budget.set_queued(True, self._reactor.seconds())
+        late.reset(seconds if it.budget.flexible else min(seconds, it.budget.granted))
+        process.on_imported = on_imported
 
     async def _on_engine(self, it: StepAttempt, runners: Runners | None) -> Any:
         """Let an engine execute the operator."""
@@ -389,8 +407,7 @@ class Operators:
 
     def _bundle_of(self, runners: Runners) -> EngineBundle:
         if runners not in self._bundles:
-            import_timeout = max(self.timeout + 5, MIN_IMPORT_TIMEOUT)
-            self._bundles[runners] = EngineBundle(runners.files(), import_timeout, self.install_timeout)
+            self._bundles[runners] = EngineBundle(runners.files(), runners.import_timeout, self.install_timeout)
         return self._bundles[runners]
 
     def _lateness(self, late: TimedOut, policy: ExecutionPolicy, limit: float, left: float, in_runner: bool) -> str:

@@ -102,7 +102,7 @@ def _ask(question: _Question, directory: str, project: str) -> Manifest | str:
             found: Manifest | str = msgspec.convert(json.load(result), Manifest | str)
             return found
         dump.seek(0)
-        return failed_import(dump.read(MAX_DUMP), source.directory, status, question.seconds)
+        return failed_import(dump.read(MAX_DUMP), source, status, question.seconds)
 
 
 def _encode(message: object) -> bytes:

@@ -178,8 +178,13 @@ def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Work
         worker.end(failed=str(problem))
 
 
-def _find(folder: str, task: Mapping[str, Any]) -> type[Any]:
-    code = msgspec.convert(task["source"], CodeSource).open() if "source" in task else OperatorFolder(folder)
+def _find(folder: str, task: Mapping[str, Any], worker: Worker) -> type[Any]:
+    if "source" not in task:
+        return find_in(OperatorFolder(folder), task)
+    source = msgspec.convert(task["source"], CodeSource)
+    code = source.open()
+    if source.app and source.app.import_timeout:
+        worker.ask(imported=True)
     return find_in(code, task)
 
 
@@ -226,7 +231,7 @@ def main(words: Sequence[str]) -> None:
     its_worker = _Piped()
     first = its_worker.receive()
     os.environ.update(first.get("secrets", {}))
-    execute(first, lambda: _find(operators, first), its_worker, 'isolation = "process"')
+    execute(first, lambda: _find(operators, first, its_worker), its_worker, 'isolation = "process"')
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import os
 import re
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from tempfile import mkdtemp
@@ -27,6 +27,7 @@ from dida.client.verbs import CALLS, decode_call, encode_result
 from dida.errors import DidaError
 from dida.functions.link import StepLink
 from dida.wire import grammar
+from dida.wire.app import import_timeout
 from dida.worker.code.source import CodeSource
 from dida.worker.code.sources import Parts
 from dida.worker.code.temporary import own_folder, remove
@@ -124,6 +125,8 @@ class OperatorProcess(ProcessProtocol):
         """`module` is the module of the operator's class; if it is empty the process looks for it. `seconds`: the
         operator's time-out. `variables` are those of an application's `env-file`."""
         self.outcome: Deferred[dict[str, Any]] = Deferred(lambda outcome: self.kill())
+        self.on_imported: Callable[[], None] = lambda: None
+        """Called when the process has imported an application that sets `import-timeout`."""
         self._request = request
         self._storage = storage
         self._module = module
@@ -143,7 +146,8 @@ class OperatorProcess(ProcessProtocol):
     def start(self, reactor: Any, folder: str, forks: Forks) -> None:
         """Start the process. Raises OSError."""
         self._temporary = mkdtemp(dir=own_folder())
-        words = [folder, self._temporary, str(self._bounds.memory), str(self._seconds), self._bounds.sandbox]
+        seconds = self._seconds + import_timeout(self._source.app, 0)
+        words = [folder, self._temporary, str(self._bounds.memory), str(seconds), self._bounds.sandbox]
         before = entrance(self._bounds.sandbox, folder, self._temporary, self._source.python)
         if not before:
             forks.start(self, words, self._lost)
@@ -226,6 +230,10 @@ class OperatorProcess(ProcessProtocol):
         try:
             message = msgspec.json.decode(line)
             call = message.get("call")
+            if "imported" in message:
+                self.on_imported()
+                self._send()
+                return
             if "progress" in message:
                 self._link.progress = msgspec.convert(
                     message["progress"], tuple[int | float, int | float | None] | None

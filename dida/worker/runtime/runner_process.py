@@ -257,7 +257,7 @@ class RunnerProcess(ProcessProtocol):
         if self.manifest is not None:
             place = place_in(self._dump, directory)
             return f"ended its process ({ending(status)}){place and f' at {place}'}"
-        text = failed_import(self._dump, directory, status, self._launch.import_timeout)
+        text = failed_import(self._dump, self._launch.source, status, self._launch.import_timeout)
         return text if self._dump or not self._last_line else f"{text}: {self._last_line}"
 
 

@@ -27,6 +27,7 @@ from dida.errors import DidaError, Unavailable, UserError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.shortage import lack_of
+from dida.wire.app import import_timeout
 from dida.wire.bundles import app_in
 from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
@@ -136,6 +137,11 @@ class Runners:
     def pids(self) -> list[int]:
         """Those of its processes."""
         return sorted(each.pid for each in self._all)
+
+    @property
+    def import_timeout(self) -> float:
+        """The seconds that one of its processes may take to import the code."""
+        return import_timeout(self.source.app, max(self._settings.timeout + 5, MIN_IMPORT_TIMEOUT))
 
     @property
     def loading(self) -> bool:
@@ -388,7 +394,7 @@ class Runners:
     def _spawn(self) -> RunnerProcess | None:
         """Start a runner; None if that has failed."""
         timeout, self._lack = self._settings.timeout, ""
-        launch = m.Launch(self.source, timeout, max(timeout + 5, MIN_IMPORT_TIMEOUT), os.getpid())
+        launch = m.Launch(self.source, timeout, self.import_timeout, os.getpid())
         name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
         runner = RunnerProcess(self._reactor, launch, self._on_change, partial(self._settings.log.of_runner, name))
         try:

@@ -24,7 +24,7 @@ from dida.protocols import tls
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.shortage import Lacking
-from dida.wire.app import APP_FILE
+from dida.wire.app import APP_FILE, import_timeout
 from dida.wire.bundles import app_in, unpack, version_of
 from dida.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
 from dida.wire.messages import Ok, expect_ok
@@ -255,10 +255,11 @@ class Bundles:
 
     async def inspect(self, request: Inspect) -> Ok:
         """Check a bundle, and reply with its manifest. Raises DidaError."""
-        engines, seconds = list(self._settings.engines), min(self._settings.timeout + 5, 0.8 * request.deadline)
+        engines = list(self._settings.engines)
         ends, version = self._reactor.seconds() + 0.8 * request.deadline, self.enter(request.version)
         try:
             runners = version.ready or await self.install(request.version, version, request.url)
+            seconds = min(import_timeout(runners.source.app, self._settings.timeout + 5), 0.8 * request.deadline)
             check = partial(_inspected, runners.source, version.environment, engines, seconds, self._project)
             found = await self._in_thread(check, request.deadline)
             runners.warm_up()  # so that the first runs need not wait for the import

@@ -1,0 +1,44 @@
+"""Tells the user what a command is waiting for while an application is imported."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from threading import Event, Thread
+
+from dida.cli.output import warn
+from dida.protocols.clock import monotonic
+from dida.wire.app import App
+
+INTERVAL = 15.0
+"""Seconds between two lines."""
+EARLY = 2.0
+"""Seconds until the first line in a project that sets `import-timeout`, and so expects a slow import."""
+
+
+@contextmanager
+def showing_progress(app: App | None, awaited: Callable[[], str]) -> Iterator[None]:
+    """Print a line now and then while the block runs. `awaited` returns what it waits for, or an empty string."""
+    began = monotonic()
+    ended = Event()
+    timeout = app.import_timeout if app else None
+    limit = f"; import-timeout is {timeout:g} s" if timeout else ""
+
+    def show() -> None:
+        pause = EARLY if timeout else INTERVAL
+        while not ended.wait(pause):
+            pause = min(2 * pause, INTERVAL)
+            what = awaited()
+            if what:
+                with suppress(OSError):
+                    warn(f"waiting  for {what} ({monotonic() - began:.0f} s so far{limit})", prefix="")
+
+    thread = Thread(target=show, daemon=True)
+    if app is not None:
+        thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        if app is not None:
+            thread.join(1)
