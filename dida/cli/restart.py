@@ -14,6 +14,7 @@ import click
 from dida.addresses import Address
 from dida.cli.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
 from dida.cli.output import report, say, warn
+from dida.cli.review import review
 from dida.cli.settings import fixed_part, options_of, settings
 from dida.cli.state import running_pid
 from dida.client.declared import Declared
@@ -23,6 +24,7 @@ from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.pcs.messages import NodeEntry
 from dida.security.files import alone_in
 from dida.security.machine import MachineFolder
+from dida.wire.app import App
 
 if TYPE_CHECKING:
     from dida.cli.control import Control
@@ -53,6 +55,7 @@ def restart(what: str) -> None:
     fixed = fixed_part(project, in_cluster := machine is not None or project.cluster is not None)
     if changed := [name for name, value in fixed.items() if name in state.fixed and state.fixed[name] != value]:
         raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {ANEW}")
+    review(project, Path(CONFIG))
     declared, control = Declared(project), Control(Address.parse(state.pcs), state.tls, say)
     (folder / "logs").mkdir(exist_ok=True)
     with alone_in(folder / "logs"):
@@ -74,7 +77,7 @@ def restart(what: str) -> None:
         elif project.tls:
             issue_certificates(folder / "tls", chosen)
         for node in chosen:
-            _replace(control, layout, node, options, in_cluster)
+            _replace(control, layout, node, options, in_cluster, project.app)
         if what in ("all", "workers"):
             _retire(control, layout, entries, what)
     if what == "all" and (declared.queues or declared.schedules):
@@ -127,7 +130,9 @@ def _postponing_signals(notice: str) -> Iterator[None]:
         signal.raise_signal(received[0])
 
 
-def _replace(control: Control, layout: Layout, node: Node, options: list[str], in_cluster: bool) -> None:
+def _replace(
+    control: Control, layout: Layout, node: Node, options: list[str], in_cluster: bool, app: App | None
+) -> None:
     with _postponing_signals(f"{node.id} is started again first; another Ctrl-C leaves it down"):
         for entry in (entry for entry in control.table().nodes if entry.id == node.id):
             if entry.state != "ended":
@@ -140,7 +145,8 @@ def _replace(control: Control, layout: Layout, node: Node, options: list[str], i
         control.await_ready([node], ["storage"], 5.0)
         return
     try:
-        control.await_ready([node])
+        control.await_ready([node], app=app)
+        control.check_imports([node], app)
     except Unavailable as problem:
         raise Unavailable(f"{problem.words[0]}; no further node was restarted") from None
 

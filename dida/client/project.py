@@ -12,16 +12,20 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from dida.errors import UserError, shown
+from dida.errors import BadRequest, UserError, shown
 from dida.functions.json_text import read_float, with_floats
 from dida.text import decode_text, without_bom
 from dida.wire.app import APP, App
+from dida.wire.settings import parse_duration
 
 S = TypeVar("S", bound=Struct)
 Count = Annotated[int, Meta(ge=1, le=99)]
 NonEmpty = Annotated[str, Meta(min_length=1)]
 
 CONFIG = "dida.toml"
+NODE_TABLES = {"storage", "worker", "scheduler", "gateway"}
+APP_LISTS = ("modules", "path", "include")
+"""The settings of `[app]` for which one string stands for a list."""
 CLUSTER_DATA = "data"
 """The data directory of a cluster's machine, unless its settings name another."""
 
@@ -67,17 +71,23 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
             for key in (key for key in app if key.replace("-", "_") in Project.__struct_fields__):
                 raise UserError(f"{path} {APP}: {key} applies to the whole system: move it above the first table")
             app = known_settings(app, App.__struct_encode_fields__, f"{path} {APP}")
-            lists = {key: [each] for key, each in app.items() if key in ("modules", "path") and isinstance(each, str)}
+            lists = {key: [each] for key, each in app.items() if key in APP_LISTS and isinstance(each, str)}
             if isinstance(labels := app.get("labels"), dict):
                 app["labels"] = {key: [each] if isinstance(each, str) else each for key, each in labels.items()}
+            if isinstance(app.get("import-timeout"), str):
+                app["import-timeout"] = parse_duration(app["import-timeout"], "import-timeout")
             settings["app"] = app | lists
             if "operators" in settings:
                 raise UserError(f"{path}: both operators and {APP} name the code: remove operators")
         if isinstance(cluster := settings.get("cluster"), dict):
             settings["cluster"] = known_settings(cluster, Cluster.__struct_encode_fields__, f"{path} [cluster]")
+        for name in NODE_TABLES & settings.keys():  # a cluster stores and sends them as JSON
+            settings[name] = with_floats(settings[name], but="")
         return msgspec.convert({**defaults, **settings}, kind)
     except FileNotFoundError:
         return msgspec.convert(defaults, kind)
+    except BadRequest as problem:
+        raise UserError(f"{path} {APP}: {problem.words[0]}") from None
     except tomllib.TOMLDecodeError as problem:
         raise UserError(f"{path} can't be read: {problem}") from None
     except msgspec.ValidationError as problem:
@@ -100,6 +110,11 @@ def known_settings(table: Mapping[str, Any], names: Collection[str], where: str)
             raise UserError(f"{where}: {name} is set twice: remove one")
         settings[name] = value
     return settings
+
+
+def looks_like_no_directory(path: str) -> bool:
+    """Return True for a URL, even a mistyped one, and for a path with a variable, which nothing would expand."""
+    return re.search(r"(?i)^[a-z][a-z0-9+]*:/|^s3(:|//)|://|\$\{|(^|/)(\$[a-z_]|%\w+%)", path) is not None
 
 
 def resolved(app: App, directory: Path, config: str = "") -> App:

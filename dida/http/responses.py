@@ -255,6 +255,7 @@ class CurrentCode(_Warned):
     deployed: float | None
     files: int | None
     bytes: int | None
+    installers: dict[str, str] | None
 
 
 class DeploymentList:
