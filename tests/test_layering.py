@@ -31,7 +31,7 @@ TIME_OF_DAY = {
     "dida.scheduler.node",
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
-    "dida.worker.runtime.printing",
+    "dida.runner.printing",
     "dida.worker.server.driver",
     "dida.worker.server.node",
     "dida.worker.server.turn_driver",
@@ -209,7 +209,19 @@ def test_the_plugins_folder_is_no_package_of_ours(folder: str) -> None:
 
 NODES = {
     "storage": {"pcs", "protocols", "replication", "services", "storage", "wire"},
-    "worker": {"blobs", "chains", "client", "flows", "functions", "pcs", "protocols", "services", "wire", "worker"},
+    "worker": {
+        "blobs",
+        "chains",
+        "client",
+        "flows",
+        "functions",
+        "pcs",
+        "protocols",
+        "runner",
+        "services",
+        "wire",
+        "worker",
+    },
     "scheduler": {
         "blobs",
         "chains",

@@ -144,8 +144,8 @@ def _imported(
     config: Path | None = None,
 ) -> Manifest:
     """Return what the folder or its file has, and print the warnings. `config` is its `[app]`. Raises UserError."""
-    from dida.worker.code.source import CodeSource, search_path
-    from dida.worker.runtime.inspection import Check, check_code
+    from dida.runner.code.source import CodeSource, search_path
+    from dida.runner.process.inspection import Check, check_code
 
     declared = load(config, Project).app if config else None
     app = declared and resolved(declared, folder, str(config))

@@ -10,8 +10,8 @@ from pathlib import Path
 from dida.client.own_package import project_name
 from dida.client.shipping import is_environment
 from dida.errors import UserError
+from dida.runner.code.modules import is_imported
 from dida.wire.app import App
-from dida.worker.code.modules import is_imported
 
 _NOT_THE_APPLICATION = ("build", "dist", "docs", "examples", "node_modules", "scripts", "setup")
 _SETTINGS = re.compile(r"""^[^#\n]*DJANGO_SETTINGS_MODULE["'\]\s]*[,=]\s*["']([\w.]+)["']""", re.MULTILINE)

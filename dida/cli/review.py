@@ -32,7 +32,7 @@ def _warn_of_directory(setting: str, config: Path) -> None:
 
 
 def _review_env_file(name: str, config: Path) -> None:
-    from dida.worker.code.env_file import EnvFile
+    from dida.runner.code.env_file import EnvFile
 
     file = EnvFile(str(config.parent), name)
     if not file.exists:

@@ -13,7 +13,7 @@ from dida.errors import UserError
 
 if TYPE_CHECKING:
     from dida.engines.engine import Engine
-    from dida.worker.runtime.engines import EngineSteps
+    from dida.worker.hosts.engine import EngineSteps
 
 KINDS = {"dask": ("distributed", "tcp://HOST:8786"), "ray": ("ray", "ray://HOST:10001")}
 """By name: the package of the engine, and the form of its address."""
@@ -50,8 +50,8 @@ def connected(reactor: Any, me: NodeAddress, engines: Mapping[str, str]) -> Engi
     """Return the engines, to be connected when the worker starts; None if there are none."""
     if not engines:
         return None
-    from dida.worker.runtime.engines import EngineSteps
-    from dida.worker.runtime.remote import execute, look
+    from dida.runner.engine.remote import execute, look
+    from dida.worker.hosts.engine import EngineSteps
 
     def made(name: str, address: str) -> Engine:
         engine: Engine = getattr(import_module(f"dida.engines.{name}"), name.title())(address, execute, look)

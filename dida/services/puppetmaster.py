@@ -18,6 +18,7 @@ from dida.errors import UserError
 from dida.pcs.data_root import check_data_root
 from dida.pcs.launch import node_option
 from dida.puppetmaster.session import DEFAULT_LOGS, Session
+from dida.runner.code.loading import OperatorFolder
 from dida.services import security
 from dida.services.logs import NodeLog, observer
 from dida.services.node import Options as CommonOptions
@@ -25,7 +26,6 @@ from dida.services.node import number
 from dida.services.own_process import shared_reactor
 from dida.services.ports import fail
 from dida.services.stock import stock_folder
-from dida.worker.code.loading import OperatorFolder
 
 
 class Options(CommonOptions):

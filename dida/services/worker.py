@@ -13,6 +13,11 @@ from dida.client.project import Project, app_config, load, resolved
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
 from dida.records import label_problem
+from dida.runner.code.environments import INSTALL_TIMEOUT
+from dida.runner.code.loading import OperatorFolder
+from dida.runner.policy import DEFAULT_TIMEOUT
+from dida.runner.printing import Streams
+from dida.runner.process.sandbox import check
 from dida.services import engines
 from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import (
@@ -29,13 +34,8 @@ from dida.services.stock import stock_folder
 from dida.services.traces import node_provider
 from dida.wire.app import APP, App
 from dida.wire.deployments import MAX_INSTALL_TIMEOUT
-from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.confined import check
-from dida.worker.runtime.environments import INSTALL_TIMEOUT
-from dida.worker.runtime.execution import Operators
-from dida.worker.runtime.isolation import Bounds
-from dida.worker.runtime.policy import DEFAULT_TIMEOUT
-from dida.worker.runtime.printing import Streams
+from dida.worker.hosts.isolated import Bounds
+from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from dida.worker.server.own_app import AppOrigin
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from dida.client.project import Project, config_around, load, located, resolved
 from dida.errors import UserError
-from dida.worker.code.app import AppCode
-from dida.worker.code.loading import LoadingError
-from dida.worker.code.modules import is_imported
-from dida.worker.code.roots import is_own_file
-from dida.worker.code.source import file_variables
+from dida.runner.code.app import AppCode
+from dida.runner.code.loading import LoadingError
+from dida.runner.code.modules import is_imported
+from dida.runner.code.roots import is_own_file
+from dida.runner.code.source import file_variables
 
 
 def app_for(folder: str) -> AppCode | None:

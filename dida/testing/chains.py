@@ -47,15 +47,15 @@ from dida.functions.live import RecordOnce
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.storage import AsyncStorage, Storage
 from dida.interfaces import IStorage
+from dida.runner.code.loading import OperatorFolder
+from dida.runner.code.packages import PREFIX
 from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
 from dida.testing.live import MemoryLive
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.versions import Version
 from dida.wire.messages import Epoch, Read, Request, Update
-from dida.worker.code.loading import OperatorFolder
-from dida.worker.loaded import PREFIX
-from dida.worker.runtime.run_storage import LiveCalls
+from dida.worker.server.run_storage import LiveCalls
 
 __all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
 

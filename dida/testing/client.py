@@ -19,6 +19,7 @@ from dida.client.project import Project, project_around
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning
+from dida.runner.code.loading import OperatorFolder
 from dida.scheduling.ended import Ended
 from dida.security.client import Access
 from dida.testing.app import app_for
@@ -33,7 +34,6 @@ from dida.wire.logs import ReadLogs
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
 from dida.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
-from dida.worker.code.loading import OperatorFolder
 
 entered: list[LocalClient] = []
 """The clients whose `with` blocks are running. Django's tasks are enqueued on the last one."""

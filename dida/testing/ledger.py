@@ -30,6 +30,7 @@ from dida.ledger.ledger import Ledger
 from dida.ledger.queues import NEVER
 from dida.ledger.rows import ENDED, PARKED, Schedule
 from dida.ledger.table import LEADER
+from dida.runner.policy import DEFAULT_TIMEOUT, policy_of
 from dida.scheduling import effects
 from dida.scheduling.context import Context, FixedStorage
 from dida.scheduling.machine import Answer, SchedulerMachine
@@ -46,7 +47,6 @@ from dida.wire.live import Emit, Once
 from dida.wire.logs import LogLine
 from dida.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
 from dida.wire.runs import GOING_ON
-from dida.worker.runtime.policy import DEFAULT_TIMEOUT, policy_of
 
 WORKERS = {"w1": (ADDRESS.address.host, ADDRESS.address.port)}
 THREADS = 100

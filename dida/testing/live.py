@@ -12,10 +12,10 @@ from dida.chains.messages import Execute
 from dida.chains.worker.outbox import Outbox
 from dida.functions.live import RecordOnce
 from dida.functions.warnings import warn
+from dida.runner.log_lines import LineCutter, level_of_write
 from dida.wire.live import OTHER_ARGUMENTS, Emit, Once
 from dida.wire.logs import STDERR, STDOUT
 from dida.wire.messages import Reply
-from dida.worker.runtime.log_lines import LineCutter, level_of_write
 
 
 class MemoryLive:

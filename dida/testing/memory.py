@@ -40,7 +40,7 @@ from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import ListRecords, Reply, Request, Versions
-from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.server.run_storage import RunStorage
 
 ADDRESS = StorageAddress(1, "memory", Address("memory", 1))
 TICK = 0.001

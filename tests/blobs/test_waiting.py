@@ -22,9 +22,9 @@ from dida.client.conversation import Conversation
 from dida.client.driver import Driver
 from dida.functions.attempt import call_operator
 from dida.functions.link import StepLink
+from dida.runner.turns import MAX_CONVERTING, Turns
 from dida.wire.flows import SEMANTICS, Event, Turn
 from dida.wire.messages import Ok
-from dida.worker.runtime.turns import MAX_CONVERTING, Turns
 from tests.worker.test_threads import Reactor
 from tools.harness.nodes import until
 

@@ -18,7 +18,7 @@ from dida.errors import DidaError, Unavailable, UserError
 from dida.interfaces import IStorage, Record
 from dida.versions import Version
 from dida.wire.messages import DEFAULT_DEADLINE, Error, Read, Write
-from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.server.run_storage import RunStorage
 from tests.support.fakes import FakeCluster, refused, the_reactor, until
 from tests.support.runs import step_request
 

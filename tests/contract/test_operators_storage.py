@@ -26,13 +26,13 @@ from dida.client.storage_client import StorageClient
 from dida.engines.engine import Engine
 from dida.errors import DidaError
 from dida.interfaces import ENGINES, Record
+from dida.runner.engine.remote import execute, look
 from dida.testing import run_chain
 from dida.testing.chains import driven
 from dida.testing.memory import MemoryClient, MemoryStorage, StepView
 from dida.versions import Version
 from dida.wire.messages import Epoch
-from dida.worker.runtime.remote import execute, look
-from dida.worker.runtime.run_storage import RunStorage
+from dida.worker.server.run_storage import RunStorage
 from tests.support.engines import CONNECTED, cluster_of
 from tests.support.fakes import the_reactor, until
 from tests.support.runs import step_request

@@ -14,11 +14,11 @@ from twisted.internet.defer import ensureDeferred
 from dida.addresses import NodeAddress
 from dida.disk.folder import DataFolder
 from dida.disk.run_table import NotNow, Row, RunTable
+from dida.runner.code.loading import OperatorFolder
 from dida.scheduler import keeping
 from dida.scheduler.keeping import DISK_FAILED, Keeping
 from dida.wire.messages import Error, Ok, Write
-from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.execution import Operators
+from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from tests.support.fakes import refused, the_reactor, until
 from tests.support.schedulers import Silent, System

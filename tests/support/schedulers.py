@@ -17,13 +17,13 @@ from dida.chains.scheduling import LeastActive
 from dida.errors import DidaError
 from dida.protocols.lines import Answer, NodeCommands
 from dida.protocols.links import ReconnectingClient
+from dida.runner.code.loading import OperatorFolder
 from dida.scheduler.node import SchedulerNode
 from dida.scheduler.workers import Timing
 from dida.wire import grammar
 from dida.wire.messages import NODE, Error, Ok, Ping, Reply, Request, SchedulerAt, vocabulary
 from dida.wire.runs import ListOperators
-from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.execution import Operators
+from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from tests.support.fakes import FakeCluster, Port, refused, the_reactor
 from tools.harness.nodes import free_port

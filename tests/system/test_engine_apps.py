@@ -6,10 +6,10 @@ import signal
 import pytest
 
 import dida
+from dida.runner.engine import children as engine_runners
+from dida.runner.engine.bundles import EngineBundle
+from dida.runner.engine.children import EngineRunners, NotStarted
 from dida.wire.app import APP_FILE
-from dida.worker.runtime import engine_runners
-from dida.worker.runtime.engine_bundles import EngineBundle
-from dida.worker.runtime.engine_runners import EngineRunners, NotStarted
 from tests.support.apps import System, is_alive, write
 from tests.support.engines import CONNECTED, cluster_of
 from tests.support.wheels import installer_variables, wheel

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dida.engines.engine import CONNECT, EngineAway
-from dida.worker.runtime.remote import execute, look
+from dida.runner.engine.remote import execute, look
 from tests.support.engines import CONNECTED, Cluster, DaskCluster, cluster_of
 from tests.system.test_chains import System
 from tools.harness.netcat import object_of

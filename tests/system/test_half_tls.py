@@ -62,7 +62,7 @@ def test_every_module_can_be_the_first_that_needs_twisteds_endpoints(run, tmp_pa
     roles = ("storage", "worker", "scheduler", "pcs", "http", "puppetmaster")
     names = [f"dida.services.{role}" for role in roles]
     names += ["dida.client.system_client", "dida.protocols.links", "dida.pcs.processes", "dida.pcs.gateway_link"]
-    names += ["dida.worker.runtime.engine_runner", "dida.worker.runtime.runner", "dida.testing"]
+    names += ["dida.runner.engine.child", "dida.runner.shared", "dida.testing"]
     assert run(tmp_path, "python", "-c", code, *names) == (0, "")
 
 

@@ -7,11 +7,11 @@ import pytest
 
 from dida.client.project import Project, load, resolved
 from dida.errors import UserError
+from dida.runner.code.app import AppCode
+from dida.runner.code.loading import AmbiguousOperator, NoSuchOperator
+from dida.runner.code.source import file_variables
+from dida.runner.code.watch import Watch
 from dida.wire.app import App
-from dida.worker.code.app import AppCode
-from dida.worker.code.loading import AmbiguousOperator, NoSuchOperator
-from dida.worker.code.source import file_variables
-from dida.worker.code.watch import Watch
 from tests.support.apps import write
 
 OPERATOR = "import dida\n@dida.operator\ndef {}(): ...\n"

@@ -7,7 +7,7 @@ import pytest
 import pytest_twisted
 
 from dida.functions.resources import close_resources
-from dida.worker.code.loading import AmbiguousOperator, OperatorFolder
+from dida.runner.code.loading import AmbiguousOperator, OperatorFolder
 
 WRAPPED = """
 import functools, dida

@@ -18,13 +18,13 @@ from twisted.internet.threads import deferToThread
 from dida.chains.messages import Ended, Failed, StepCall
 from dida.chains.worker.timing import Timing
 from dida.errors import UNAVAILABLE, DidaError
+from dida.runner.code import unpacked
+from dida.runner.code.loading import OperatorFolder
+from dida.runner.engine import remote
+from dida.runner.engine.remote import Home, Task, look
+from dida.runner.printing import Printed
 from dida.wire.messages import Error
 from dida.wire.runs import ListOperators
-from dida.worker.code import unpacked
-from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime import remote
-from dida.worker.runtime.printing import Printed
-from dida.worker.runtime.remote import Home, Task, look
 from tests.support.engines import LocalEngine
 from tests.support.fakes import until
 from tests.worker.test_node import PLAIN, Stage

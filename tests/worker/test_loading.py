@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from dida.worker.code.loading import (
+from dida.runner.code.loading import (
     AmbiguousOperator,
     BrokenFile,
     FolderMissing,
@@ -23,7 +23,7 @@ from dida.worker.code.loading import (
     NoSuchOperator,
     OperatorFolder,
 )
-from dida.worker.code.sources import Text
+from dida.runner.code.sources import Text
 from dida.worker.loaded import Loader
 
 OPERATOR = """

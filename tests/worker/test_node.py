@@ -42,13 +42,13 @@ from dida.interfaces import Access
 from dida.protocols.lines import Answer, NodeCommands
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import ReconnectingClient, Taker
+from dida.runner.code.loading import OperatorFolder
 from dida.versions import Version
 from dida.wire.messages import NODE, Epoch, Error, Ok, Read, Reply, Request, Status, Write, vocabulary
 from dida.wire.runs import Drain, ListOperators
-from dida.worker.code.loading import OperatorFolder
-from dida.worker.runtime.engines import EngineSteps
-from dida.worker.runtime.execution import Operators
+from dida.worker.hosts.engine import EngineSteps
 from dida.worker.server import driver
+from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from tests.support.fakes import FakeCluster, Port, refused, the_reactor, until
 
@@ -1294,7 +1294,7 @@ def test_a_process_ends_with_its_worker(tmp_path: Path, body: str) -> None:
     arguments = [
         sys.executable,
         "-m",
-        "dida.worker.runtime.isolated",
+        "dida.runner.single",
         str(tmp_path),
         str(tmp_path),
         str(2**40),

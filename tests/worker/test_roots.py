@@ -17,8 +17,8 @@ PROBE = """
 import importlib, json, os, sys
 from importlib.machinery import PathFinder
 from dida.wire.app import App
-from dida.worker.code.loading import LoadingError
-from dida.worker.code.source import CodeSource
+from dida.runner.code.loading import LoadingError
+from dida.runner.code.source import CodeSource
 
 class Editable:  # as in an editable install by setuptools
     def find_spec(name, path=None, target=None):

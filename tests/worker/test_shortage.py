@@ -14,9 +14,9 @@ from dida.chains.messages import Ended, Failed
 from dida.chains.worker.timing import Timing
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
+from dida.runner.code.loading import LoadingError, OperatorFolder
 from dida.wire.messages import Error
-from dida.worker.code.loading import LoadingError, OperatorFolder
-from dida.worker.runtime.isolation import OperatorProcess
+from dida.worker.hosts.isolated import OperatorProcess
 from tests.support.fakes import the_reactor
 from tests.worker.test_node import PLAIN, Stage, stage, warnings
 

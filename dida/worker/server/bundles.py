@@ -24,18 +24,18 @@ from dida.protocols import tls
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.shortage import Lacking
+from dida.runner.code.environments import Environment
+from dida.runner.code.source import CodeSource, search_path
+from dida.runner.code.temporary import own_folder, remove
+from dida.runner.code.unpacked import write_files
+from dida.runner.loader import CodeLacking
+from dida.runner.process.inspection import inspect_code
+from dida.runner.threads import Threads, TimedOut
 from dida.wire.app import APP_FILE, import_timeout
 from dida.wire.bundles import app_in, unpack, version_of
 from dida.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
 from dida.wire.messages import Ok, expect_ok
-from dida.worker.code.source import CodeSource, search_path
-from dida.worker.code.temporary import own_folder, remove
-from dida.worker.code.unpacked import write_files
-from dida.worker.runtime.environments import Environment
-from dida.worker.runtime.in_process import CodeLacking
-from dida.worker.runtime.inspection import inspect_code
-from dida.worker.runtime.runners import IDLE_TIMEOUT, Runners, RunnerSettings
-from dida.worker.runtime.threads import Threads, TimedOut
+from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners, RunnerSettings
 
 MAX_IDLE = 5
 """The most versions that are kept beside the current one while no step uses them."""

@@ -35,10 +35,10 @@ from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
+from dida.runner.loader import CodeLacking
 from dida.wire.messages import Error, Reply
-from dida.worker.runtime.execution import Operators, WrongWorker
-from dida.worker.runtime.in_process import CodeLacking
 from dida.worker.server.collector import DebugReporter
+from dida.worker.server.execution import Operators, WrongWorker
 from dida.worker.server.live import LiveChannel
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage

@@ -36,6 +36,8 @@ from dida.metrics import Metric, gauge
 from dida.protocols.clock import time_of_day
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.link_pool import ConnectionPool
+from dida.runner.code.loading import FolderMissing
+from dida.runner.printing import Streams
 from dida.wire import grammar
 from dida.wire.deployments import Build, Inspect
 from dida.wire.flows import SEMANTICS, Turn
@@ -43,15 +45,13 @@ from dida.wire.logs import LogLine, ReadLogs
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
-from dida.worker.code.loading import FolderMissing
-from dida.worker.runtime.execution import Operators
-from dida.worker.runtime.listing import OperatorNames
-from dida.worker.runtime.printing import Streams
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.departure import Draining
 from dida.worker.server.driver import StepDriver
+from dida.worker.server.execution import Operators
 from dida.worker.server.holding import HeldSteps
+from dida.worker.server.listing import OperatorNames
 from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue

@@ -18,14 +18,14 @@ from dida.chains.worker.effects import StepFailed
 from dida.client.project import Project, load, located, resolved
 from dida.client.shipping import app_files
 from dida.errors import UserError
+from dida.runner.code.source import CodeSource, search_path
+from dida.runner.code.watch import Watch
+from dida.runner.loader import lacking
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest
-from dida.worker.code.source import CodeSource, search_path
-from dida.worker.code.watch import Watch
-from dida.worker.runtime.in_process import lacking
-from dida.worker.runtime.listing import OperatorNames, names_in_manifest
-from dida.worker.runtime.runners import IDLE_TIMEOUT, NotLoaded, Runners, RunnerSettings
+from dida.worker.hosts.shared import IDLE_TIMEOUT, NotLoaded, Runners, RunnerSettings
 from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
+from dida.worker.server.listing import OperatorNames, names_in_manifest
 
 RESCAN_EVERY = 5.0
 """Seconds between two looks at every file, for file systems that do not report changes."""

@@ -21,7 +21,7 @@ from dida.protocols.deadlines import Deadlines
 from dida.wire.flows import Turn, Turned
 from dida.wire.grammar import structure, unstructure
 from dida.wire.messages import Ok, Reply
-from dida.worker.runtime.execution import Operators
+from dida.worker.server.execution import Operators
 from dida.worker.server.versions import Versions
 
 

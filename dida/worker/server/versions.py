@@ -12,14 +12,14 @@ from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import StepFailed
 from dida.errors import Unavailable
 from dida.functions.resources import CLOSE_TIMEOUT
+from dida.runner.turns import Turns
 from dida.wire.flows import Turn
 from dida.wire.messages import No, Ok, Reply
 from dida.wire.runs import ListOperators
-from dida.worker.runtime.execution import Operators
-from dida.worker.runtime.listing import OperatorNames
-from dida.worker.runtime.runners import NotLoaded, Runners
-from dida.worker.runtime.turns import Turns
+from dida.worker.hosts.shared import NotLoaded, Runners
 from dida.worker.server.bundles import Bundles
+from dida.worker.server.execution import Operators
+from dida.worker.server.listing import OperatorNames
 from dida.worker.server.own_app import OwnApp
 
 T = TypeVar("T")

@@ -1,0 +1,321 @@
+"""The operators of an application (`[app]`). Its modules are imported under their real names, once per process."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+import traceback
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import reduce
+from importlib import import_module
+from types import FunctionType, ModuleType
+from typing import Any, Protocol
+
+from dida.chains.texts import raised
+from dida.errors import UserError
+from dida.flows.definition import FlowDefinition
+from dida.functions.definition import Definition, registered
+from dida.functions.middleware import Middleware, with_middleware
+from dida.records import is_class_name
+from dida.runner.code.labelled import Unimported, label_of_module, scan
+from dida.runner.code.loading import (
+    MAX_HINTS,
+    AmbiguousOperator,
+    BrokenFile,
+    LoadingError,
+    NoOperator,
+    NoSuchOperator,
+    checked,
+)
+from dida.runner.code.modules import submodules
+from dida.runner.code.roots import is_own_file
+from dida.wire.app import APP, App
+from dida.wire.deployments import Manifest
+
+
+class Framework(Protocol):
+    """`dida.django.project.Project`, which belongs to a higher layer."""
+
+    def deployment_problem(self, directory: str) -> str: ...
+    def set_up(self) -> list[str]: ...
+    def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]: ...
+    def wrap(self, kind: type[Any], middleware: list[Middleware]) -> type[Any]: ...
+
+
+class AppCode:
+    """An application whose import roots, `app.path` within `directory`, are on `sys.path`.
+
+    `worker` is as in `CodeSource`. `testing`: this process is a test's, which may have set Django up in its own way.
+    `labels` are the worker's. With None, a module of `[app.labels]` is imported when one of its operators is needed.
+    """
+
+    def __init__(
+        self,
+        directory: str,
+        app: App,
+        deployed: bool = False,
+        worker: tuple[str, str] = ("", ""),
+        testing: bool = False,
+        labels: Collection[str] | None = None,
+    ) -> None:
+        self.path = directory
+        self.app = app
+        self.files: dict[str, str] = {}
+        """The operators and flows, each with its file."""
+        self.hints: dict[str, str] = {}
+        """What to tell somebody who tries to run a function or class that is not an operator, by name."""
+        self._middleware: list[Middleware] = []
+        self._deployed = deployed
+        self._worker = worker
+        self._testing = testing
+        self._labels = labels
+        self._skipped = {label for label in app.labels if label not in (labels or ())}
+        self._unimported: dict[str, Unimported] = {}
+        self._django: Framework | None = None
+        self._targets: dict[str, Definition | type[Any]] = {}
+        self._kinds: dict[str, type[Any]] = {}
+
+    def load(self, imported: Iterable[ModuleType] = ()) -> None:
+        """Set the application up and import its modules. Raises LoadingError.
+
+        `imported` are further modules with operators, which the process has imported before.
+        """
+        found: list[object] = []
+        token = registered.set(found)
+        try:
+            if self.app.django and not (self._testing and os.environ.get("DJANGO_SETTINGS_MODULE")):
+                os.environ["DJANGO_SETTINGS_MODULE"] = self.app.django
+            if self.app.setup:
+                self._guarded("setup", self._set_up)
+            modules = self._set_up_django() if self.app.django else []
+            modules += (each for name in self.app.modules for each in self._import("modules", name))
+            modules += (
+                each for names in self.app.labels.values() for it in names for each in self._import("labels", it)
+            )
+        finally:
+            registered.reset(token)
+        self._collect(found, [*modules, *imported])
+        for label in sorted(self._skipped):
+            self._scan(label)
+
+    def _scan(self, label: str) -> None:
+        try:
+            found = list(scan(self.app, label, self._places))
+        except BrokenFile as problem:
+            raise BrokenFile(str(problem).replace(os.path.join(self.path, ""), "")) from None
+        for name, it in found:
+            other = self._unimported[name].path if name in self._unimported else self.files.get(name, it.path)
+            if self._shown(other) != self._shown(it.path):
+                raise AmbiguousOperator(
+                    f"{name} is defined in {self._shown(other)} and in {self._shown(it.path)}: rename one"
+                )
+            if name not in self.files:
+                self._unimported[name] = it
+
+    def _import_late(self, label: str) -> None:
+        self._skipped.discard(label)
+        modules = [each for name in self.app.labels[label] for each in self._import("labels", name)]
+        found = [each for module in modules for it in vars(module).items() for each in self._declared(module, *it)]
+        for each in found:
+            if isinstance(each, Definition | type):
+                self._add(each.name if isinstance(each, Definition) else each.__name__, each)
+        self._unimported = {name: it for name, it in self._unimported.items() if it.label != label}
+
+    def _set_up(self) -> None:
+        module, _, name = self.app.setup.partition(":")
+        function: Any = reduce(getattr, name.split("."), import_module(module))
+        if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
+            raise TypeError(f"{name} must be a plain function")
+        function()
+
+    def _set_up_django(self) -> list[ModuleType]:
+        """Return the `tasks` modules of the installed apps."""
+        django: Framework = self._guarded(
+            "django", lambda: import_module("dida.django.project").Project(self._worker, self._testing)
+        )
+        if self._deployed and (problem := self._guarded("django", lambda: django.deployment_problem(self.path))):
+            raise BrokenFile(self._shown(problem))
+        self._django = django
+        return [each for name in self._guarded("django", django.set_up) for each in self._import("django", name)]
+
+    def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
+        """Import a module, and the submodules of a package, unless they are for other workers."""
+        if label_of_module(self.app, name) in self._skipped:
+            return
+        module = self._guarded(setting, lambda: import_module(name))
+        yield module
+        for each in submodules(module, self._places):
+            yield from self._import(setting, f"{name}.{each}")
+
+    def _guarded(self, setting: str, call: Callable[[], Any]) -> Any:
+        try:
+            return call()
+        except BaseException as problem:  # noqa: BLE001 - it is the author's code: SystemExit, too
+            raise BrokenFile(self._describe(problem, setting)) from None
+
+    def _describe(self, problem: BaseException, setting: str) -> str:
+        """Return an exception with the innermost line of the application that led to it, or else with its setting."""
+        text = f"{type(problem).__name__}: {raised(problem).text}"
+        if isinstance(problem, SyntaxError) and is_own_file(problem.filename or "", self._places):
+            return f"{self._shown(problem.filename or '')} line {problem.lineno}: SyntaxError: {problem.msg}"
+        cause: BaseException | None = problem
+        for _ in range(10):  # frameworks wrap the error of a module that they import
+            frames = traceback.extract_tb(cause.__traceback__) if cause else []
+            if own := [frame for frame in frames if is_own_file(frame.filename, self._places)]:
+                return f"{self._shown(own[-1].filename)} line {own[-1].lineno}: {text}"
+            cause = cause and (cause.__cause__ or cause.__context__)
+        missing = isinstance(problem, ModuleNotFoundError)
+        return (
+            f"{APP} {setting}: {text}"
+            + f": check the name, and the import roots ({', '.join(self.app.path)})" * missing
+        )
+
+    @property
+    def _places(self) -> list[str]:
+        return [os.path.normpath(os.path.join(self.path, root)) for root in self.app.path]
+
+    def _shown(self, path: str) -> str:
+        return path.removeprefix(os.path.join(self.path, ""))
+
+    def _collect(self, found: list[object], modules: Sequence[ModuleType]) -> None:
+        for module in modules:
+            for name, value in list(vars(module).items()):
+                found += self._declared(module, name, value)
+        if (django := self._django) is not None:
+            found, hints = self._guarded("django", lambda: django.finish(found))
+            self.hints |= hints
+        for each in {id(each): each for each in found}.values():
+            if isinstance(each, Middleware):
+                self._middleware.append(each)
+            elif isinstance(each, Definition):
+                self._add(each.name, each)
+            elif isinstance(each, type):
+                self._add(each.__name__, each)
+
+    def _declared(self, module: ModuleType, name: str, value: object) -> list[object]:
+        """Return what a module's member declares. Lazy objects, such as Django's settings, are not evaluated."""
+        if issubclass(type(value), type):
+            return self._operator_class(value)
+        if not callable(value):
+            return []
+        marks = [inspect.getattr_static(value, mark, None) for mark in ("__dida__", "__dida_middleware__")]
+        is_own = issubclass(type(value), FunctionType) and value.__module__ == module.__name__ and name[0] != "_"
+        if is_own and not any(marks) and len(self.hints) < MAX_HINTS:
+            self.hints[name] = f"{name} in {self._file_of(module)} is not an operator: add @dida.operator"
+        return [each for each in marks if each]
+
+    def _operator_class(self, kind: Any) -> list[object]:
+        name = kind.__name__
+        if inspect.getattr_static(kind, "process_record", None) is None or name[0] == "_" or not is_class_name(name):
+            return []
+        try:
+            return [] if inspect.isabstract(kind) else [checked(kind, name, self._where(kind)[0])]
+        except NoOperator as problem:  # it may be a mixin
+            self.hints[name] = str(problem)
+            return []
+
+    def _add(self, name: str, target: Definition | type[Any]) -> None:
+        if (other := self._targets.get(name, target)) is not target:
+            first, second = (f"{file} line {line}" for file, line in map(self._where, (other, target)))
+            raise AmbiguousOperator(f"{name} is defined in {first} and in {second}: rename one")
+        own = target.label if isinstance(target, Definition) else ""
+        if own and (label := self._label_of_module(target)) not in ("", own):
+            text = f'{name} has on="{own}", but its module is for workers with the label {label}'
+            raise NoOperator("{} line {}: {}: remove one".format(*self._where(target), text))
+        self._targets[name], self.files[name] = target, self._where(target, with_line=False)[0]
+
+    def _where(self, target: Definition | type[Any], with_line: bool = True) -> tuple[str, int]:
+        if isinstance(target, Definition):
+            code = inspect.unwrap(target.function).__code__
+            return self._shown(code.co_filename), code.co_firstlineno
+        try:
+            line = inspect.getsourcelines(target)[1] if with_line else 0
+        except (OSError, TypeError):  # it was made by a call
+            line = 1
+        return self._file_of(sys.modules.get(target.__module__)), line
+
+    def _file_of(self, module: ModuleType | None) -> str:
+        return self._shown(getattr(module, "__file__", None) or "?")
+
+    def known(self, name: str) -> type[Any] | None:
+        """Return an operator's class if it was asked for before."""
+        return self._kinds.get(name)
+
+    def find(self, name: str) -> type[Any]:
+        """Return an operator's class. Raises LoadingError."""
+        if name not in self._kinds:
+            if (later := self._unimported.get(name)) is not None:
+                if self._labels is not None:
+                    raise NoSuchOperator(f"{name} needs a worker with the label {later.label}")
+                self._import_late(later.label)
+            if (target := self._targets.get(name)) is None:
+                modules = ", ".join(self.app.modules) or "the installed apps"
+                raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
+            try:
+                kind = _as_bound(target).kind if isinstance(target, Definition) else target
+            except UserError as problem:
+                file, line = self._where(target)
+                raise NoOperator(f"{file} line {line}: {problem}") from None
+            self._kinds[name] = self.wrap(kind)
+        return self._kinds[name]
+
+    def wrap(self, kind: type[Any]) -> type[Any]:
+        """Return an operator class whose attempts run inside the application's middleware."""
+        return (self._django.wrap if self._django else with_middleware)(kind, self._middleware)
+
+    def check_origin(self, name: str, path: str) -> None:
+        """Raise AmbiguousOperator if a caller means an operator of that name in a file that was not imported.
+
+        `path` is the end of the path of the caller's copy. One that matches no file is taken for a stub.
+        """
+        parts, own = path.lstrip("/").split("/"), f"/{self.files.get(name, '')}"
+        for tail in ("/".join(parts[first:]) for first in range(len(parts))) if path.endswith(".py") else ():
+            if own.endswith(f"/{tail}"):
+                return
+            if any(os.path.isfile(os.path.join(root, tail)) for root in self._places):
+                text = f"the call means {name} in {tail}, but the application has the one in {own[1:]}"
+                raise AmbiguousOperator(f"{text}: rename one, and list both in {APP} modules")
+
+    def is_flow(self, name: str) -> bool:
+        """Return True if the operator of that name is a flow."""
+        return isinstance(self._targets[name], FlowDefinition)
+
+    def manifest(self) -> Manifest:
+        """Return the names of the operators."""
+        engines = {name: engine for name in self.files if (engine := self._engine_of(name))}
+        flows = (*filter(self.is_flow, self.files), *(name for name, it in self._unimported.items() if it.flow))
+        labels = {name: label for name in self.files if (label := self._label_of(name))}
+        labels |= {name: it.label for name, it in self._unimported.items()}
+        files = self.files | {name: self._shown(it.path) for name, it in self._unimported.items()}
+        return Manifest(operators=files, flows=flows, engines=engines, labels=labels, hints=self.hints, app=True)
+
+    def _label_of(self, name: str) -> str:
+        target = self._targets[name]
+        return (isinstance(target, Definition) and target.label) or self._label_of_module(target)
+
+    def _label_of_module(self, target: Definition | type[Any]) -> str:
+        return label_of_module(self.app, (target.function if isinstance(target, Definition) else target).__module__)
+
+    def _engine_of(self, name: str) -> str:
+        target = self._targets[name]
+        engine = target.options.get("engine") if isinstance(target, Definition) else getattr(target, "engine", "")
+        return engine if isinstance(engine, str) else ""
+
+    def details(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+        """Return the description of each operator that is a function, or its `problem`."""
+        found = {}
+        for name in names:
+            try:
+                if isinstance(definition := getattr(self.find(name), "definition", None), Definition):
+                    found[name] = definition.describe()
+            except LoadingError as problem:
+                found[name] = {"problem": str(problem)}
+        return found
+
+
+def _as_bound(definition: Definition) -> Definition:
+    """Return the definition with the decorators that its module has put around `@dida.operator`."""
+    function = definition.function
+    outer: Any = vars(sys.modules.get(function.__module__) or sys).get(function.__name__)
+    return definition.around(outer) if inspect.getattr_static(outer, "__dida__", None) is definition else definition

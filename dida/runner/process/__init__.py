@@ -1,0 +1,1 @@
+"""How a process for users' code is started, confined, watched and ended."""

@@ -1,0 +1,52 @@
+"""What becomes of the processes that users' code starts in a runner."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import sys
+import traceback
+from contextlib import suppress
+from typing import NoReturn
+
+from dida.runner.single import flush_streams
+
+
+def end_children_with_this_process() -> None:
+    """Have Linux kill this process's group when this process ends, even by SIGKILL. It must lead the group.
+
+    Both ends of a pipe ask for SIGKILL in place of SIGIO (fcntl(2)), so whichever is closed first triggers the other.
+    """
+    if sys.platform != "linux":
+        return
+    ends = list(os.pipe())
+    with suppress(OSError):  # some sandboxes lack it
+        for end in ends:
+            fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpid())
+            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+    def let_go() -> None:
+        while ends:  # only once: in a child's child, the numbers may stand for other files
+            os.close(ends.pop())
+
+    os.register_at_fork(after_in_child=let_go)
+
+
+def kill_pools() -> None:
+    """Kill the children that `multiprocessing` has started, which would wait for work for ever."""
+    if multiprocessing := sys.modules.get("multiprocessing"):
+        for each in multiprocessing.active_children():
+            each.kill()
+
+
+def end_forked_child(problem: BaseException | None) -> NoReturn:
+    """End a child that an operator has forked, which has returned or raised, as Python ends a program."""
+    code = problem.code if isinstance(problem, SystemExit) else problem
+    try:
+        if isinstance(code, BaseException):
+            traceback.print_exception(code, file=sys.__stderr__)
+        flush_streams()
+    finally:
+        os._exit(code & 0xFF if isinstance(code, int) else int(code is not None))

@@ -1,0 +1,475 @@
+"""The runners of one version of users' code.
+
+All steps and flows share one runner. If it is lost, nobody knows which of them is to blame, so each runs again in a
+runner of its own. A runner with a stuck thread gets no more work, and is closed when its other steps have ended.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Any
+
+from attrs import frozen
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.defer import TimeoutError as Overdue
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from dida.chains.worker.budget import Budget
+from dida.chains.worker.effects import RunnerLost, StepFailed
+from dida.errors import DidaError, Unavailable, UserError
+from dida.functions.resources import CLOSE_TIMEOUT
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.shortage import lack_of
+from dida.runner import messages as m
+from dida.runner.code.source import CodeSource, file_variables
+from dida.runner.code.temporary import own_folder, remove
+from dida.runner.code.unpacked import write_files
+from dida.runner.loader import CodeLacking, lacking
+from dida.runner.policy import ExecutionPolicy
+from dida.runner.printing import LogOfSteps
+from dida.runner.threads import Threads, TimedOut
+from dida.wire.app import import_timeout
+from dida.wire.bundles import app_in
+from dida.wire.deployments import Manifest
+from dida.wire.flows import Turn
+from dida.worker.hosts.connection import StepAttempt
+from dida.worker.hosts.forks import Forks
+from dida.worker.hosts.isolated import environment
+from dida.worker.hosts.process import NotBegun, RemoteStep, RunnerProcess
+
+MAX_ALONE = 8
+"""The most runners of one version that run a single step. Further steps wait for one of them."""
+MAX_STARTING = 2
+"""The most of those that import the code at a time."""
+MAX_RETIRED = 4
+"""The most replaced runners of one version whose steps have not ended. Beyond that a stuck runner stays in use."""
+MIN_IMPORT_TIMEOUT = 20.0
+RETRY_IMPORT_AFTER = 5.0
+"""Seconds for which a failed import is not tried again."""
+IDLE_TIMEOUT = 30.0
+"""Seconds after which an unused runner for single steps is closed."""
+BLAMELESS_AFTER = 1.5
+"""A step that times out in a shared runner which has been silent for so many seconds may not be the cause."""
+TICK = 0.5
+MAX_REMEMBERED = 10_000
+"""The most policies, and the most flows that have lost a runner, that are remembered."""
+
+_log = Logger()
+
+
+class NotLoaded(StepFailed):
+    """The worker's own application cannot be imported."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"could not be loaded: {why}")
+
+
+@frozen
+class RunnerSettings:
+    """What all runners of a worker share."""
+
+    reactor: Any
+    threads: Threads
+    """Counts the steps in the threads of all runners and of the worker itself."""
+    loading: Threads
+    log: LogOfSteps
+    timeout: float
+    """--operator-timeout, in seconds."""
+    engines: tuple[str, ...]
+    labels: tuple[str, ...] = ()
+
+
+class Runners:
+    """`directory` is where the application's `env-file` is; `read_files` returns the files to ship elsewhere."""
+
+    def __init__(
+        self,
+        settings: RunnerSettings,
+        source: CodeSource,
+        directory: str = os.curdir,
+        read_files: Callable[[], dict[str, bytes]] | None = None,
+    ) -> None:
+        self.source = source
+        self.manifest: Manifest | None = None
+        self.problem = ""
+        """Why the last import has failed."""
+        self.variables: dict[str, str] = {}
+        """Those of the `env-file`."""
+        self.forks = (
+            Forks(settings.reactor, partial(environment, source.python), source.python) if source.python else None
+        )
+        """For isolated steps, if the version has an interpreter of its own."""
+        self.explain: Callable[[str], str] = str
+        """Adds what the runner cannot know to the reason for a failed import."""
+        self._settings = settings
+        self._reactor = settings.reactor
+        self._directory = directory
+        self._read_files = read_files
+        self._deadlines = Deadlines(self._reactor)
+        self._all: set[RunnerProcess] = set()
+        self._shared: RunnerProcess | None = None
+        self._alone: dict[RunnerProcess, bool] = {}
+        """With True for those that are taken."""
+        self._for_turns: RunnerProcess | None = None
+        """Takes the turns of suspected flows, one at a time."""
+        self._turn_lock = DeferredLock()
+        self._suspects: OrderedDict[str, int] = OrderedDict()
+        """How often each flow has lost its runner."""
+        self._waiting: list[Deferred[None]] = []
+        self._waiting_alone: OrderedDict[Deferred[None], None] = OrderedDict()
+        self._failed_at = float("-inf")
+        self._lack = ""
+        """What the worker lacked to start the last runner."""
+        self._policies: dict[tuple[str, str], ExecutionPolicy] = {}
+        self._files: dict[str, bytes] | None = None
+        self._copy = ""
+        self._ticks = LoopingCall(self._tick)
+        self._ticks.clock = self._reactor
+
+    @property
+    def pids(self) -> list[int]:
+        """Those of its processes."""
+        return sorted(each.pid for each in self._all)
+
+    @property
+    def import_timeout(self) -> float:
+        """The seconds that one of its processes may take to import the code."""
+        return import_timeout(self.source.app, max(self._settings.timeout + 5, MIN_IMPORT_TIMEOUT))
+
+    @property
+    def loading(self) -> bool:
+        """True while the shared runner imports the code."""
+        return self._shared is not None and self._shared.manifest is None
+
+    # --- steps ------------------------------------------------------------------------------------
+
+    def known(self, name: str, file: str) -> ExecutionPolicy | None:
+        """Return the policy of an operator that was found before."""
+        return self._policies.get((name, file))
+
+    async def find(self, name: str, file: str, budget: Budget) -> ExecutionPolicy:
+        """Return the policy of an operator; `file` is where its caller has found it. Raises StepFailed."""
+        runner = await self._take(budget)
+        try:
+            seconds = self._settings.timeout
+            answer = await self._ask(runner, lambda id: m.Find(id, name, file, seconds), seconds + 5)
+        except Overdue:
+            raise RunnerLost("could not be loaded in time: its runner does not answer") from None
+        finally:
+            self._release(runner)
+        if isinstance(answer, m.Refused):
+            failed = StepFailed(answer.why)
+            if answer.lack == f"deployment {self.source.deployment}":
+                failed = CodeLacking(self.source.deployment, answer.why.partition(": ")[2])
+            failed.lack = answer.lack
+            raise failed
+        if len(self._policies) >= MAX_REMEMBERED:
+            self._policies.clear()
+        policy: ExecutionPolicy = answer.policy
+        return self._policies.setdefault((name, file), policy)
+
+    async def execute(self, it: StepAttempt) -> Any:
+        """Return an attempt's output, a `Stop` or TimedOut. Raises StepFailed."""
+        budget, outcome = it.budget, NotBegun
+        while outcome is NotBegun:
+            runner = self._shared
+            if runner is None or not runner.usable or budget.runners_lost:
+                runner = await self._take(budget)
+            step = RemoteStep(runner, it, self._reactor)
+            try:
+                if it.policy.asynchronous:
+                    outcome = await self._within(step.begin(), it.seconds)
+                else:
+                    outcome = await self._settings.threads.run(
+                        step.begin, it.limit, budget.granted, budget, remote=True
+                    )
+            finally:
+                step.give_up()
+                if budget.runners_lost:
+                    runner.retired |= step.given_up  # the next step would not be alone
+                    self._release(runner)
+            if isinstance(outcome, TimedOut) and outcome.begun and not budget.runners_lost:
+                self._blame_the_runner(runner)
+        return outcome
+
+    def _blame_the_runner(self, runner: RunnerProcess) -> None:
+        """Raise RunnerLost if a step has timed out while another one may have held up the whole process."""
+        if runner.is_silent(BLAMELESS_AFTER) and (len(runner.steps) > 1 or runner.open_turns):
+            self._retire(runner, "does not answer")
+            raise RunnerLost("timed out while its runner was blocked")
+
+    def _within(self, work: Deferred[Any], seconds: float) -> Deferred[Any]:
+        """Return the result of the work, or TimedOut."""
+        result: Deferred[Any] = Deferred(lambda cancelled: self._deadlines.cancel(deadline))
+        deadline = self._deadlines.add(seconds, lambda: result.callback(TimedOut(True)))
+
+        def done(outcome: Any) -> None:
+            if not result.called:
+                self._deadlines.cancel(deadline)
+                result.callback(outcome)
+
+        work.addBoth(done)
+        return result
+
+    async def _ask(self, runner: RunnerProcess, question: Callable[[int], m.Message], seconds: float) -> Any:
+        """Return a runner's answer. Raises RunnerLost and Overdue."""
+        asked = runner.ask(question)
+        try:
+            answer = await self._within(asked, seconds)
+        finally:
+            asked.cancel()
+        if isinstance(answer, TimedOut):
+            raise Overdue
+        return answer
+
+    # --- flows ------------------------------------------------------------------------------------
+
+    async def take_turn(self, turn: Turn) -> dict[str, Any] | None:
+        """Return the members of a turn's reply; None if its session is gone. Raises StepFailed and Unavailable."""
+        if turn.run not in self._suspects:
+            if (runner := self._shared) is None or not runner.usable:
+                if turn.number:
+                    return None
+                runner = await self._started("_shared")
+            return await self._turn_in(runner, turn)
+        ends = self._reactor.seconds() + 0.25 * turn.deadline
+        await self._turn_lock.acquire()
+        try:
+            if self._reactor.seconds() > ends:
+                raise Unavailable("its turn has waited too long behind other flows that have lost their runner")
+            return await self._turn_in(await self._started("_for_turns"), turn)
+        finally:
+            self._reactor.callLater(0, self._turn_lock.release)  # or a long line of turns would recurse
+
+    async def _turn_in(self, runner: RunnerProcess, turn: Turn) -> dict[str, Any] | None:
+        runner.open_turns += 1
+        try:
+            answer = await self._ask(runner, lambda id: m.TakeTurn(id, turn), 0.75 * turn.deadline)
+        except (RunnerLost, Overdue) as problem:
+            if runner is self._for_turns:  # the next flow must not take the blame for this one
+                runner.retired = True
+                runner.kill()
+            why = str(problem) if isinstance(problem, RunnerLost) else "blocked its process"
+            losses = self._suspects[turn.run] = self._suspects.pop(turn.run, 0) + 1
+            if len(self._suspects) > MAX_REMEMBERED:
+                self._suspects.popitem(last=False)
+            if losses > 2:
+                del self._suspects[turn.run]
+                return {"problem": why}
+            raise Unavailable(f"its last turn {why}") from None
+        runner.open_turns -= 1
+        if isinstance(answer, m.Refused):
+            raise Unavailable(answer.why)
+        members: dict[str, Any] | None = answer.members
+        if members is None and runner is self._for_turns and self._suspects.get(turn.run) == 1:
+            del self._suspects[turn.run]  # it has run alone until that runner was closed
+        return members
+
+    async def details(self) -> dict[str, Any]:
+        """Return the signatures of an application's operators. Raises StepFailed."""
+        try:
+            answer = await self._ask(await self._started("_shared"), m.Describe, self._settings.timeout)
+        except Overdue:
+            return {}
+        return answer.members if isinstance(answer, m.Answered) and answer.members else {}
+
+    # --- the code, for other processes ------------------------------------------------------------
+
+    def files(self) -> dict[str, bytes]:
+        """Return all files of the version. Blocks; raises OSError and DidaError."""
+        if self._read_files is None:
+            return {each: Path(self.source.directory, each).read_bytes() for each in self.source.shipped}
+        if self._files is None:
+            self._files = self._read_files()
+        return self._files
+
+    async def source_for(self, sandboxed: bool) -> CodeSource:
+        """Return the code for an isolated step. A sandbox gets a copy, without the project's keys and data."""
+        if not sandboxed or self.source.deployment:
+            return self.source
+        try:
+            await self._settings.loading.run(self._make_copy, self._settings.timeout, self._settings.timeout)
+        except (OSError, DidaError) as problem:
+            raise StepFailed(f"was not executed: its files cannot be copied into the sandbox: {problem}") from None
+        if not self._copy:
+            raise StepFailed("was not executed: copying its files takes too long")
+        return replace(self.source, directory=self._copy, app=app_in(self.files()))  # its roots are relative
+
+    def _make_copy(self) -> None:
+        if not (self._copy and os.path.isdir(self._copy)):
+            write_files(path := mkdtemp(dir=own_folder()), self.files())
+            self._copy = path
+
+    # --- the processes ----------------------------------------------------------------------------
+
+    def warm_up(self) -> None:
+        """Start the shared runner, unless it runs or has just failed."""
+        if self._shared is None and not self._has_just_failed():
+            self._shared = self._spawn()
+
+    async def try_import(self, seconds: float) -> str:
+        """Start the shared runner, and return why it cannot import the code; empty if that is not known in time."""
+        self._failed_at = float("-inf")
+        started = Deferred.fromCoroutine(self._started("_shared"))
+        try:
+            await self._within(started, seconds)
+        except StepFailed:
+            return "" if self._lack else self.problem
+        finally:
+            started.cancel()
+        return ""
+
+    async def _take(self, budget: Budget) -> RunnerProcess:
+        """Return the runner for a step; pass it to `_release` afterwards. The wait counts as that for a thread."""
+        budget.set_queued(True, self._reactor.seconds())
+        try:
+            return await (self._take_alone() if budget.runners_lost else self._started("_shared"))
+        finally:
+            budget.set_queued(False, self._reactor.seconds())
+
+    async def _started(self, role: str) -> RunnerProcess:
+        """Return the runner in that attribute once it has loaded the code. Its import has a deadline."""
+        while True:
+            runner: RunnerProcess | None = getattr(self, role)
+            if runner is not None and runner.usable:
+                return runner
+            if runner is None or runner.retired:
+                self._check_import()
+                setattr(self, role, self._spawn())
+                self._check_import()
+            self._waiting.append(changed := Deferred[None]())
+            await changed
+
+    async def _take_alone(self) -> RunnerProcess:
+        """The wait is bounded by the timeouts of the steps ahead."""
+        while True:
+            if free := next((each for each, taken in self._alone.items() if each.usable and not taken), None):
+                self._alone[free] = True
+                return free
+            starting = sum(each.manifest is None for each in self._alone)
+            if starting <= min(len(self._waiting_alone), MAX_STARTING - 1) and len(self._alone) < MAX_ALONE:
+                self._check_import()
+                if runner := self._spawn():
+                    self._alone[runner] = False
+                self._check_import()
+            self._waiting_alone[changed := Deferred[None]()] = None
+            try:
+                await changed
+            finally:
+                self._waiting_alone.pop(changed, None)
+
+    def _release(self, runner: RunnerProcess) -> None:
+        if runner in self._alone:
+            self._alone[runner] = False
+            if runner.retired:
+                del self._alone[runner]
+            self._reactor.callLater(0, self._wake_alone, 1)
+
+    def _wake_alone(self, count: int) -> None:
+        for changed in list(self._waiting_alone)[:count]:
+            if not changed.called:
+                changed.callback(None)
+
+    def _has_just_failed(self) -> bool:
+        return bool(self.problem) and self._reactor.seconds() < self._failed_at + RETRY_IMPORT_AFTER
+
+    def _check_import(self) -> None:
+        if self._has_just_failed():
+            code = self.source.deployment
+            raise (
+                lacking(self._lack)
+                if self._lack
+                else CodeLacking(code, self.problem)
+                if code
+                else NotLoaded(self.problem)
+            )
+
+    def _spawn(self) -> RunnerProcess | None:
+        """Start a runner; None if that has failed."""
+        timeout, self._lack = self._settings.timeout, ""
+        launch = m.Launch(self.source, timeout, self.import_timeout, os.getpid())
+        name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
+        runner = RunnerProcess(self._reactor, launch, self._on_change, partial(self._settings.log.of_runner, name))
+        try:
+            self.variables = file_variables(self.source.app, self._directory)
+            runner.start(self.variables)
+        except UserError as problem:
+            self._on_failed(str(problem))
+            return None
+        except (OSError, MemoryError) as problem:
+            self._lack = lack_of(problem) or ""
+            self._on_failed(f"its runner cannot be started: {problem}")
+            return None
+        self._all.add(runner)
+        if not self._ticks.running:
+            self._ticks.start(TICK, now=False)
+        return runner
+
+    def _on_failed(self, why: str) -> None:
+        if (why := self.explain(why)) != self.problem:
+            what = f"deployment {self.source.deployment}" if self.source.deployment else "the application"
+            _log.warn("{what} cannot be imported: {why}", what=what, why=why)
+        self.problem, self._failed_at = why, self._reactor.seconds()
+
+    def _on_change(self, runner: RunnerProcess) -> None:
+        if not runner.ended:
+            self.manifest, self.problem = runner.manifest, ""
+        else:
+            self._all.discard(runner)
+            self._alone.pop(runner, None)
+            self._shared = None if runner is self._shared else self._shared
+            self._for_turns = None if runner is self._for_turns else self._for_turns
+            if runner.manifest is None and not runner.was_closed:
+                self._on_failed(runner.ended)
+            if not self._all and self._ticks.running:
+                self._ticks.stop()
+        waiting, self._waiting = self._waiting, []
+        for changed in waiting:
+            if not changed.called:
+                changed.callback(None)
+        self._wake_alone(len(self._waiting_alone) if self.problem else MAX_STARTING)
+
+    def _tick(self) -> None:
+        for runner in list(self._all):
+            unused = not (runner.busy or runner is self._shared or self._alone.get(runner))
+            if runner.is_overdue(CLOSE_TIMEOUT + 1):
+                runner.kill()
+            elif unused and (
+                runner.retired or (runner.usable and self._reactor.seconds() > runner.used + IDLE_TIMEOUT)
+            ):
+                runner.close()
+            elif runner.is_stuck():
+                self._retire(runner, "has a stuck thread")
+            elif runner is self._shared and runner.is_silent():
+                self._retire(runner, "does not answer")
+
+    def _retire(self, runner: RunnerProcess, why: str) -> None:
+        if not runner.retired and sum(each.retired and each.busy for each in self._all) < MAX_RETIRED:
+            _log.warn("runner {pid} {why}: it is replaced once its other steps have ended", pid=runner.pid, why=why)
+            runner.retired = True
+            self._shared = None if runner is self._shared else self._shared
+
+    def close(self) -> None:
+        """Close all runners. Later work would start new ones."""
+        self._shared = self._for_turns = None
+        for runner in self._all:
+            runner.close()
+        if self.forks is not None:
+            self.forks.stop()
+        if self._copy:
+            remove(self._copy)
+
+    def stop(self, ends: float) -> None:
+        """End the runners, which were closed, as the worker ends. Blocks at most until the time `ends`."""
+        if self._ticks.running:
+            self._ticks.stop()
+        for runner in self._all:
+            runner.wait_for_end(ends - self._reactor.seconds())
+            runner.kill()

@@ -1,1 +1,0 @@
-"""Executing an operator: in a thread, on an event loop, in a process or on an engine."""

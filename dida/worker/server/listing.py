@@ -1,0 +1,71 @@
+"""The operators that a worker tells schedulers about."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from attrs import field, frozen
+
+from dida.chains.catalog import label_hint
+from dida.interfaces import ENGINES
+from dida.runner.code.loading import OperatorFolder
+from dida.runner.policy import engine_option, no_engine
+from dida.wire.deployments import Manifest
+
+
+@frozen
+class OperatorNames:
+    """The names of the operators of a folder or an application."""
+
+    operators: dict[str, str]
+    """Those that this worker can execute, with their files."""
+    classes: list[str]
+    """Other classes, which may inherit from an operator elsewhere."""
+    unable: dict[str, str]
+    """Operators that this worker can't execute as they are, with the reason."""
+    hints: dict[str, str]
+    """Functions that lack the decorator, with what to do."""
+    details: dict[str, dict[str, Any]]
+    """The descriptions of functions, if they were asked for."""
+    flows: list[str]
+    loading: bool = False
+    """True if an application is being imported, so that these are the names from before."""
+    labels: dict[str, str] = field(factory=dict)
+    """The label of each operator that needs one, whether or not this worker has it."""
+
+
+def names_in_folder(
+    folder: OperatorFolder, engines: Collection[str], detail: bool, labels: Collection[str] = ()
+) -> OperatorNames:
+    """List a folder for a worker with these engines and labels. It reads files, and with `detail` imports them."""
+    operators = folder.operators()
+    others = sorted(set(folder.defined()) - set(operators))
+    needed = folder.labels(operators)
+    unable = _without_engine(folder.engines(operators), engines) | _without_label(needed, labels)
+    able = {name: file for name, file in operators.items() if name not in unable}
+    details = folder.details(able) if detail else {}
+    return OperatorNames(
+        able, others, folder.broken() | unable, folder.hints(), details, folder.flows(able), labels=needed
+    )
+
+
+def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collection[str]) -> OperatorNames:
+    """List an application for a worker with these engines and labels."""
+    unable = _without_engine(found.engines, engines) | _without_label(found.labels, labels)
+    able = {name: file for name, file in found.operators.items() if name not in unable}
+    return OperatorNames(
+        able, [], unable, found.hints, {}, [it for it in found.flows if it in able], labels=found.labels
+    )
+
+
+def _without_label(needed: Mapping[str, str], labels: Collection[str]) -> dict[str, str]:
+    return {name: label_hint(label) for name, label in needed.items() if label not in labels}
+
+
+def _without_engine(needed: Mapping[str, str], engines: Collection[str]) -> dict[str, str]:
+    return {
+        name: f"it needs {engine_option(engine)}" if engine in ENGINES else f"it {no_engine(engine)}"
+        for name, engine in needed.items()
+        if engine not in engines
+    }
