@@ -34,7 +34,7 @@ _PUBLIC = {
     "functions": {
         "functions.definition": "operator Stop",
         "functions.resources": "resource",
-        "functions.middleware": "middleware",
+        "functions.middleware": "middleware on_abort",
         "functions.context": "Context AsyncContext",
         "functions.state": "State AsyncState",
         "functions.needs": "Needs",
@@ -96,6 +96,7 @@ if TYPE_CHECKING:
     from dida.functions.definition import operator as operator
     from dida.functions.live import Wait as Wait
     from dida.functions.middleware import middleware as middleware
+    from dida.functions.middleware import on_abort as on_abort
     from dida.functions.needs import Needs as Needs
     from dida.functions.resources import resource as resource
     from dida.functions.state import AsyncState as AsyncState

@@ -32,6 +32,7 @@ TIME_OF_DAY = {
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.runner.printing",
+    "dida.worker.server.step_log",
     "dida.worker.server.driver",
     "dida.worker.server.node",
     "dida.worker.server.turn_driver",

@@ -490,7 +490,7 @@ class StepCall(Request, frozen=True):
     """Sent by the process of an engine that executes a step, on one connection for each step."""
 
     usage: ClassVar[str] = "step TICKET"
-    about: ClassVar[str] = "from an engine: begin a step, make one of its storage calls, or end it; {printed}"
+    about: ClassVar[str] = "from an engine: begin a step, or exchange its attempt's {messages}"
     permission: ClassVar[Permission] = Permission.NONE
     of_connection: ClassVar[bool] = True
     ticket: Name
@@ -501,13 +501,8 @@ class StepCall(Request, frozen=True):
     """True while the sender installs or imports the step's code, which does not count towards its timeout."""
     part: PartIndex | None = None
     """Asks for that part of the step's bundle, in base64."""
-    progress: tuple[int | float, int | float | None] | None = None
-    call: str = ""
-    arguments: tuple[Any, ...] = ()
-    end: dict[str, Any] | None = None
-    """The outcome, as a process of the worker's own sends it."""
-    printed: str = ""
-    """What the operator has printed since the last message."""
+    messages: tuple[Any, ...] = ()
+    """What the attempt has said since the last request (`dida.runner.messages`). The reply has the worker's own."""
 
     def __repr__(self) -> str:
         return "StepCall(…)"  # logs must not have the ticket

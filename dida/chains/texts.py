@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from types import TracebackType
+from types import FrameType, TracebackType
 
 from attrs import frozen
 
@@ -25,8 +25,8 @@ MAX_TRACE = 8000
 MAX_FRAMES = 20
 MAX_REASON = 4000
 """The most characters of the reason why a run failed."""
-_CALLERS = ("dida.functions", "dida.django")
-"""The packages whose frames lie between `process_record` and a user's function."""
+_CALLERS = ("dida.runner", "dida.functions", "dida.django")
+"""The packages whose frames lie between the start of an attempt and the user's code."""
 
 
 class NotAnOutput(TypeError):
@@ -89,13 +89,15 @@ class Raised:
 
 
 def _from_operator(problem: BaseException) -> TracebackType | None:
-    """Return a traceback from `process_record` on, if that is in it: how a worker gets there helps nobody."""
+    """Return a traceback from the user's code on, because it helps nobody to see how DIDA got there."""
     step = problem.__traceback__
-    while step is not None and step.tb_frame.f_code.co_name != "process_record":
+    while step is not None and step.tb_next and _is_caller(step.tb_frame):
         step = step.tb_next
-    while step is not None and step.tb_next and step.tb_frame.f_globals.get("__package__") in _CALLERS:
-        step = step.tb_next
-    return step or problem.__traceback__
+    return step
+
+
+def _is_caller(frame: FrameType) -> bool:
+    return frame.f_globals.get("__package__") in _CALLERS or frame.f_globals.get("__name__") == "contextlib"
 
 
 def raised(problem: BaseException) -> Raised:

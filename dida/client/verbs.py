@@ -7,7 +7,7 @@ from typing import Any
 
 from dida.errors import BadRequest
 from dida.functions.defaults import KeepDefaults
-from dida.functions.live import AwaitChange, EmitItem, RecordOnce
+from dida.functions.live import AwaitChange, RecordOnce
 from dida.functions.state import AnyDeleted
 from dida.functions.transactions import Backoff, StepCommit
 from dida.records import Committed, Record
@@ -28,7 +28,6 @@ VERBS: dict[type[Request], tuple[str, Any]] = {
     Backoff: ("backoff", float | None),
     AnyDeleted: ("any_deleted", bool),
     KeepDefaults: ("keep_defaults", str),
-    EmitItem: ("emit", None),
     RecordOnce: ("once", str | None),
     AwaitChange: ("await_change", None),
 }
@@ -68,8 +67,6 @@ def arguments_of(
         return (request.references,)
     if type(request) is KeepDefaults:
         return texts(request.text, max_line=max_line)
-    if type(request) is EmitItem:
-        return request.value, request.once
     if type(request) is RecordOnce:
         return request.name, request.value, request.failed, request.arguments
     if type(request) is AwaitChange:
@@ -77,15 +74,16 @@ def arguments_of(
     raise BadRequest(f"this storage does not support {type(request).__name__} requests")
 
 
-def encode_call(request: Request, max_line: int = MAX_LINE) -> dict[str, Any]:
-    """Return a request as JSON data: `call` and `arguments`."""
+def encode_call(request: Request, max_line: int = MAX_LINE) -> list[Any]:
+    """Return a request as JSON data: the name of its method, and its arguments."""
     arguments = unstructure(arguments_of(request, max_line))
-    return {"call": VERBS[type(request)][0], "arguments": arguments}
+    return [VERBS[type(request)][0], arguments]
 
 
 def decode_call(call: str, arguments: object) -> Request:
     """Reverse `encode_call`. Raises bad-request."""
-    kind = CALLS[call]
+    if (kind := CALLS.get(call)) is None:
+        raise BadRequest("unknown storage call")
     names: tuple[str, ...] = getattr(kind, "__match_args__", ())
     if not isinstance(arguments, list) or len(arguments) > len(names):
         raise BadRequest("wrong arguments")

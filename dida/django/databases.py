@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import close_old_connections, connections, reset_queries
 
 T = TypeVar("T")
@@ -63,6 +63,21 @@ def in_thread() -> Iterator[None]:
                 connection.close()
                 del connections[connection.alias]
         close_old_connections()
+
+
+def own_sync_thread() -> Iterator[None]:
+    """The middleware for a `def` step that may call `asyncio.run`.
+
+    Its `sync_to_async` would use one thread for the whole process, whose connections nobody ever checks.
+    """
+    scope = ThreadSensitiveContext()
+    SyncToAsync.thread_sensitive_context.set(scope)
+    try:
+        yield
+    finally:
+        if executor := SyncToAsync.context_to_thread_executor.pop(scope, None):
+            executor.submit(connections.close_all)
+            executor.shutdown(wait=False)
 
 
 def on_reactor() -> Iterator[None]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextvars import ContextVar
 from typing import Any, cast
 
 from asgiref.sync import sync_to_async
+from attrs import define
 from django.utils import timezone
 
 from dida.blobs.references import Reference, expanded, pack
@@ -18,10 +20,10 @@ from dida.django.registry import given_name, operator_name
 from dida.django.results import local_time, new_result, note_class, update, worker_ids
 from dida.errors import InvalidValue, UserError, shown
 from dida.flows.definition import FlowDefinition
-from dida.functions.context import BaseContext
+from dida.functions.context import BaseContext, link_of_context
 from dida.functions.definition import Definition, Stop
 from dida.functions.encoding import codec
-from dida.functions.large import has_store
+from dida.functions.large import has_store, loaded
 from dida.functions.signature import Bound, Signature, signature_of
 
 
@@ -35,6 +37,11 @@ class TaskDefinition(Definition):
         self.options |= self.replaces.options if self.replaces else {}
         self._worker = worker
 
+    @property
+    def signals(self) -> _Signals:
+        """The hooks that send `task_finished`."""
+        return _Signals(cast(_TaskSignature, self.signature))
+
     def _signature(self, legacy: bool) -> Signature:
         if isinstance(self.replaces, FlowDefinition):
             raise UserError(f"{self.name} is both a task and a flow: remove @task, and submit it with dida.connect")
@@ -44,7 +51,7 @@ class TaskDefinition(Definition):
 
 
 class _TaskSignature:
-    """What `FunctionOperator` needs of a `Signature`. It sends Django's signals around each attempt."""
+    """What `FunctionCall` needs of a `Signature`. It sends `task_started` before it calls the task."""
 
     has_context = True
 
@@ -67,38 +74,42 @@ class _TaskSignature:
             raise InvalidValue(f"the call means the task {meant}, but {self._name} is {path}: rename one")
         return Bound({"call": call or self._parameters.read(text, form)})
 
-    def call(self, values: Mapping[str, TaskCall], context: BaseContext) -> Any:
-        call, now = values["call"], timezone.now()
+    def result_of(self, call: TaskCall, context: BaseContext) -> Any:
+        """Return the `TaskResult` of an attempt that begins now."""
+        now = timezone.now()
         result = new_result(self._task, call, context.run, worker_ids(self._worker, context.attempt))
         enqueued_at = call.enqueued_at or local_time(context.started_at)
         update(result, enqueued_at=enqueued_at, started_at=now, last_attempted_at=now)
         update(result, status=self._library.Status.RUNNING)
-        args = [self._library.TaskContext(task_result=result)] * self._task.takes_context + call.args
+        return result
+
+    def call(self, values: Mapping[str, TaskCall], context: BaseContext) -> Any:
+        call, running = values["call"], _running.get()
+        running.result = self.result_of(call, context)
+        args = [self._library.TaskContext(task_result=running.result)] * self._task.takes_context + call.args
         run = self._run_async if inspect.iscoroutinefunction(self._task.func) else self._run
-        return run(result, args, call.kwargs)
+        return run(running, args, call.kwargs)
 
-    def _run(self, result: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        _started(result)
+    def _run(self, running: _Running, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        _started(running.result)
         try:
-            value = self._checked(self._task.func(*args, **kwargs))
-        except BaseException as problem:
-            _finished(result, None, problem)
+            running.value = self._checked(self._task.func(*args, **kwargs))
+        except Stop as end:
+            running.value = end.value
             raise
-        _finished(result, value, None)
-        return value
+        return running.value
 
-    async def _run_async(self, result: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        await sync_to_async(_started)(result)
+    async def _run_async(self, running: _Running, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        await sync_to_async(_started)(running.result)
         try:
-            value = self._checked(await self._task.func(*args, **kwargs))
-        except BaseException as problem:
-            await sync_to_async(_finished)(result, None, problem)
+            running.value = self._checked(await self._task.func(*args, **kwargs))
+        except Stop as end:
+            running.value = end.value
             raise
-        await sync_to_async(_finished)(result, value, None)
-        return value
+        return running.value
 
     def _checked(self, returned: Any) -> Any:
-        """Return the value as JSON has it. One that a run cannot keep fails here, before `task_finished` is sent."""
+        """Return the value as JSON has it. One that a run cannot keep fails with Django's usual exceptions."""
         try:
             value = self._library.normalize_json(returned)
         except TypeError as problem:
@@ -111,15 +122,66 @@ class _TaskSignature:
         return value
 
 
+@define
+class _Running:
+    """The task that an attempt has called, if it has got that far."""
+
+    result: Any = None
+    value: Any = None
+
+
+_running: ContextVar[_Running] = ContextVar("task")
+
+
+class _Signals:
+    """Sends `task_finished` once for each attempt, with the way in which it has really ended."""
+
+    def __init__(self, signature: _TaskSignature) -> None:
+        self._signature = signature
+
+    def around(self, context: BaseContext) -> Iterator[None]:
+        """The innermost middleware of a `def` task."""
+        _running.set(running := _Running())
+        try:
+            yield
+        except BaseException as problem:
+            if running.result is not None and not link_of_context(context).aborted:
+                _finished(running, problem)
+            raise
+        _finished(running, None)
+
+    async def around_async(self, context: BaseContext) -> AsyncIterator[None]:
+        """The innermost middleware of an `async def` task."""
+        _running.set(running := _Running())
+        try:
+            yield
+        except BaseException as problem:
+            if running.result is not None and not link_of_context(context).aborted:
+                await sync_to_async(_finished)(running, problem)
+            raise
+        await sync_to_async(_finished)(running, None)
+
+    def on_abort(self, context: BaseContext, error: Exception) -> None:
+        """The hook for an attempt that hangs or has lost its process."""
+        link = link_of_context(context)
+        text = loaded(link.blobs, link.previous_output) if context.position else context.input
+        call = self._signature.bind(text, link.form).values["call"]
+        try:
+            raise error
+        except Exception:  # noqa: BLE001
+            _finished(_Running(self._signature.result_of(call, context)), error)
+
+
 def _started(result: Any) -> None:
     api.library_of(result.task).signals.task_started.send_robust(Backend, task_result=result)
 
 
-def _finished(result: Any, value: Any, problem: BaseException | None) -> None:
+def _finished(running: _Running, problem: BaseException | None) -> None:
     """Call it inside the `except` block: Django's receiver logs the current exception."""
+    result = running.result
     library = api.library_of(result.task)
-    if problem is None or isinstance(problem, Stop):
-        update(result, status=library.Status.SUCCESSFUL, _return_value=value if problem is None else problem.value)
+    if problem is None:
+        update(result, status=library.Status.SUCCESSFUL, _return_value=running.value)
     else:
         update(result, status=library.Status.FAILED, errors=[note_class(library, problem)])
     update(result, finished_at=timezone.now())

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
 import sys
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -18,10 +17,14 @@ from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-from dida.django import databases
+from dida.django import caches, databases
 from dida.django.installed import task_modules
-from dida.functions.definition import Definition
-from dida.functions.middleware import Middleware, with_middleware
+from dida.functions.definition import Definition, Target
+from dida.functions.middleware import Middleware
+from dida.runner.policy import DEFAULT_TIMEOUT, Hooks, policy_of
+
+_FOR_THREADS = (caches.borrow, databases.in_thread, databases.own_sync_thread)
+"""The middleware for a `def` step."""
 
 
 class Project:
@@ -64,6 +67,7 @@ class Project:
         """Return what the imports have declared with the tasks added, and hints for names that several tasks share."""
         if not self._testing:
             databases.enable_health_checks()
+            caches.keep_between_steps()
         try:
             from dida.django.definition import TaskDefinition
             from dida.django.registry import imported_tasks
@@ -78,18 +82,31 @@ class Project:
         replaced = {id(each.replaces) for each in tasks}
         return [each for each in found if id(each) not in replaced] + list[Definition](tasks), hints
 
-    def wrap(self, kind: type[Any], middleware: list[Middleware]) -> type[Any]:
-        """Return an operator class with the application's middleware, inside the one for Django's connections."""
-        is_async = inspect.iscoroutinefunction(kind.process_record)
-        on_asyncio = is_async and getattr(kind, "loop", "") == "asyncio"
+    def hooks(self, target: Target, declared: Hooks) -> Hooks:
+        """Return the application's hooks, inside those for Django's connections and around those for its signals."""
+        policy = policy_of(target, DEFAULT_TIMEOUT)
+        middleware, on_abort = declared.middleware, declared.on_abort
+        if isinstance(target, Definition) and (signals := getattr(target, "signals", None)):  # it is a task
+            middleware += (Middleware(signals.around_async if policy.asynchronous else signals.around),)
+            on_abort += (signals.on_abort,)
         if self._testing:
-            kind = with_middleware(kind, middleware)
-            members = {"_dida_run": staticmethod(_run_in_test), "__module__": kind.__module__}
-            return type(kind)(kind.__name__, (kind,), members) if on_asyncio else kind  # type: ignore[misc]
-        own = [databases.on_loop if on_asyncio else databases.on_reactor if is_async else databases.in_thread]
-        if not is_async and any(each.asynchronous for each in middleware):
-            own.append(databases.on_loop)
-        return with_middleware(kind, [*map(Middleware, own), *middleware])
+            return Hooks(middleware, on_abort, run_in_test=_run_in_test)
+        own: tuple[Callable[..., Any], ...]
+        if policy.asynchronous:
+            own = (caches.borrow, databases.on_loop if policy.loop else databases.on_reactor)
+        elif any(each.asynchronous for each in middleware):
+            own = (*_FOR_THREADS, databases.on_loop)
+        else:
+            own = _FOR_THREADS
+        return Hooks((*map(Middleware, own), *middleware), on_abort, around_abort=_like_a_step)
+
+
+@contextmanager
+def _like_a_step() -> Iterator[None]:
+    with ExitStack() as stack:
+        for each in _FOR_THREADS:
+            stack.enter_context(contextmanager(each)())
+        yield
 
 
 def _run_in_test(step: Coroutine[Any, Any, Any]) -> Any:

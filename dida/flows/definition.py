@@ -8,11 +8,11 @@ from functools import cached_property
 from typing import Any, overload
 
 from dida.chains.texts import output_of
-from dida.errors import NonRetryable, UserError
+from dida.errors import UserError
 from dida.flows.api import Flow
 from dida.flows.awaits import discarded_helpers, forgotten_await
 from dida.flows.replay import Replay
-from dida.functions.definition import Definition, F, FunctionOperator, Stop, register
+from dida.functions.definition import Definition, F, Stop, register
 from dida.functions.signature import Signature, signature_of
 from dida.functions.warnings import warn
 from dida.wire.flows import Event
@@ -45,14 +45,19 @@ def _mark(function: Any, options: dict[str, str]) -> Any:
 class FlowDefinition(Definition):
     """A decorated flow."""
 
+    is_flow = True
+
     def _signature(self, legacy: bool) -> Signature:
         return Signature(self.function, self.name, has_context=True, legacy=legacy)
 
+    def checked(self) -> Definition:
+        if self._forgotten_await:
+            raise UserError(self._forgotten_await)
+        return super().checked()
+
     @cached_property
-    def kind(self) -> type[Any]:
-        if problem := forgotten_await(self.function, self.name):
-            raise UserError(problem)
-        return type(self.name, (_NotAStep,), {"signature": self.signature, "definition": self})
+    def _forgotten_await(self) -> str:
+        return forgotten_await(self.function, self.name)
 
     @cached_property
     def _warnings(self) -> list[str]:
@@ -84,11 +89,3 @@ class FlowDefinition(Definition):
         made = Replay(run, inspect.unwrap(self.function).__code__.co_filename, main, scheduled)
         made.input, made.references = input, lambda text: self.signature.references(text)
         return made
-
-
-class _NotAStep(FunctionOperator):
-    retry_on = ()
-    max_backoff = 0.0
-
-    def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
-        raise NonRetryable("it is a flow, which the scheduler did not know yet: try again, or upgrade the scheduler")

@@ -90,16 +90,20 @@ class BaseContext:
     @property
     def cancelled(self) -> bool:
         """True once the run was cancelled or this attempt has timed out. Long loops should check it and return."""
-        self._link.sync()
         return self._link.ended
 
     def progress(self, done: float, total: float | None = None) -> None:
         """Report progress, which shows in the run's status. It is cheap enough to call in a loop."""
         try:
-            self._link.progress = _number(done), None if total is None else _number(total)
+            numbers = _number(done), None if total is None else _number(total)
         except (TypeError, ValueError, OverflowError):
             raise InvalidValue(f"progress takes finite numbers, not {done!r} and {total!r}") from None
-        self._link.sync()
+        self._link.on_progress(*numbers)
+
+
+def link_of_context(context: BaseContext) -> StepLink:
+    """Return the link of a context's attempt. It is for adapters, and is no part of `ctx`."""
+    return context._link
 
 
 def _number(value: float) -> float:

@@ -1,46 +1,29 @@
-"""`@dida.operator`: marks a function, and makes the operator class that workers run for it."""
+"""`@dida.operator`: marks a function as an operator, and describes it to clients and workers."""
 
 from __future__ import annotations
 
 import inspect
 import os
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from copy import copy
-from functools import cached_property, partial, wraps
-from itertools import chain, count
+from functools import cached_property, wraps
 from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
-from dida.blobs.references import MAX_INLINE, SETTING, Packed
 from dida.errors import InvalidValue, NonRetryable, UserError
-from dida.functions.context import AsyncContext, Context
-from dida.functions.defaults import KeepDefaults
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
-from dida.functions.large import at_once, in_thread, is_small, stored
-from dida.functions.link import Durability, StepLink
-from dida.functions.live import AwaitChange, GuardedAsyncStorage, GuardedStorage, LiveStep, Wait, check_durable
+from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Input, Signature, encode_untyped
-from dida.functions.state import AsyncState, awaitable, finish
-from dida.functions.storage import Storage
-from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
 from dida.records import is_class_name, label_problem
-from dida.versions import Version
 from dida.wire.runs import CallInfo
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-MAX_ATOMIC_OUTPUT = 128 * 1024
-"""The most bytes of an atomic step's output, which shares a line with its writes."""
-BACKOFF = 0.1
-"""A function's default pause before its first retry, in seconds."""
-MAX_BACKOFF = 60.0
-"""A function's default for the longest pause between retries, in seconds."""
 PATH_PARTS = 4
-NOT_ATOMIC = "only an atomic step can raise dida.Wait: add atomic=True"
 
 on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
@@ -49,7 +32,7 @@ registered: ContextVar[list[object] | None] = ContextVar("registered", default=N
 
 
 def register(declared: object) -> None:
-    """Add an operator, a flow or a middleware to the application that is being imported, if there is one."""
+    """Add an operator, a flow or a hook to the application that is being imported, if there is one."""
     if (found := registered.get()) is not None:
         found.append(declared)
 
@@ -129,6 +112,8 @@ def _watched(function: Callable[..., Any], name: str) -> Callable[..., Any]:
 class Definition:
     """A decorated function. Its annotations are resolved on first use, when all that they name exists."""
 
+    is_flow = False
+
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
             raise TypeError(f"dida.operator is for functions, not {function!r}: give options by name, as in name='x'")
@@ -137,6 +122,7 @@ class Definition:
         self.name: str = self.options.pop("name", function.__name__)
         if not is_class_name(self.name):
             raise TypeError(f"invalid operator name {self.name!r}: use letters, digits and underscores")
+        self.atomic = bool(self.options.get("atomic"))
         self.label: str = self.options.get("on") or ""
         if (label := self.options.pop("on", None)) is not None and (problem := label_problem(label)):
             raise TypeError(f"{self.name} has an {problem}")
@@ -172,15 +158,10 @@ class Definition:
     def _signature(self, legacy: bool) -> Signature:
         return Signature(self.function, self.name, legacy=legacy)
 
-    @cached_property
-    def kind(self) -> type[Any]:
-        """The operator class. Raises UserError if the function cannot be an operator."""
-        members = {"backoff": BACKOFF, "max_backoff": max(MAX_BACKOFF, self.options.get("backoff", 0)), **self.options}
-        asynchronous = inspect.iscoroutinefunction(self.function)
-        loop = members.pop("loop", "asyncio" if asynchronous else "")
-        members |= {"loop": "" if loop == "twisted" else loop, "__module__": self.function.__module__}
-        base = _AsyncOperator if asynchronous else FunctionOperator
-        return type(self.name, (base,), {**members, "signature": self.signature, "definition": self})
+    def checked(self) -> Definition:
+        """Return this definition. Raises UserError if the function cannot be an operator."""
+        _ = self.signature
+        return self
 
     def around(self, outer: Callable[..., Any]) -> Definition:
         """Return the definition that calls `outer`, which further decorators have made of the function."""
@@ -197,7 +178,7 @@ class Definition:
         return other
 
     def __getstate__(self) -> dict[str, Any]:
-        return {key: each for key, each in vars(self).items() if key not in ("signature", "legacy_signature", "kind")}
+        return {key: each for key, each in vars(self).items() if key not in ("signature", "legacy_signature")}
 
     def describe(self) -> dict[str, Any]:
         """Return the signature, the docstring's first line, and the JSON Schemas of input and output."""
@@ -208,143 +189,13 @@ class Definition:
         }
 
 
-class FunctionOperator:
-    """The base of the operator classes of functions."""
-
-    definition: Definition
-    signature: Signature
-    link: StepLink
-    retry_on: tuple[type[BaseException], ...]
-    max_backoff: float
-    atomic = inline = False
-    _guard: Callable[[Any], object] = GuardedStorage
-    _blocking = staticmethod(at_once)
-
-    def configure_storage(self, storage: Any) -> None:
-        self._storage = storage
-
-    def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
-        arguments = finish(self._arguments(awaitable(self._storage.call), previous_output if meta.position else input))
-        call = partial(self._call, Context, meta, input, arguments)
-        if self.atomic:
-            return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
-        try:
-            return self.signature.result.encode_large(call(None), "result")
-        except Wait as wait:
-            raise InvalidValue(NOT_ATOMIC) from wait
-
-    async def _arguments(self, storage: Caller, text: str) -> Iterator[Mapping[str, Any]]:
-        """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
-        bind = partial(self.signature.bind, text, self.link.form)
-        values, defaults = await self._blocking(bind) if type(text) is Packed else bind()
-        kept = defaults and await storage(KeepDefaults(defaults))
-        again = (self.signature.bind(text, self.link.form, kept).values for _ in count())
-        return chain([values], again) if kept == defaults else again
-
-    async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
-        """Large bytes are hashed off the event loop. Other values stay on it, so that no task changes them."""
-        encode = partial(self.signature.result.encode_large, result, "result", limit)
-        return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()
-
-    def _call(
-        self,
-        context: type[Context | AsyncContext],
-        meta: Any,
-        input: str,
-        arguments: Iterator[Mapping[str, Any]],
-        state: AsyncState | None,
-    ) -> Any:
-        values = next(arguments)
-        if not self.signature.has_context:
-            return self.signature.call(values)
-        call = self._storage.call if context is AsyncContext else awaitable(self._storage.call)
-        live = LiveStep(self.link, call, self.atomic, self._blocking)
-        ctx = context(meta.run, meta.position, input, self._own_storage, self.link, state, live)
-        return self.signature.call(values, ctx)
-
-    @property
-    def _own_storage(self) -> Any:
-        if self.atomic:
-            return _NoStorage("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
-        if self.inline:
-            return _NoStorage("an inline step has no storage: add atomic=True and use ctx.state, or remove inline=True")
-        return self._guard(self._storage) if self.link.durability == Durability.LIVE else self._storage
-
-    async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
-        read: dict[str, Version | None] = {}
-
-        async def body(tx: AsyncTransaction) -> tuple[str, bool]:
-            nonlocal read
-            read = tx.checks
-            try:
-                output, stop = await self._encoded(await call(tx), MAX_ATOMIC_OUTPUT), False
-            except Stop as end:
-                output, stop = end.output, True
-            if not is_small(self.link, output, MAX_ATOMIC_OUTPUT):
-                output = await self._blocking(partial(stored, self.link, output, MAX_ATOMIC_OUTPUT))
-            if len(output.encode()) > MAX_ATOMIC_OUTPUT:
-                raise InvalidValue(
-                    f"the result is longer than the {MAX_ATOMIC_OUTPUT} bytes of an atomic step: store it, or {SETTING}"
-                )
-            return output, stop
-
-        try:
-            output, stop = await transact(storage, body, 0.0, lambda tx, end: StepCommit(tx.checks, tx.writes, *end))
-        except Wait as wait:
-            check_durable(self.link, "dida.Wait")
-            if not read:
-                raise InvalidValue(
-                    "the step raised dida.Wait without reading a record, so nothing can wake it"
-                ) from wait
-            await storage(AwaitChange(read))
-            raise
-        if stop:
-            raise Stop(output)
-        return output
+Target = Definition | type[Any]
+"""What an operator's name stands for: a decorated function, or an operator class."""
 
 
-class _AsyncOperator(FunctionOperator):
-    _guard = GuardedAsyncStorage
-    _blocking = staticmethod(in_thread)
-
-    async def process_record(self, meta: Any, input: str, previous_output: str) -> Any:
-        arguments = await self._arguments(self._storage.call, previous_output if meta.position else input)
-
-        async def call(state: AsyncState) -> Any:
-            try:
-                return await self._call(AsyncContext, meta, input, arguments, state)
-            except BaseExceptionGroup as group:
-                if all(isinstance(each, Stop | Wait) for each in leaves(group)):
-                    raise leaves(group)[0] from None
-                raise
-
-        if self.atomic:
-            return await self._atomically(self._storage.call, call)
-        state = AsyncState(self._own_storage.call)
-        try:
-            result = await call(state)
-        except Stop:
-            state.check_awaited()
-            raise
-        except Wait as wait:
-            raise InvalidValue(NOT_ATOMIC) from wait
-        state.check_awaited()
-        return await self._encoded(result)
-
-
-class _NoStorage(Storage):
-    deadline = 0.0
-
-    def __init__(self, why: str) -> None:
-        self._why = why
-
-    def call(self, request: object) -> Any:
-        raise InvalidValue(self._why)
-
-
-def is_final(kind: type[Any], problem: BaseException) -> bool:
+def is_final(target: Target, problem: BaseException) -> bool:
     """Return True if an operator's exception is not to be retried. One such exception in a group is enough."""
-    retry_on = kind.retry_on if issubclass(kind, FunctionOperator) else BaseException
+    retry_on = target.options["retry_on"] if isinstance(target, Definition) else BaseException
     inside = leaves(problem)
     if any(isinstance(each, NonRetryable | InvalidValue | Wait) for each in inside):
         return True
@@ -380,7 +231,7 @@ def runs_inline(target: object) -> bool:
 def is_atomic(target: object) -> bool:
     """Return True for a function whose step is one transaction."""
     found = getattr(target, "__dida__", None)
-    return isinstance(found, Definition) and bool(found.options.get("atomic"))
+    return isinstance(found, Definition) and found.atomic
 
 
 def definition_in(module: object, name: str) -> Definition | None:
@@ -399,6 +250,8 @@ def name_of(target: object) -> str:
     """Return the operator name of a function, a class or a name."""
     if isinstance(target, type):
         return target.__name__
+    if isinstance(target, Definition):
+        return target.name
     return definition_of(target).name if callable(target) else target  # type: ignore[return-value]
 
 

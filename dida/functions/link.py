@@ -8,6 +8,9 @@ from enum import IntEnum
 
 from dida.functions.warnings import add_warning, collector
 
+LinkArguments = tuple[int, float, float, str, int, str, str, int]
+"""The arguments of `StepLink`, as a worker sends them."""
+
 
 def separate_decimal_context() -> None:
     """Stop sharing the decimal precision: a copy of a `contextvars.Context` still has the same mutable object."""
@@ -54,29 +57,18 @@ class StepLink:
         self.form = form
         """How the step's input was encoded (`dida.functions.signature`)."""
         self.operator = ""
+        self.previous_output = ""
+        """The output of the step before this one. It is set only for the abort hooks."""
         self.warnings: list[str] = []
         self.ended = False
-        self.progress: tuple[float, float | None] | None = None
-
-    @property
-    def arguments(self) -> tuple[int, float, float, str, int, str, str, int]:
-        """Those for the same link in another process."""
-        return (
-            self.attempt,
-            self.started,
-            self.scheduled,
-            self.form,
-            int(self.durability),
-            self.caller,
-            self.blobs,
-            self.room,
-        )
+        """True once the attempt has ended, or was asked to."""
+        self.aborted = False
+        """True once the worker has stopped waiting for the attempt, and has had the abort hooks called."""
+        self.on_progress: Callable[[float, float | None], object] = lambda done, total: None
+        """Passes on the progress that the step reports, and returns at once."""
 
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""
         self.operator = operator
         collector.set(lambda text: add_warning(self.warnings, f"{operator}: {text}"))
         separate_decimal_context()
-
-    def sync(self) -> None:
-        """Exchange `ended` and `progress` with the worker, if that is in another process."""

@@ -39,15 +39,11 @@ class Wait(Exception):
     """Raise it in an atomic step to commit nothing, and run again when a record that the step has read has changed."""
 
 
-class EmitItem(Request, frozen=True):
-    """Never sent to a node, like the next two: a step's process gives it to its worker in place of a storage call."""
-
-    value: str
-    once: tuple[str, ...]
-
-
 class RecordOnce(Request, frozen=True):
-    """Gives the value that was recorded first under that name, or None. Without a value it only asks."""
+    """Gives the value that was recorded first under that name, or None. Without a value it only asks.
+
+    Like `AwaitChange`, it is never sent to a node: a step gives it to its worker in place of a storage call.
+    """
 
     name: str
     value: str | None = None

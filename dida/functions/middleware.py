@@ -1,25 +1,30 @@
-"""`@dida.middleware`: generators that wrap each attempt of every operator in an application."""
+"""`@dida.middleware` and `@dida.on_abort`: the hooks by which an application hears of every attempt."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from contextvars import copy_context
 from typing import Any, TypeVar
 
 from dida.functions.context import AsyncContext, BaseContext, Context
 from dida.functions.definition import Stop, register
-from dida.functions.link import StepLink
+from dida.functions.live import Wait
 
 M = TypeVar("M", bound=Callable[..., Iterator[Any] | AsyncIterator[Any]])
+A = TypeVar("A", bound=Callable[[Context, Exception], object])
+
+MARKS = {"__dida_middleware__": "@dida.middleware", "__dida_on_abort__": "@dida.on_abort"}
+"""The attribute that each decorator sets on its function."""
 
 
 def middleware(function: M, /) -> M:
     """Wrap each attempt of every step in a generator, which yields once. It needs ``[app]`` in ``dida.toml``.
 
     The generator runs in the step's thread or task, and may take the step's context as its only parameter. An
-    exception of the step is raised at the ``yield``; catching it does not make the step succeed.
+    exception of the step is raised at the ``yield``; catching it does not make the step succeed. A step that returns
+    after its timeout raises ``TimeoutError`` there.
 
     :raises TypeError: for anything but a generator function with at most one parameter.
     """
@@ -48,43 +53,58 @@ class Middleware:
         return self._manager(context) if self._parameters else self._manager()
 
 
-def with_middleware(kind: type[Any], chain: Sequence[Middleware]) -> type[Any]:
-    """Return an operator class whose attempts run inside the middleware, the first outermost."""
-    if not chain:
-        return kind
+def on_abort(function: A, /) -> A:
+    """Call a function with ``(ctx, error)`` for each attempt whose middleware could not hear how it ended.
 
-    def configure_storage(self: Any, storage: Any) -> None:
-        self._dida_storage = storage
-        kind.configure_storage(self, storage)
+    That is an attempt which hangs past its timeout or loses its process. The function is called in a healthy runner of
+    the same worker, and needs ``[app]`` in ``dida.toml``.
 
-    def process_record(self: Any, meta: Any, input: str, previous_output: str) -> Any:
-        context = Context(meta.run, meta.position, input, self._dida_storage, self._dida_link)
-        with _Result() as result, ExitStack() as stack:
+    :raises TypeError: for anything but a function that takes these two arguments.
+    """
+    vars(function)["__dida_on_abort__"] = hook = AbortHook(function)
+    register(hook)
+    return function
+
+
+class AbortHook:
+    """A function that is decorated with `on_abort`."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function = function
+        name = getattr(function, "__name__", "name")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"dida.on_abort needs an ordinary function: remove yield from {name}")
+        try:
+            inspect.signature(function).bind(None, None)
+        except TypeError:
+            raise TypeError(f"dida.on_abort passes two arguments: write {name}(ctx, error)") from None
+
+
+def run_inside(chain: Sequence[Middleware], context: Context, step: Callable[[], Any]) -> Any:
+    """Return the result of a `def` step that runs inside the middleware, the first outermost."""
+    with _Result() as result, ExitStack() as stack:
+        for each in chain:
+            manager = each.around(context)
+            stack.enter_context(_blocking(manager) if each.asynchronous else manager)
+        with result.of_step():
+            result.output = step()
+    return result.output
+
+
+async def run_inside_async(
+    chain: Sequence[Middleware], context: AsyncContext, step: Callable[[], Awaitable[Any]]
+) -> Any:
+    """Return the result of an `async def` step that runs inside the middleware, the first outermost."""
+    with _Result() as result:
+        async with AsyncExitStack() as stack:
             for each in chain:
-                stack.enter_context(_blocking(each.around(context)) if each.asynchronous else each.around(context))
+                if each.asynchronous:
+                    await stack.enter_async_context(each.around(context))
+                else:
+                    stack.enter_context(each.around(context))
             with result.of_step():
-                result.output = kind.process_record(self, meta, input, previous_output)
-        return result.output
-
-    async def process_later(self: Any, meta: Any, input: str, previous_output: str) -> Any:
-        context = AsyncContext(meta.run, meta.position, input, self._dida_storage, self._dida_link)
-        with _Result() as result:
-            async with AsyncExitStack() as stack:
-                for each in chain:
-                    manager = each.around(context)
-                    await stack.enter_async_context(manager) if each.asynchronous else stack.enter_context(manager)
-                with result.of_step():
-                    result.output = await kind.process_record(self, meta, input, previous_output)
-        return result.output
-
-    members = {
-        "configure_storage": configure_storage,
-        "process_record": process_later if inspect.iscoroutinefunction(kind.process_record) else process_record,
-        "_dida_link": StepLink(),
-        "__module__": kind.__module__,
-        "__doc__": kind.__doc__,
-    }
-    return type(kind)(kind.__name__, (kind,), members)  # type: ignore[misc,no-any-return]
+                result.output = await step()
+    return result.output
 
 
 class _Result:
@@ -100,7 +120,7 @@ class _Result:
             yield
         except BaseException as problem:
             self._raised = problem
-            if not isinstance(problem, Stop):  # that is a success
+            if not isinstance(problem, Stop | Wait):  # neither is an error
                 raise
 
     def __enter__(self) -> _Result:

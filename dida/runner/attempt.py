@@ -1,302 +1,328 @@
-"""A runner's side of its steps: it calls the operators, and passes their storage calls and output to the worker."""
+"""One attempt at a step. This is the only code that calls an operator, on every host and in tests.
+
+An attempt gives the operator its surroundings: a context of its own, the storage, the middleware and a place for what
+it prints. It talks to its worker only through `dida.runner.messages`, and it knows no reactor, thread pool or process.
+The host calls `run` or `run_async` in the place of its choice, passes the worker's messages to `receive`, and delivers
+the `Done` that it gets back.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, MutableMapping
-from concurrent.futures import Executor
-from contextvars import Context
-from itertools import count
-from queue import Empty, SimpleQueue
+import traceback
+from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
+from contextvars import Context as Variables
+from functools import partial
+from inspect import iscoroutine
+from math import inf
 from threading import RLock
-from typing import Any
+from typing import Any, TypeVar
 
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
-from zope.interface import implementer
-
+from dida.blobs.handle import current_store
+from dida.blobs.references import PREFIX, expanded
+from dida.chains.texts import output_of
 from dida.chains.worker.effects import StepFailed
-from dida.client.verbs import decode_result, encode_call
-from dida.errors import TIMED_OUT, DidaError, Unavailable
-from dida.functions.attempt import call_operator
-from dida.functions.definition import Stop
+from dida.errors import NonRetryable, Unavailable
+from dida.functions.call import AsyncFunctionCall, FunctionCall
+from dida.functions.context import AsyncContext, Context
+from dida.functions.definition import Definition, Stop
+from dida.functions.exception_groups import drop_tracebacks
+from dida.functions.large import in_thread, is_small, loaded, store_at, stored
 from dida.functions.link import StepLink
-from dida.functions.storage import AsyncStorage, Storage
-from dida.interfaces import IStorage
+from dida.functions.middleware import run_inside, run_inside_async
 from dida.protocols import tracing
+from dida.protocols.clock import monotonic
 from dida.runner import messages as m
-from dida.runner.interrupts import interrupts
-from dida.runner.loader import InProcess, lacking, outcome_of, output_from, split_result
-from dida.runner.log_lines import LineCutter
-from dida.runner.loops import AsyncioStorage, Loop
-from dida.runner.policy import ExecutionPolicy
-from dida.runner.printing import MAX_PRINTED, Printed
+from dida.runner.failures import UnawaitedCalls, failure_of
+from dida.runner.policy import Operator
+from dida.runner.printing import Printed
 from dida.runner.process.children import end_forked_child
-from dida.wire import grammar
-from dida.wire.logs import STDOUT
-from dida.wire.messages import Request
+from dida.runner.programs import Programs
+from dida.runner.storage import BlockingCalls, StorageCalls
 
-MARGIN = 2.0
-"""Seconds that a thread waits beyond the deadline of a storage call, for the worker's error."""
-FOREVER = 10.0**8
-"""The worker enforces the timeouts."""
-GATHER, MAX_GATHERED = 0.02, 100
-"""Emitted items share a message for so many seconds, or until there are so many."""
-ENDED = "the step has ended: its storage is closed"
+MAX_GATHERED = 256 * 1024
+"""The characters of emitted items beyond which a message takes no further one."""
+NOT_A_STEP = "it is a flow, which the scheduler did not know yet: try again, or upgrade the scheduler"
+_ERRORS: dict[m.Interruption, type[Exception]] = {
+    "timeout": TimeoutError,
+    "cancelled": CancelledError,
+    "lost": ChildProcessError,
+}
+"""What the middleware and the abort hooks are told about an attempt whose outcome does not count."""
 
-
-class Pipes:
-    """The pipes to the worker. Any thread may send; the reactor reads."""
-
-    def __init__(self) -> None:
-        for descriptor in (m.FROM_WORKER, m.TO_WORKER):
-            os.set_inheritable(descriptor, False)
-            os.set_blocking(descriptor, True)
-        self.forked = False
-        """True in a child that users' code has forked."""
-        self._lock = RLock()
-        self._lines = grammar.LineBuffer(m.MAX_LINE)
-        self._decode = grammar.decoder_of(m.ToRunner).decode
-
-    def first_line(self) -> bytes:
-        """Wait for the worker's first line. It sends nothing else until the runner has loaded its code."""
-        while not (lines := self._lines.take(data := os.read(m.FROM_WORKER, 65536))):
-            if not data:
-                os._exit(1)
-        return lines[0]
-
-    def listen(self, reactor: Any, take: Callable[[m.ToRunner], None], on_closed: Callable[[], None]) -> None:
-        """Pass each message to `take`."""
-        self._take, self._on_closed = take, on_closed
-        reactor.addReader(self)
-
-    def send(self, message: m.Message) -> None:
-        """Write a message."""
-        data = grammar.to_json(message) + b"\n"
-        with self._lock:
-            try:
-                while data:
-                    data = data[os.write(m.TO_WORKER, data) :]
-            except BrokenPipeError:
-                os._exit(1)  # the worker is gone
-
-    def after_fork(self) -> None:
-        """Let a forked child write, to nowhere, although another thread held the lock."""
-        self._lock, self.forked = RLock(), True
-
-    # --- IReadDescriptor ------------------------------------------------------------------------
-
-    def fileno(self) -> int:
-        return m.FROM_WORKER
-
-    def logPrefix(self) -> str:
-        return "runner"
-
-    def doRead(self) -> None:
-        if not (data := os.read(m.FROM_WORKER, 262144)):
-            self._on_closed()
-        for line in self._lines.take(data):
-            self._take(self._decode(line))
-
-    def connectionLost(self, reason: Failure) -> None:
-        self._on_closed()
+Calls = TypeVar("Calls", bound=StorageCalls)
 
 
-class RunnerStep:
-    """One attempt. It removes itself from `steps` when it has ended."""
+class Attempt:
+    """`variables` is a context that belongs to this attempt alone. `on_error` gets the exception that fails it."""
 
-    def __init__(self, reactor: Any, pipes: Pipes, start: m.Start, steps: MutableMapping[int, RunnerStep]) -> None:
-        self.link = StepLink(*start.link)
-        self.link.emit = self._emit
+    def __init__(
+        self,
+        start: m.Start,
+        channel: m.Channel,
+        printed: Printed,
+        variables: Variables,
+        on_error: Callable[[BaseException], None] = drop_tracebacks,
+    ) -> None:
+        self.start = start
+        self.variables = variables
+        self.programs = Programs()
+        self._channel = channel
+        self._printed = printed
+        self._on_error = on_error
+        self._link = StepLink(*start.link)
+        self._link.emit = self._emit
+        self._link.on_progress = self._on_progress
+        self._storage: StorageCalls | None = None
+        self._interruption: m.Interruption | None = None
+        self._is_done = False
+        self._pid = os.getpid()
+        self._due = inf
+        self._gathering = RLock()
         self._items: list[tuple[str, tuple[str, ...]]] = []
-        self._items_lock = RLock()
-        self.deadline = start.deadline
-        self._reactor = reactor
-        self._pipes = pipes
-        self._start = start
-        self._steps = steps
-        self._printed = _Forwarded(pipes, start.id)
-        self._numbers = count()
-        self._calls: dict[int, Callable[[dict[str, Any]], object]] = {}
-        self._loop: Loop | None = None
-        self._work: Deferred[Any] | None = None
+        self._gathered = 0
+        self._progress: m.Progress | None = None
 
-    def run(self, kind: type[Any], policy: ExecutionPolicy, here: InProcess, threads: Executor) -> None:
-        """Call the operator in a thread, on the asyncio loop or on the reactor."""
+    # --- what a host calls ------------------------------------------------------------------------
+
+    def run(self, operator: Operator) -> m.Done:
+        """Execute a `def` operator in this thread."""
+        return self.variables.run(self._run, operator)
+
+    async def run_async(self, operator: Operator, storage: StorageCalls) -> m.Done:
+        """Execute an `async def` operator. The host runs this coroutine in the attempt's `variables`."""
         try:
-            if self.link.ended:
-                raise StepFailed("was not executed: it has ended")
-            self._loop = here.loop_for(policy)
-            if not policy.asynchronous:
-                threads.submit(Context().run, self._in_thread, kind, policy)
-                return
-        except RuntimeError:
-            self.link.ended = True  # it is queued nevertheless
-            self.fail(lacking("threads (ulimit -u)"))
+            self._enter(operator, storage)
+            step = partial(self._step_async, operator, storage)
+            if middleware := operator.hooks.middleware:
+                output = await run_inside_async(middleware, self._context(AsyncContext, storage), step)
+            else:
+                output = await step()
+        except BaseException as problem:  # noqa: BLE001 - SystemExit, too, is an outcome
+            return self._raised(operator, problem)
+        return self._done(output)
+
+    def run_abort_hooks(self, operator: Operator, wait: Callable[[Coroutine[Any, Any, Any]], object]) -> m.Done:
+        """Tell the hooks, in this thread, how an earlier attempt has ended. `wait` runs a hook's coroutine."""
+        return self.variables.run(self._run_abort_hooks, operator, wait)
+
+    def new_storage(self, kind: type[Calls]) -> Calls:
+        """Return a storage of that kind, whose calls go to the attempt's worker."""
+        return kind(self.start, self._send)
+
+    def fail(self, problem: StepFailed) -> m.Done:
+        """End an attempt whose operator cannot be called."""
+        return self._done(m.Failed(str(problem), problem.lack))
+
+    def receive(self, message: m.Message) -> None:
+        """Take a message from the worker. Any thread may call this."""
+        if isinstance(message, m.End):
+            self._end(message)
+        elif isinstance(message, m.StopSoon):
+            self._link.ended = True
+        elif self._storage is None:
             return
-        except StepFailed as problem:
-            self.fail(problem)
-            return
-        storage = _AwaitedStorage(self)
-        if self._loop is not None:
-            shown = AsyncioStorage(self._reactor, storage, self._loop)
-            self._work = here.loops.run(self._loop, lambda: self._on_loop(kind, shown), FOREVER, self._printed)
+        elif isinstance(message, m.Result):
+            self._storage.on_result(message)
         else:
-            printing = self._printed.enter()
-            self._work = Deferred.fromCoroutine(interrupts.execute(lambda: self._call(kind, storage)))
-            self._printed.leave(printing)
-        self._work.addBoth(lambda result: self._finish(kind, policy, *split_result(result)))
+            self._storage.after_effects(partial(self._channel.send, m.Settled(message.id)))
+
+    # --- the call ---------------------------------------------------------------------------------
+
+    def _run(self, operator: Operator) -> m.Done:
+        storage = self.new_storage(BlockingCalls)
+        try:
+            self._enter(operator, storage)
+            if middleware := operator.hooks.middleware:
+                output = run_inside(middleware, self._context(Context, storage), partial(self._step, operator, storage))
+            else:
+                output = self._step(operator, storage)
+        except BaseException as problem:  # noqa: BLE001 - SystemExit, too, is an outcome
+            return self._raised(operator, problem)
+        return self._done(output)
+
+    def _enter(self, operator: Operator, storage: StorageCalls) -> None:
+        """Prepare the current context for the operator. Raises StepFailed if the attempt has been ended meanwhile."""
+        self._storage = storage
+        if self._interruption:
+            raise StepFailed("was not executed: it has ended")
+        self._due = monotonic() + self.start.timeout
+        self._printed.enter()
+        self._link.enter(operator.name)
+        self.programs.enter()
+        current_store.set(partial(store_at, self._link.blobs))
+        tracing.activate(self.start.meta.traceparent)
+
+    def _context(self, kind: Callable[..., Any], storage: StorageCalls) -> Any:
+        return kind(self.start.meta.run, self.start.meta.position, self.start.input, storage, self._link)
+
+    def _step(self, operator: Operator, storage: StorageCalls) -> str:
+        """Return the step's output, or raise what the middleware is to hear."""
+        try:
+            output = self._call_operator(operator, storage, *self._texts(operator))
+        except Stop as end:
+            self._check_return(storage, end)
+            end.output = self._stored(operator, end.output)
+            raise
+        except BaseException as problem:
+            self._check_raise(problem)
+            raise
+        self._check_return(storage, None)
+        return self._stored(operator, output)
+
+    async def _step_async(self, operator: Operator, storage: StorageCalls) -> str:
+        """Do the same as `_step`, and keep the blob store off the event loop."""
+
+        async def store(output: object) -> str:
+            if is_small(self._link, output):
+                return output_of(output)
+            return await in_thread(partial(self._stored, operator, output))
+
+        try:
+            texts = await in_thread(partial(self._texts, operator)) if self._has_references else self._texts(operator)
+            output = await self._call_operator(operator, storage, *texts)
+        except Stop as end:
+            self._check_return(storage, end)
+            end.output = await store(end.output)
+            raise
+        except BaseException as problem:
+            self._check_raise(problem)
+            raise
+        self._check_return(storage, None)
+        return await store(output)
+
+    def _call_operator(self, operator: Operator, storage: StorageCalls, input: str, previous_output: str) -> Any:
+        """Return what the operator returns, which is a coroutine for an `async def`."""
+        target, meta = operator.target, self.start.meta
+        if not isinstance(target, Definition):
+            instance = target()
+            instance.configure_storage(storage)
+            return instance.process_record(meta, input, previous_output)
+        if target.is_flow:
+            raise NonRetryable(NOT_A_STEP)
+        kind = AsyncFunctionCall if operator.policy.asynchronous else FunctionCall
+        call = kind(target, storage, self._link, meta.run, meta.position, input)
+        return call.execute(previous_output if meta.position else input)
+
+    @property
+    def _has_references(self) -> bool:
+        return PREFIX in self.start.input or PREFIX in self.start.previous_output
+
+    def _texts(self, operator: Operator) -> tuple[str, str]:
+        """Return the run's input and the previous output, with the large values that the operator needs. It blocks."""
+        input, previous_output, blobs = self.start.input, self.start.previous_output, self._link.blobs
+        if not self._has_references:
+            return input, previous_output
+        if not isinstance(operator.target, Definition):
+            return expanded(loaded(blobs, input)), expanded(loaded(blobs, previous_output))
+        if self.start.meta.position:
+            return input, loaded(blobs, previous_output)
+        return loaded(blobs, input, operator.target.signature.references), previous_output
+
+    def _stored(self, operator: Operator, output: object) -> str:
+        """Return the output as it travels. An atomic step has stored a large one before its commit. It blocks."""
+        is_atomic = isinstance(operator.target, Definition) and operator.target.atomic
+        return output_of(output if is_atomic else stored(self._link, output))
+
+    def _run_abort_hooks(self, operator: Operator, wait: Callable[[Coroutine[Any, Any, Any]], object]) -> m.Done:
+        assert self.start.abort is not None
+        why, text = self.start.abort
+        storage = self.new_storage(BlockingCalls)
+        storage.close()
+        try:
+            self._enter(operator, storage)
+        except StepFailed as problem:
+            return self.fail(problem)
+        self._link.ended = True
+        self._link.previous_output = self.start.previous_output
+        for hook in operator.hooks.on_abort:
+            try:
+                with operator.hooks.around_abort():
+                    if iscoroutine(result := hook(self._context(Context, storage), _ERRORS[why](text))):
+                        wait(result)
+            except BaseException:  # noqa: BLE001 - the other hooks must hear of it all the same
+                traceback.print_exc()
+        return self._done("")
+
+    # --- the end ----------------------------------------------------------------------------------
+
+    def _check_return(self, storage: StorageCalls, stop: Stop | None) -> None:
+        """Raise the error of a step that has returned, if it has not succeeded after all."""
+        self._check_raise(stop)
+        if self._interruption:
+            raise _ERRORS[self._interruption]("the step was cancelled")
+        if storage.unanswered:
+            raise UnawaitedCalls(storage.unanswered)
+
+    def _check_raise(self, problem: BaseException | None) -> None:
+        """Raise TimeoutError if the step has ended too late, because that is then how it has failed."""
+        if os.getpid() != self._pid:
+            end_forked_child(None if isinstance(problem, Stop) else problem)
+        if not self._interruption and monotonic() >= self._due:  # the step may have kept `End` from being read
+            self._interruption = "timeout"
+        if self._interruption == "timeout":
+            raise TimeoutError(f"the step did not return within {self.start.timeout:.1f} s") from problem
+
+    def _end(self, end: m.End) -> None:
+        self._link.ended = True
+        self._link.aborted = end.aborted
+        if self._interruption is None:
+            self._interruption = end.why
+            if self._storage is not None:
+                self._storage.interrupt()
+            self.programs.kill()
+
+    def _raised(self, operator: Operator, problem: BaseException) -> m.Done:
+        if isinstance(problem, Stop):
+            return self._done(problem.output, stop=True)
+        failed = failure_of(problem, operator)
+        if self._interruption == "timeout":
+            failed.timed_out = True
+            self.programs.kill()
+        self._on_error(problem)
+        return self._done(failed)
+
+    def _done(self, outcome: str | m.Failed, stop: bool = False) -> m.Done:
+        self._is_done = self._link.ended = True
+        if self._storage is not None:
+            self._storage.close()
+        self._printed.on_attempt_end()
+        self._flush()
+        return m.Done(self.start.id, outcome, stop, self._link.warnings)
+
+    # --- items and progress, which gather for a moment --------------------------------------------
+
+    def _send(self, message: m.Message) -> None:
+        self._flush()
+        self._channel.send(message)
 
     def _emit(self, value: str, once: tuple[str, ...]) -> None:
-        with self._items_lock:
+        if self._is_done:
+            raise Unavailable("the step has ended: its stream is closed")
+        with self._gathering:
             self._items.append((value, once))
+            self._gathered += len(value) + sum(map(len, once)) + 10
             if len(self._items) == 1:
-                self._reactor.callFromThread(self._reactor.callLater, GATHER, self._send_items)
-            elif len(self._items) >= MAX_GATHERED:
-                self._send_items()
+                self._channel.soon(self._flush)
+            elif self._gathered >= MAX_GATHERED:
+                self._flush()
 
-    def _send_items(self) -> None:
-        if self._items:
-            with self._items_lock:
-                self._pipes.send(m.Emitted(self._start.id, self._items))
+    def _on_progress(self, done: float, total: float | None) -> None:
+        with self._gathering:
+            is_first = self._progress is None
+            self._progress = m.Progress(self.start.id, done, total)
+        if is_first and not self._is_done:
+            self._channel.soon(self._flush)
+
+    def _flush(self) -> None:
+        if not (self._items or self._progress):
+            return
+        with self._gathering:
+            if self._items:
+                self._channel.send(m.Emitted(self.start.id, self._items))
                 self._items = []
-
-    def _call(self, kind: type[Any], storage: object) -> Any:
-        start = self._start
-        tracing.activate(start.meta.traceparent)
-        return call_operator(kind, storage, self.link, start.meta, start.input, start.previous_output)
-
-    async def _on_loop(self, kind: type[Any], storage: object) -> Any:
-        try:
-            output = await self._call(kind, storage)
-        except BaseException as problem:
-            if self._pipes.forked:
-                end_forked_child(problem)
-            raise
-        if self._pipes.forked:
-            end_forked_child(None)
-        return output
-
-    def _in_thread(self, kind: type[Any], policy: ExecutionPolicy) -> None:
-        self._printed.enter()
-        try:
-            output = None if self.link.ended else self._call(kind, _BlockingStorage(self))
-        except BaseException as problem:  # noqa: BLE001 - SystemExit, too, is an outcome
-            self._finish(kind, policy, None, problem)
-        else:
-            self._finish(kind, policy, output, None)
-
-    def _finish(self, kind: type[Any], policy: ExecutionPolicy, output: Any, problem: BaseException | None) -> None:
-        if self._pipes.forked:
-            end_forked_child(problem)
-        try:
-            outcome = output_from(outcome_of(kind, policy, output, problem), len(self._calls))
-        except StepFailed as failed:
-            self.fail(failed)
-        else:
-            self._end(*((outcome.output, True) if isinstance(outcome, Stop) else (outcome, False)))
-
-    def fail(self, it: StepFailed) -> None:
-        """End the attempt with a failure."""
-        self._end(m.Failed(str(it), it.lack, it.final, it.error, it.trace), False)
-
-    def _end(self, outcome: str | m.Failed, stop: bool) -> None:
-        if self._steps.pop(self._start.id, None) is not None:
-            self.link.ended = True
-            self._printed.end()
-            self._send_items()
-            self._pipes.send(m.Done(self._start.id, outcome, stop, self.link.warnings))
-            for take in list(self._calls.values()) if self._work is None else ():  # of threads that it has left behind
-                take({"error": "unavailable", "words": [ENDED]})
-
-    def on_message(self, message: m.Message) -> None:
-        """Take a message from the worker."""
-        if isinstance(message, m.Result):
-            if take := self._calls.pop(message.number, None):
-                take(message.reply)
-        elif isinstance(message, m.Settle):
-            if self._loop is None:
-                self._pipes.send(m.Settled(message.id))
-            else:
-                self._loop.after_effects(lambda: self._pipes.send(m.Settled(message.id)))
-        else:
-            self.link.ended = True
-            if self._work is not None:
-                self._work.cancel()
-
-    def send_call(self, request: Request, take: Callable[[dict[str, Any]], object]) -> int:
-        """Send a storage call, whose reply goes to `take`, and return its number. Raises DidaError."""
-        if self.link.ended:
-            raise Unavailable(ENDED)
-        call, number = encode_call(request, m.MAX_LINE // 2), next(self._numbers)  # the worker applies --max-line
-        self._calls[number] = take
-        self._send_items()
-        self._pipes.send(m.Call(self._start.id, number, call["call"], call["arguments"]))
-        return number
-
-    def abandon(self, number: int) -> None:
-        """Cancel a storage call."""
-        if self._calls.pop(number, None) is not None:
-            self._pipes.send(m.Abandon(self._start.id, number))
-
-
-def _result_of(request: Request, reply: dict[str, Any]) -> Any:
-    if "error" in reply:
-        raise DidaError(reply["error"], *reply["words"])
-    return decode_result(request, reply["answer"])
-
-
-@implementer(IStorage)
-class _BlockingStorage(Storage):
-    def __init__(self, step: RunnerStep) -> None:
-        self.deadline = step.deadline
-        self._step = step
-
-    def call(self, request: Request) -> Any:
-        replies: SimpleQueue[dict[str, Any]] = SimpleQueue()
-        self._step.send_call(request, replies.put)
-        try:
-            return _result_of(request, replies.get(timeout=self.deadline + MARGIN))
-        except Empty:
-            raise DidaError(TIMED_OUT, f"no reply within {self.deadline + MARGIN:g} s") from None
-
-
-@implementer(IStorage)
-class _AwaitedStorage(AsyncStorage):
-    """For the reactor's thread. After the step's end it never answers, so that a coroutine stops at its next call."""
-
-    def __init__(self, step: RunnerStep) -> None:
-        self.deadline = step.deadline
-        self._step = step
-
-    def call(self, request: Request) -> Deferred[Any]:
-        number = -1
-        reply: Deferred[Any] = Deferred(lambda cancelled: self._step.abandon(number))
-        try:
-            number = -1 if self._step.link.ended else self._step.send_call(request, reply.callback)
-        except DidaError as problem:
-            reply.errback(problem)
-        return reply.addCallback(lambda reply: _result_of(request, reply))
-
-
-class _Forwarded(Printed):
-    """Sends what a step prints to the worker, which keeps and logs it."""
-
-    def __init__(self, pipes: Pipes, id: int) -> None:
-        self._pipes = pipes
-        self._id = id
-        self._bytes = 0
-        self._cutter = LineCutter(lambda level, text: pipes.send(m.PrintLine(id, level, text)))
-
-    def write(self, data: bytes, level: str = STDOUT) -> None:
-        if kept := data[: max(0, MAX_PRINTED - self._bytes)]:
-            self._pipes.send(m.Print(self._id, kept))
-        self._bytes += len(data)
-        self._cutter.write(data, level)
-
-    def end(self) -> str:
-        if self._bytes:
-            self._cutter.end()
-        if self._bytes > MAX_PRINTED:
-            self._pipes.send(m.Print(self._id, b"", self._bytes - MAX_PRINTED))
-        return ""
+                self._gathered = 0
+            if self._progress is not None:
+                self._channel.send(self._progress)
+                self._progress = None

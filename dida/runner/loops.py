@@ -1,225 +1,209 @@
-"""An asyncio loop in a thread of the worker, for operators with `loop = "asyncio"`.
+"""Runs the attempts at `async def` operators on an asyncio loop, which they all share.
 
-All these operators share it, as other `async` operators share the reactor. The tasks of an operator end with it, and at
-its time-out it is cancelled. If the loop does not even process the cancellation, an operator blocks it: it is
-abandoned, and later operators get another loop.
+A timeout cancels only a step's main task. The tasks that steps leave behind are cancelled once no step is running,
+because a library may have started one for its first caller, and other steps may depend on it by then.
 """
 
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
+from functools import partial
 from threading import Thread
 from typing import Any
 from weakref import WeakSet
 
-from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.logger import Logger
-from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from dida.chains.worker.effects import StepFailed
+from dida.errors import DidaError
 from dida.functions.storage import AsyncStorage
 from dida.interfaces import IStorage
-from dida.runner.printing import Printed
-from dida.runner.threads import TimedOut
+from dida.protocols.clock import monotonic
+from dida.protocols.shortage import lack_of
+from dida.runner import messages as m
+from dida.runner import programs
+from dida.runner.attempt import Attempt
+from dida.runner.failures import lacking
+from dida.runner.policy import Operator
+from dida.runner.storage import StorageCalls
 from dida.wire.messages import Request
 
 BLOCKED_AFTER = 1.0
-"""Time-out for a loop to process the cancellation of an operator, in seconds."""
-MAX_BLOCKED = 8
-"""The most abandoned loops at a time."""
-
+"""The seconds within which a loop must process the cancellation of a step. Otherwise it counts as blocked."""
 SETTLING = 8
-"""Rounds of a loop in which the tasks of an operator that wait for each other do all that a result leads to."""
+"""The rounds of a loop in which the tasks of a step that wait for each other do all that a result leads to."""
 
-_log = Logger()
-_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("tasks", default=None)
-"""The tasks of the operator that runs in this context."""
-
-
-class Loop:
-    """One loop, and its thread."""
-
-    def __init__(self, reactor: Any) -> None:
-        self.running = 0
-        """The operators that it executes, cancelled ones included."""
-        self.asyncio = asyncio.new_event_loop()
-        self.asyncio.set_task_factory(_noted)
-        self._reactor = reactor
-        self._stopped = False
-        Thread(target=self._work, name="asyncio", daemon=True).start()
-
-    def tell(self, call: Callable[..., Any], *arguments: Any) -> None:
-        """Call something in the loop, if it is still there."""
-        with suppress(RuntimeError):
-            self.asyncio.call_soon_threadsafe(call, *arguments)
-
-    def after_effects(self, then: Callable[[], None], rounds: int = SETTLING) -> None:
-        """Call `then` on the reactor when what was delivered to the loop has had its effect on the tasks that wait."""
-        if rounds:
-            self.tell(self.after_effects, then, rounds - 1)
-        else:
-            self._reactor.callFromThread(then)
-
-    def stop(self) -> None:
-        """Let the loop end."""
-        self._stopped = True
-        self.tell(self.asyncio.stop)
-
-    def execute(self, call: Callable[[], Coroutine[Any, Any, Any]], printed: Printed) -> Deferred[Any]:
-        """Execute an operator and return its result; to cancel the Deferred cancels the operator."""
-        task: asyncio.Task[Any] | None = None
-        mine: WeakSet[asyncio.Task[Any]] = WeakSet()
-        outcome: Deferred[Any] = Deferred(lambda cancelled: self.tell(cancel))
-        self.running += 1
-
-        async def run() -> Any:
-            try:
-                return await call()
-            except asyncio.CancelledError:
-                raise
-            except BaseException:  # noqa: BLE001 - SystemExit, too, must not end the loop
-                return Failure()
-
-        def begin() -> None:
-            nonlocal task
-            context = copy_context()
-            context.run(printed.enter)
-            context.run(_tasks.set, mine)
-            task = self.asyncio.create_task(run(), context=context)
-            task.add_done_callback(done)
-
-        def cancel() -> None:
-            if task is not None:
-                task.cancel()
-
-        def done(task: asyncio.Task[Any]) -> None:
-            for each in list(mine):
-                each.cancel()
-            problem = asyncio.CancelledError("it cancelled its own task") if task.cancelled() else task.exception()
-            self._reactor.callFromThread(deliver, Failure(problem) if problem is not None else task.result())
-
-        def deliver(result: Any) -> None:
-            self.running -= 1
-            if not outcome.called:
-                outcome.callback(result)
-
-        self.tell(begin)
-        return outcome
-
-    def _work(self) -> None:
-        asyncio.set_event_loop(self.asyncio)
-        while not self._stopped:
-            try:
-                self.asyncio.run_forever()
-            except BaseException:  # noqa: BLE001 - raised in a task that an operator has made
-                _log.failure("an operator's task has stopped the asyncio loop, which keeps running")
-        self.asyncio.close()
+_in_step: ContextVar[bool] = ContextVar("in_step", default=False)
+"""It is False in the context of a resource, whose tasks are never cancelled."""
 
 
-class Loops:
-    """The loop of a worker, and earlier ones that are blocked. All methods on the reactor's thread."""
-
-    def __init__(self, reactor: Any, blocked_after: float = BLOCKED_AFTER) -> None:
-        self.blocked_after = blocked_after
-        self._reactor = reactor
-        self._loop: Loop | None = None
-        self._blocked: list[Loop] = []
-
-    @property
-    def blocked(self) -> int:
-        """The number of loops that operators block."""
-        return len(self._blocked)
-
-    def current(self) -> Loop | None:
-        """Return the loop for the next operator; None if too many are blocked."""
-        for loop in [loop for loop in self._blocked if not loop.running]:
-            loop.stop()
-            self._blocked.remove(loop)
-        if self._loop is None and len(self._blocked) < MAX_BLOCKED:
-            self._loop = Loop(self._reactor)
-        return self._loop
-
-    def run(
-        self, loop: Loop, call: Callable[[], Coroutine[Any, Any, Any]], limit: float, printed: Printed
-    ) -> Deferred[Any]:
-        """Return the result of an operator, or TimedOut after `limit` seconds, when it is cancelled."""
-        work = loop.execute(call, printed)
-        outcome: Deferred[Any] = Deferred(lambda cancelled: give_up())
-
-        def give_up() -> None:
-            heard = self._reactor.callLater(self.blocked_after, self._is_blocked, loop)
-            work.addErrback(lambda cancelled: None)
-            work.cancel()
-            loop.tell(self._reactor.callFromThread, lambda: heard.active() and heard.cancel())
-            if timer.active():
-                timer.cancel()
-
-        def late() -> None:
-            give_up()
-            outcome.callback(TimedOut(True))
-
-        def done(result: Any) -> None:
-            if not outcome.called:
-                timer.cancel()
-                outcome.callback(result)
-
-        timer = self._reactor.callLater(limit, late)
-        work.addBoth(done)
-        return outcome
-
-    def stop(self) -> None:
-        """Let all loops end."""
-        for loop in (*self._blocked, *filter(None, (self._loop,))):
-            loop.stop()
-
-    def _is_blocked(self, loop: Loop) -> None:
-        if loop is self._loop:
-            self._loop = None
-            self._blocked.append(loop)
+def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: object) -> None:
+    with suppress(RuntimeError):  # the loop has been closed
+        loop.call_soon_threadsafe(call, *arguments)
 
 
 @implementer(IStorage)
-class AsyncioStorage(AsyncStorage):
-    """The storage of a step for an operator on a loop: each call returns a future of the loop."""
+class AsyncioCalls(StorageCalls, AsyncStorage):
+    """The storage of a step on an asyncio loop. Each call returns a future."""
 
-    def __init__(self, reactor: Any, storage: AsyncStorage, loop: Loop) -> None:
-        self.deadline = storage.deadline
-        self._reactor = reactor
-        self._storage = storage
-        self._loop = loop
+    task: asyncio.Task[Any]
+    """The step's main task."""
 
     def call(self, request: Request) -> asyncio.Future[Any]:
-        future: asyncio.Future[Any] = self._loop.asyncio.create_future()
-        asked: list[Deferred[Any]] = []
-
-        def ask() -> None:
-            asked.append(maybeDeferred(self._storage.call, request))
-            asked[0].addBoth(lambda result: self._loop.tell(answered, result))
-
-        def answered(result: Any) -> None:
-            if future.done():
-                return
-            if isinstance(result, Failure) and result.value is not None:
-                future.set_exception(result.value)
-            else:
-                future.set_result(result)
-
-        def done(future: asyncio.Future[Any]) -> None:
-            if future.cancelled():
-                self._reactor.callFromThread(lambda: asked[0].cancel())
-
-        future.add_done_callback(done)
-        self._reactor.callFromThread(ask)
+        future: asyncio.Future[Any] = self.task.get_loop().create_future()
+        try:
+            number = self._ask(request, partial(self._resolve, future, request))
+        except DidaError as problem:
+            if not self._ignores_its_end:
+                future.set_exception(problem)
+        else:
+            future.add_done_callback(lambda future: self._abandon(number))
         return future
 
+    def _resolve(self, future: asyncio.Future[Any], request: Request, result: m.Result) -> None:
+        if future.done():
+            return
+        try:
+            future.set_result(self._value(request, result))
+        except BaseException as problem:  # noqa: BLE001 - it is raised where the future is awaited
+            future.set_exception(problem)
+            if self.is_closed:
+                future.exception()  # asyncio would log it if nobody awaits it
 
-def _noted(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-    """Make a task, and note it as one of the operator that makes it."""
-    task = asyncio.Task(coroutine, loop=loop, **options)
-    mine = _tasks.get()
-    if mine is not None:
-        mine.add(task)
-    return task
+    def on_result(self, result: m.Result) -> None:
+        """Deliver on the loop, so that a step which returns without a pause has never had the result."""
+        _call_soon(self.task.get_loop(), super().on_result, result)
+
+    def after_effects(self, then: Callable[[], None], rounds: int = SETTLING) -> None:
+        if rounds:
+            _call_soon(self.task.get_loop(), self.after_effects, then, rounds - 1)
+        else:
+            then()
+
+    def interrupt(self) -> None:
+        super().interrupt()
+        _call_soon(self.task.get_loop(), self.task.cancel)
+
+
+async def run_in_this_task(attempt: Attempt, operator: Operator) -> m.Done:
+    """Execute an attempt as the current task, which must run in the attempt's `variables`."""
+    task = asyncio.current_task()
+    assert task is not None
+    storage = attempt.new_storage(AsyncioCalls)
+    storage.task = attempt.programs.main_task = task
+    return await attempt.run_async(operator, storage)
+
+
+class Loop:
+    """One asyncio loop and its steps. Its owner lets it run, in a thread or between other work."""
+
+    def __init__(self) -> None:
+        self.asyncio = asyncio.new_event_loop()
+        self.asyncio.set_task_factory(self._new_task)
+        self.running = 0
+        """The number of steps on it, including those that have been cancelled and have not ended."""
+        self.waiting: dict[Attempt, Operator] = {}
+        """The attempts that it has not begun yet. Whoever removes one has to deal with it."""
+        self.longest_delay = 0.0
+        """The most seconds that it has taken to answer `probe`."""
+        self._probed_at: float | None = None
+        self._leftovers: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._is_stopped = False
+
+    def start(self, attempt: Attempt, operator: Operator, on_done: Callable[[m.Done], object]) -> None:
+        """Begin an attempt. Any thread may call this; `on_done` is called in that of the loop."""
+        self.waiting[attempt] = operator
+        _call_soon(self.asyncio, self._begin, attempt, on_done)
+
+    def _begin(self, attempt: Attempt, on_done: Callable[[m.Done], object]) -> None:
+        if (operator := self.waiting.pop(attempt, None)) is None:
+            return
+
+        async def main() -> None:
+            task.remove_done_callback(never_ran)
+            _in_step.set(True)
+            self._finish(await run_in_this_task(attempt, operator), on_done)
+
+        def never_ran(task: object) -> None:
+            self._finish(attempt.fail(StepFailed("was not executed: another step has cancelled its task")), on_done)
+
+        self.running += 1
+        task = asyncio.Task(main(), loop=self.asyncio, context=attempt.variables)
+        task.add_done_callback(never_ran)
+
+    def _finish(self, done: m.Done, on_done: Callable[[m.Done], object]) -> None:
+        self.running -= 1
+        if self._leftovers and not (self.running or self.waiting):
+            for task in list(self._leftovers):
+                task.cancel()
+        on_done(done)
+
+    def _new_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        if not _in_step.get():
+            return asyncio.Task(coroutine, loop=loop, **options)
+        if options.get("context") is None:
+            options["context"] = copy_context()
+            options["context"].run(programs.current.set, None)
+        task = asyncio.Task(coroutine, loop=loop, **options)
+        self._leftovers.add(task)
+        return task
+
+    def probe(self) -> None:
+        """Begin to measure how long the loop takes to react. Call this when one of its steps is cancelled."""
+        if self._probed_at is None:
+            self._probed_at = monotonic()
+            _call_soon(self.asyncio, self._answer_probe)
+
+    def _answer_probe(self) -> None:
+        self.longest_delay = max(self.longest_delay, self.delay)
+        self._probed_at = None
+
+    @property
+    def delay(self) -> float:
+        """The seconds for which it has left `probe` unanswered."""
+        since = self._probed_at
+        return 0.0 if since is None else monotonic() - since
+
+    def wait(self, work: Coroutine[Any, Any, Any]) -> object:
+        """Run a coroutine on the loop from another thread, and return its result."""
+        return asyncio.run_coroutine_threadsafe(work, self.asyncio).result()
+
+    def run_until(self, condition: Callable[[], object]) -> None:
+        """Run the loop in this thread. Call `wake` whenever the condition may have become true."""
+        while not condition():
+            try:
+                self.asyncio.run_forever()
+            except BaseException:  # noqa: BLE001 - a task of a step has raised SystemExit or KeyboardInterrupt
+                traceback.print_exc()
+
+    def wake(self) -> None:
+        """Have `run_until` look at its condition. Any thread may call this."""
+        _call_soon(self.asyncio, self.asyncio.stop)
+
+    def start_thread(self) -> None:
+        """Run the loop in a thread of its own until `stop` is called."""
+        Thread(target=self._work, name="asyncio", daemon=True).start()
+
+    def _work(self) -> None:
+        asyncio.set_event_loop(self.asyncio)
+        self.run_until(lambda: self._is_stopped)
+        self.asyncio.close()
+
+    def stop(self) -> None:
+        """Let the loop's thread end."""
+        self._is_stopped = True
+        self.wake()
+
+
+def loop_in_thread() -> Loop:
+    """Return a new loop that runs in a thread of its own. Raises StepFailed."""
+    try:
+        loop = Loop()
+        loop.start_thread()
+    except (OSError, MemoryError, RuntimeError) as problem:
+        raise lacking(lack_of(problem) or "the resources to start an asyncio loop") from None
+    return loop

@@ -1,46 +1,202 @@
-"""What a worker and its runners say to each other: lines of JSON on two pipes. Both have the same release of DIDA."""
+"""What a worker and an attempt say to each other, on every host.
+
+The worker sends `Start`. The attempt answers with any number of `Call`, `Print`, `Emitted` and `Progress` messages, and
+always ends with `Done`. Between processes each message is a line of JSON, and both sides have the same release of DIDA.
+Within one process the objects themselves are passed. The remaining messages manage a runner as a whole.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 
 from dida.chains.records import StepMeta
+from dida.functions.link import LinkArguments
 from dida.runner.code.source import CodeSource
 from dida.runner.policy import ExecutionPolicy
 from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
 
-FROM_WORKER, TO_WORKER, CRASH_DUMP = 3, 4, 5
-"""A runner's descriptors."""
+TO_WORKER, FROM_WORKER, CRASH_DUMP = 3, 4, 5
+"""The descriptors of a runner's pipes."""
 MAX_LINE = 64 * 2**20
+"""The most bytes of a message from a process that the worker trusts."""
 BEAT_INTERVAL = 0.25
-"""Seconds between two `Beat` messages."""
+"""The seconds between two `Beat` messages."""
+
+Transport = Literal["objects", "lines", "bounded lines"]
+"""How messages travel. A worker bounds the lines and the calls of an isolated process or of an engine."""
+Interruption = Literal["timeout", "cancelled", "lost"]
+"""Why a worker has stopped waiting for an attempt."""
+
+
+class Confinement(Struct, frozen=True):
+    """The limits of an isolated process."""
+
+    memory: int
+    """The bytes of address space that it may take."""
+    seconds: float
+    """The time that it may take, from which its limit on CPU time follows."""
+    sandbox: str
+    """The value is `landlock`, `bwrap` or empty."""
+    temporary: str
+    """The directory that it may write to."""
+    variables: dict[str, str]
+    """The environment variables that it gets besides those that it has inherited."""
 
 
 class Launch(Struct, frozen=True):
-    """What a runner is told first."""
+    """The first line that any process for users' code reads."""
 
     source: CodeSource
     timeout: float
     """The worker's --operator-timeout, in seconds."""
     import_timeout: float
-    worker: int
-    """Its process id."""
+    """The seconds that the import may take, or 0 if the worker watches that itself."""
+    parent: int
+    """The id of the process that this one must not outlive, or 0 if the end of its pipe has to tell."""
+    confinement: Confinement | None = None
 
 
 class Message(Struct, array_like=True, tag=True, gc=False):
-    """`id` is that of a question or a step."""
+    """The `id` is that of an attempt or of a question, or 0 for a message about the whole runner."""
 
     id: int
 
 
-# --- from the worker ------------------------------------------------------------------------------
+class Channel(Protocol):
+    """The way from an attempt to its worker. Any thread may use it."""
+
+    def send(self, message: Message) -> None:
+        """Pass a message to the worker, after all earlier ones."""
+
+    def soon(self, flush: Callable[[], None]) -> None:
+        """Call `flush` once small messages have had some time to gather."""
+
+
+# --- from the worker to an attempt ----------------------------------------------------------------
+
+
+class Start(Message):
+    """Begins an attempt."""
+
+    name: str
+    meta: StepMeta
+    input: str
+    previous_output: str
+    deadline: float
+    """The seconds that one storage call may take."""
+    timeout: float
+    """The seconds that the attempt may take."""
+    link: LinkArguments
+    transport: Transport
+    module: tuple[str, ...] = ()
+    """Where the operator is within an operators folder, which saves a new process the search."""
+    abort: tuple[Interruption, str] | None = None
+    """How an earlier attempt has ended. If this is given, the abort hooks are called in place of the operator."""
+
+
+class Result(Message):
+    """Answers the storage call of that number."""
+
+    number: int
+    value: Any = None
+    error: Any = None
+    """The exception, or between processes its code and its words."""
+
+
+class Settle(Message):
+    """Asks for `Settled` once an asynchronous step has done all that the results so far lead to."""
+
+
+class StopSoon(Message):
+    """Asks the step to return early. Its storage stays open, and its outcome still counts."""
+
+
+class End(Message):
+    """Says that the attempt's outcome no longer counts."""
+
+    why: Interruption
+    aborted: bool = False
+    """True if the abort hooks have been told."""
+
+
+# --- from an attempt to the worker ----------------------------------------------------------------
+
+
+class Call(Message):
+    """A storage call."""
+
+    number: int
+    request: Any
+    """The request, or between processes what `dida.client.verbs.encode_call` makes of it."""
+
+
+class Abandon(Message):
+    """Says that the step has cancelled its call of that number."""
+
+    number: int
+
+
+class Settled(Message):
+    """Answers `Settle`."""
+
+
+class Print(Message):
+    """Has what the step has printed, and how many further bytes were left out."""
+
+    data: bytes
+    skipped: int = 0
+
+
+class PrintLine(Message):
+    """Has a line of what the step has printed, for its run's log."""
+
+    level: str
+    text: str
+
+
+class Emitted(Message):
+    """Has items for the run's stream, each with the names of the calls of `once` that it was emitted inside."""
+
+    items: list[tuple[str, tuple[str, ...]]]
+
+
+class Progress(Message):
+    """Has the latest arguments of `ctx.progress`."""
+
+    done: int | float
+    total: int | float | None
+
+
+class Failed(Struct, array_like=True, gc=False):
+    """How an attempt has failed. The members are those of `dida.chains.worker.effects.StepFailed`."""
+
+    why: str
+    lack: str = ""
+    final: bool = False
+    error: tuple[str, str] | None = None
+    trace: str = ""
+    timed_out: bool = False
+    """True if the step has ended after its timeout. The worker then gives its own reason."""
+
+
+class Done(Message):
+    """Ends an attempt with its output or its failure."""
+
+    outcome: str | Failed
+    stop: bool = False
+    """True if the step ends its chain early."""
+    warnings: list[str] = []
+
+
+# --- between the worker and a runner as a whole ---------------------------------------------------
 
 
 class Find(Message):
-    """Asks for an operator; the answer is `Found`. `file` is where its caller has found it."""
+    """Asks for an operator, and is answered by `Found`. The `file` is where its caller has found it."""
 
     name: str
     file: str
@@ -48,128 +204,52 @@ class Find(Message):
 
 
 class Describe(Message):
-    """Asks for the signatures of an application's operators; the answer is `Answered`."""
+    """Asks for the signatures of an application's operators, and is answered by `Answered`."""
 
 
 class TakeTurn(Message):
-    """Asks for a turn of a flow; the answer is `Answered`, with None if the runner lacks the session."""
+    """Asks for a turn of a flow. It is answered by `Answered`, with None if the runner lacks the session."""
 
     turn: Turn
 
 
-class Start(Message):
-    """Begins an attempt. The runner ends it with `Done`, even after `End`."""
-
-    name: str
-    meta: StepMeta
-    input: str
-    previous_output: str
-    deadline: float
-    """For a storage call, in seconds."""
-    link: tuple[int, float, float, str, int, str, str, int]
-    """The arguments of `StepLink`."""
-
-
-class Result(Message):
-    """Answers the step's storage call of that number."""
-
-    number: int
-    reply: dict[str, Any]
-
-
-class Settle(Message):
-    """Asks for `Settled` once an asynchronous step has done all that the results so far lead to."""
-
-
-class End(Message):
-    """The attempt has timed out or was cancelled."""
-
-
-# --- from the runner ------------------------------------------------------------------------------
-
-
 class Loaded(Message):
-    """The first message. A plain folder, whose files are imported on demand, has an empty manifest."""
+    """A runner's first message. A plain folder, whose files are imported on demand, has an empty manifest."""
 
     manifest: Manifest
 
 
 class Found(Message):
+    """Answers `Find`."""
+
     policy: ExecutionPolicy
 
 
 class Answered(Message):
+    """Answers `Describe` or `TakeTurn`."""
+
     members: dict[str, Any] | None
 
 
 class Refused(Message):
-    """Takes the place of `Loaded` or of an answer. `lack` is as in `StepFailed`."""
+    """Takes the place of `Loaded` or of an answer. The `lack` is as in `Failed`."""
 
     why: str
     lack: str = ""
 
 
-class Call(Message):
-    """A storage call of a step."""
-
-    number: int
-    call: str
-    arguments: list[Any]
-
-
-class Abandon(Message):
-    """The step has cancelled its call of that number."""
-
-    number: int
-
-
-class Settled(Message):
-    pass
-
-
-class Print(Message):
-    """What a step has printed, and how many further bytes were left out."""
-
-    data: bytes
-    skipped: int = 0
-
-
-class PrintLine(Message):
-    """A line of what a step has printed, for its run's log."""
-
-    level: str
-    text: str
-
-
-class Emitted(Message):
-    """The arguments of some calls of `StepLink.emit`."""
-
-    items: list[tuple[str, tuple[str, ...]]]
-
-
-class Failed(Struct, array_like=True, gc=False):
-    """The members of a `StepFailed`."""
-
-    why: str
-    lack: str
-    final: bool
-    error: tuple[str, str] | None
-    trace: str
-
-
-class Done(Message):
-    outcome: str | Failed
-    stop: bool
-    warnings: list[str]
+class Declined(Message):
+    """Takes the place of `Done` if the runner's event loop is blocked. The attempt has not begun, and never will."""
 
 
 class Beat(Message):
-    """Shows that no step holds the GIL or blocks the reactor. It has the progress of the steps that report some."""
+    """Shows that no step holds the GIL or blocks the reactor."""
 
-    progress: dict[int, tuple[int | float, int | float | None]]
     stuck: bool
-    """True if a thread that is not a step's own is stuck: that of an asyncio loop, or of an import."""
+    """True if an import or a flow does not end, or if a step has blocked the asyncio loop."""
 
 
-ToRunner = Find | Describe | TakeTurn | Start | Result | Settle | End
-ToWorker = Loaded | Found | Answered | Refused | Call | Abandon | Settled | Print | PrintLine | Emitted | Done | Beat
+ToAttempt = Result | Settle | StopSoon | End
+FromAttempt = Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
+ToRunner = Start | ToAttempt | Find | Describe | TakeTurn
+ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat

@@ -1,38 +1,38 @@
-"""What operators print: it is kept with the step and logged by the worker, within limits.
+"""What operators print is kept with their steps, within limits.
 
-`Printed` is what one step prints to standard output or standard error, from any thread; MAX_PRINTED bytes of it are
-kept, the rest is counted. `Streams` replaces `sys.stdout` and `sys.stderr` in a worker and assigns what is printed to
-its step by the context, which the threads and coroutines of a step share.
+`Printed` takes what one step writes to standard output or standard error. `Streams` replaces `sys.stdout` and
+`sys.stderr` in a process that runs steps, and tells them apart by the context, which the coroutines of a step share.
 """
 
 from __future__ import annotations
 
 import io
-import logging
+import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, Token
 from typing import Any
 
-from twisted.logger import Logger
-
 from dida.protocols.clock import time_of_day
-from dida.runner.code import packages
-from dida.runner.log_lines import LineCutter, level_of_write
-from dida.runner.single import log_all
-from dida.wire.flows import Turn
-from dida.wire.logs import STDERR, STDOUT, LogLine
+from dida.runner import messages as m
+from dida.runner.log_levels import own_logs
+from dida.runner.log_lines import LineCutter, level_of_write, with_level
+from dida.runner.redirection import Switch, forget_redirections, install_streams
+from dida.wire.logs import STDERR, STDOUT
 
 MAX_PRINTED = 64 * 1024
 """The most bytes that are kept of what a step prints."""
 MAX_LOGGED = 1000
 """The most characters of a line in the log."""
-LINES_A_SECOND = 200
-"""Log lines of operators per second and worker; also the largest burst."""
 
-_log = Logger()
 _step: ContextVar[Printed | None] = ContextVar("step", default=None)
+os.register_at_fork(after_in_child=lambda: _step.set(None))  # a child cannot reach the worker, but has its descriptors
+
+
+def current_printed() -> Printed | None:
+    """Return where the caller's output goes, if the caller is part of a step."""
+    return _step.get()
 
 
 class Printed:
@@ -47,7 +47,7 @@ class Printed:
         self._log = log
         self._kept = bytearray()
         self._logged = 0
-        """The part of the kept text that was logged."""
+        """How many bytes of the kept text have been logged."""
         self._more = 0
 
     def write(self, data: bytes, level: str = STDOUT) -> None:
@@ -84,16 +84,9 @@ class Printed:
         text = bytes(self._kept).decode(errors="replace")
         return f"{text}… {self._more:,} bytes more" if self._more else text
 
-    @property
-    def empty(self) -> bool:
-        """True if nothing was printed that `take` would return."""
-        return not self._kept
-
-    def take(self) -> str:
-        """Return what was printed since the last time, and forget it."""
-        text = self.text
-        self._kept, self._logged, self._more = bytearray(), 0, 0
-        return text
+    def on_attempt_end(self) -> None:
+        """Finish one attempt's part of the output."""
+        forget_redirections(self)
 
     def _log_until(self, end: int) -> None:
         begin, self._logged = self._logged, end
@@ -128,78 +121,76 @@ class FlowPrinted(Printed):
         return lines
 
 
-class LogOfSteps:
-    """The log lines of all steps of a worker: a limited rate, the others are counted."""
+class ForwardedPrinted(Printed):
+    """Sends what an attempt prints to the worker, which keeps and logs it."""
 
-    def __init__(self, seconds: Callable[[], float]) -> None:
-        self._seconds = seconds
-        self._second = 0
-        self._lines = 0
-        self.keep: Callable[[str, LogLine], object] = lambda root, line: None
-        """Keeps a line for `dida logs`. Any thread may call it."""
+    def __init__(self, channel: m.Channel, id: int) -> None:
+        self._channel = channel
+        self._id = id
+        self._bytes = 0
+        self._cutter: LineCutter | None = None
 
-    def of(self, run: str, operator: str, position: int, root: str = "") -> Printed:
-        """Return a new object for what a step prints. `root` is its outermost run, if that is another one."""
+    def write(self, data: bytes, level: str = STDOUT) -> None:
+        if self._cutter is None:
+            channel, id = self._channel, self._id
+            self._cutter = LineCutter(lambda level, text: channel.send(m.PrintLine(id, level, text)))
+        if kept := data[: max(0, MAX_PRINTED - self._bytes)]:
+            self._channel.send(m.Print(self._id, kept))
+        self._bytes += len(data)
+        self._cutter.write(data, level)
 
-        def keep(level: str, text: str) -> None:
-            self.keep(root or run, LogLine(time_of_day(), level, text, run, operator, position))
-
-        def log(line: str) -> None:
-            if self._has_room():
-                text = "run {run}: {operator} at position {position} printed: {line}"
-                _log.info(text, run=run, operator=operator, position=position, line=line)
-
-        return Printed(log, keep)
-
-    def of_flow(self, turn: Turn, lines: Iterable[Sequence[Any]]) -> None:
-        """Log and keep what a flow has printed in a turn: the time, level and text of each line."""
-        for time, level, text in lines:
-            self.keep(turn.root or turn.run, LogLine(time, level, text, turn.run, turn.flow))
-            if self._has_room():
-                _log.info("run {run}: {flow} printed: {line}", run=turn.run, flow=turn.flow, line=text[:MAX_LOGGED])
-
-    def of_runner(self, name: str, lines: list[bytes]) -> None:
-        """Log the lines that a runner has printed outside of any step."""
-        for number, line in enumerate(lines, 1):
-            if not self._has_room():
-                self._lines += len(lines) - number
-                return
-            _log.info("{name}: {line}", name=name, line=line[:MAX_LOGGED].decode(errors="replace"))
-
-    def _has_room(self) -> bool:
-        second = int(self._seconds())
-        if second != self._second:
-            left_out, self._second, self._lines = self._lines - LINES_A_SECOND, second, 0
-            if left_out > 0:
-                _log.warn("{lines} more lines that operators printed are not in this log", lines=left_out)
-        self._lines += 1
-        return self._lines <= LINES_A_SECOND
+    def on_attempt_end(self) -> None:
+        super().on_attempt_end()
+        if self._cutter is not None:
+            self._cutter.end()
+        if self._bytes > MAX_PRINTED:
+            self._channel.send(m.Print(self._id, b"", self._bytes - MAX_PRINTED))
 
 
-class Streams:
-    """Standard output and error of a worker's process, and the level from which `logging` prints: INFO.
+class DescriptorPrinted(Printed):
+    """Writes to descriptor 1, in a process whose whole output belongs to one step.
 
-    What is printed outside of a step goes where it went before.
+    What Python prints thus stays in order with what C code and child processes write.
     """
 
     def __init__(self) -> None:
-        self._before: tuple[Any, Any] | None = None
+        """Keep nothing: the worker does."""
 
-    def start(self, shared: bool = False) -> None:
-        """Replace the streams. In a process that is `shared` with other programs, only operators' loggers change."""
-        self._before = sys.stdout, sys.stderr
-        sys.stdout, sys.stderr = _Stream(sys.stdout, 1), _Stream(sys.stderr, 2)
-        if shared:
-            logger = logging.getLogger(packages.ROOT)  # the parent of each operator file's `getLogger(__name__)`
-            logger.setLevel(logging.INFO)
-            logger.addHandler(_LastResort())
-        else:
-            log_all()
+    def write(self, data: bytes, level: str = STDOUT) -> None:
+        rest = with_level(data, level)
+        with suppress(OSError):  # the worker has stopped reading, or the operator has closed the descriptor
+            while rest:
+                rest = rest[os.write(1, rest) :]
+
+
+class Streams:
+    """The standard output and error of a process that runs steps, and the level from which its own modules log.
+
+    What is printed outside of any step goes to `fallback`, or without one to where it went before. With `echo`, what
+    steps print goes there as well.
+    """
+
+    def __init__(self, fallback: Printed | None = None, echo: bool = False) -> None:
+        self._fallback = fallback
+        self._echo = echo
+        self._before: tuple[Any, Any] | None = None
+        self._was_active = False
+
+    def start(self) -> None:
+        """Replace the streams."""
+        stdout = _Stream(sys.stdout, 1, self._fallback, self._echo)
+        stderr = _Stream(sys.stderr, 2, self._fallback, self._echo)
+        self._before = install_streams(Switch(stdout, _step.get), Switch(stderr, _step.get))
+        own_logs.install()
+        self._was_active = own_logs.is_active
+        own_logs.is_active = True
 
     def stop(self) -> None:
         """Restore the streams."""
-        if self._before is not None and isinstance(sys.stdout, _Stream) and isinstance(sys.stderr, _Stream):
-            sys.stdout, sys.stderr = self._before
+        if self._before is not None:
+            install_streams(*self._before)
+            own_logs.is_active = self._was_active
+            self._before = None
 
 
 def unbuffer_streams() -> None:
@@ -210,29 +201,18 @@ def unbuffer_streams() -> None:
                 stream.reconfigure(write_through=True)
 
 
-class _LastResort(logging.Handler):
-    """Prints what no other handler takes, like `logging.lastResort` but at any level."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        logger: logging.Logger | None = logging.getLogger(record.name)
-        while logger is not None:
-            if any(handler is not self for handler in logger.handlers):
-                return
-            logger = logger.parent
-        if logging.lastResort is not None:
-            logging.lastResort.handle(record)
-
-
 class _Stream(io.TextIOBase):
-    """`sys.stdout` or `sys.stderr`. Its descriptor is that of the process, whose output is the worker's."""
+    """Takes the place of `sys.stdout` or `sys.stderr`. What is written to its descriptor bypasses it."""
 
     encoding = "utf-8"
     errors = "backslashreplace"
     mode = "w"
     line_buffering = write_through = True
 
-    def __init__(self, behind: Any, number: int) -> None:
-        self.buffer = _Bytes(self, getattr(behind, "buffer", None))
+    def __init__(self, behind: Any, number: int, fallback: Printed | None, echo: bool) -> None:
+        self.fallback = fallback
+        self.echo = echo
+        self.buffer = _Bytes(self, behind)
         self._behind = behind
         self._number = number
         self.level = STDOUT if number == 1 else STDERR
@@ -241,11 +221,11 @@ class _Stream(io.TextIOBase):
     def write(self, text: str) -> int:
         if not isinstance(text, str):
             raise TypeError(f"write() argument must be str, not {type(text).__name__}")
-        step = _step.get()
-        if step is None:
-            self._behind.write(text)
-        else:
+        step = _step.get() or self.fallback
+        if step is not None:
             step.write(text.encode(errors="backslashreplace"), level_of_write(self.level))
+        if step is None or self.echo:
+            self._behind.write(text)
         return len(text)
 
     def writable(self) -> bool:
@@ -273,7 +253,7 @@ class _Stream(io.TextIOBase):
 
 
 class _Bytes(io.BufferedIOBase):
-    """Its `buffer`."""
+    """The `buffer` of a `_Stream`."""
 
     def __init__(self, text: _Stream, behind: Any) -> None:
         self._text = text
@@ -281,14 +261,18 @@ class _Bytes(io.BufferedIOBase):
 
     def write(self, data: Any) -> int:
         taken = bytes(data)
-        step = _step.get()
+        step = _step.get() or self._text.fallback
         if step is not None:
             step.write(taken, self._text.level)
-        elif self._behind is not None:
-            self._behind.write(taken)
-        else:
-            self._text.write(taken.decode(errors="backslashreplace"))
+        if step is None or self._text.echo:
+            self._write_behind(taken)
         return len(taken)
+
+    def _write_behind(self, data: bytes) -> None:
+        if (buffer := getattr(self._behind, "buffer", None)) is not None:
+            buffer.write(data)
+        else:
+            self._behind.write(data.decode(errors="backslashreplace"))
 
     def writable(self) -> bool:
         return True

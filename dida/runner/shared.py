@@ -1,47 +1,58 @@
-"""A runner: the child process of a worker in which one version of users' code runs.
+"""A shared runner: the child process of a worker in which one version of users' code runs many steps at a time.
 
-It has the threads, event loops, resources and flows. The worker keeps the connections, the journals and the timeouts,
-so whatever the code does to this process, the worker can still answer and run the steps again elsewhere. The first line
-from the worker describes the code; all others are `dida.runner.messages`.
+It has the threads, the event loops, the resources and the flows. The worker keeps the connections, the journals and the
+timeouts, so whatever the code does to this process, the worker can still answer and run the steps again elsewhere.
 """
 
 from __future__ import annotations
 
-import atexit
 import gc
-import json
 import os
-import signal
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from threading import Thread
-from typing import Any
+from threading import Lock, Thread
+from typing import Any, NoReturn
 
-import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
-from twisted.logger import Logger, globalLogBeginner, textFileLogObserver
+from twisted.logger import (
+    FilteringLogObserver,
+    Logger,
+    LogLevel,
+    LogLevelFilterPredicate,
+    globalLogBeginner,
+    textFileLogObserver,
+)
+from twisted.python.failure import Failure
 
 from dida.chains.worker.effects import StepFailed
 from dida.errors import DidaError
-from dida.functions.resources import CLOSE_TIMEOUT, close_resources
-from dida.protocols import tracing
+from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.clock import steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.runner import messages as m
-from dida.runner.attempt import Pipes, RunnerStep
+from dida.runner.attempt import Attempt
 from dida.runner.code.app import AppCode
-from dida.runner.code.loading import LoadingError
 from dida.runner.code.source import Code
-from dida.runner.loader import InProcess, check_origin
-from dida.runner.policy import policy_of
-from dida.runner.printing import Streams, unbuffer_streams
-from dida.runner.process.children import end_children_with_this_process, kill_pools
-from dida.runner.process.crashes import watched_import
-from dida.runner.process.sandbox import end_with_parent
-from dida.runner.single import flush_streams, print_in_order
+from dida.runner.deferreds import run_on_reactor
+from dida.runner.failures import lacking
+from dida.runner.finding import check_origin, operator_in
+from dida.runner.imports import imports
+from dida.runner.loader import Loader
+from dida.runner.loops import BLOCKED_AFTER, Loop, loop_in_thread
+from dida.runner.pipes import Pipes
+from dida.runner.policy import Operator
+from dida.runner.printing import ForwardedPrinted, Streams
+from dida.runner.process.launch import (
+    clean_up,
+    exit_now,
+    ignore_requests_to_stop,
+    load_code,
+    prepare_process,
+    print_in_order,
+)
 from dida.runner.turns import Turns
 from dida.wire.deployments import Manifest
 
@@ -51,62 +62,117 @@ MAX_THREADS = 10_000
 _log = Logger()
 
 
-class Runner:
-    """Answers the worker. All methods run on the reactor's thread."""
+class SharedRunner:
+    """Answers the worker. Its public methods run on the reactor's thread."""
 
-    def __init__(self, reactor: Any, pipes: Pipes, code: Code, launch: m.Launch) -> None:
-        self._reactor = reactor
-        self._pipes = pipes
+    def __init__(self, reactor: Any, channel: m.Channel, code: Code, launch: m.Launch) -> None:
+        self._channel = channel
         self._code = code
         self._deployment = launch.source.deployment
-        self._here = InProcess(reactor, launch.timeout)
+        self._loader = Loader(reactor, launch.timeout)
         self._threads = ThreadPoolExecutor(MAX_THREADS, "operators")
-        self._turns = Turns(reactor, self._here)
-        self._steps: dict[int, RunnerStep] = {}
-        self._kinds: dict[str, tuple[type[Any], Any]] = {}
+        self._turns = Turns(reactor, self._loader)
+        self._loop: Loop | None = None
+        """There is never a second one, because clients that were made at import belong to the first that uses them."""
+        self._starting_loop = Lock()
+        self._attempts: dict[int, Attempt] = {}
+        self._operators: dict[str, Operator] = {}
 
     def on_message(self, message: m.ToRunner) -> None:
         """Act on a message from the worker."""
         if isinstance(message, m.Start):
-            if message.name in self._kinds:
-                self._start(message)
+            printed = ForwardedPrinted(self._channel, message.id)
+            attempt = self._attempts[message.id] = Attempt(message, self._channel, printed, imports.copy())
+            if (operator := self._operators.get(message.name)) is not None:
+                self._run(attempt, operator)
             else:  # another runner of this version has found it
-                self._steps[message.id] = step = RunnerStep(self._reactor, self._pipes, message, self._steps)
-                Deferred.fromCoroutine(self._find_and_start(step, message)).addErrback(_logged)
+                Deferred.fromCoroutine(self._find_and_run(attempt)).addErrback(_logged)
         elif isinstance(message, m.TakeTurn):
             self._answer(message.id, self._take_turn(message))
         elif isinstance(message, m.Find):
             self._answer(message.id, self._find(message))
         elif isinstance(message, m.Describe):
             self._answer(message.id, self._describe(message))
-        elif (known := self._steps.get(message.id)) is not None:
-            known.on_message(message)
+        elif (known := self._attempts.get(message.id)) is not None:
+            known.receive(message)
+            if isinstance(message, m.End) and self._loop is not None:
+                self._loop.probe()
 
     def beat(self) -> None:
-        """Tell the worker that this process is responsive."""
-        steps = list(self._steps.items())
-        progress = {id: step.link.progress for id, step in steps if step.link.progress}
-        stuck = self._here.loops.blocked or self._here.loading.stuck or self._turns.stuck
-        self._pipes.send(m.Beat(0, progress, bool(stuck)))
+        """Tell the worker that this process is responsive, and whether it should be replaced all the same."""
+        self._decline_if_blocked()
+        was_blocked = self._loop is not None and max(self._loop.delay, self._loop.longest_delay) > BLOCKED_AFTER
+        self._channel.send(m.Beat(0, bool(was_blocked or self._loader.threads.stuck or self._turns.stuck)))
 
-    def _start(self, start: m.Start) -> None:
-        step = self._steps[start.id] = RunnerStep(self._reactor, self._pipes, start, self._steps)
-        step.run(*self._kinds[start.name], self._here, self._threads)
+    def stop(self) -> None:
+        """Let its idle threads end."""
+        self._threads.shutdown(wait=False)
+        self._loader.threads.stop()
+        self._turns.stop()
+        if self._loop is not None:
+            self._loop.stop()
 
-    async def _find_and_start(self, step: RunnerStep, start: m.Start) -> None:
+    # --- attempts ---------------------------------------------------------------------------------
+
+    async def _find_and_run(self, attempt: Attempt) -> None:
+        name = attempt.start.name
         try:
-            await self._find(m.Find(start.id, start.name, "", self._here.timeout))
+            await self._find(m.Find(0, name, "", self._loader.timeout))
         except StepFailed as problem:
-            step.fail(problem)
+            self._finish(attempt.fail(problem))
         else:
-            step.run(*self._kinds[start.name], self._here, self._threads)
+            attempt.variables = imports.copy()  # the import may have added to it
+            self._run(attempt, self._operators[name])
+
+    def _run(self, attempt: Attempt, operator: Operator) -> None:
+        try:
+            if attempt.start.abort or not operator.policy.asynchronous:
+                self._submit(attempt, operator)
+            elif operator.policy.loop:
+                self._running_loop().start(attempt, operator, self._finish)
+                self._decline_if_blocked()
+            else:
+                run_on_reactor(attempt, operator).addCallbacks(self._finish, _logged)
+        except StepFailed as problem:
+            self._finish(attempt.fail(problem))
+
+    def _submit(self, attempt: Attempt, operator: Operator) -> None:
+        try:
+            self._threads.submit(self._run_in_thread, attempt, operator)
+        except RuntimeError:
+            attempt.receive(m.End(attempt.start.id, "cancelled"))  # it is queued nevertheless
+            raise lacking("threads (ulimit -u)") from None
+
+    def _run_in_thread(self, attempt: Attempt, operator: Operator) -> None:
+        if attempt.start.abort:
+            self._finish(attempt.run_abort_hooks(operator, lambda work: self._running_loop().wait(work)))
+        else:
+            self._finish(attempt.run(operator))
+
+    def _running_loop(self) -> Loop:
+        with self._starting_loop:
+            if self._loop is None:
+                self._loop = loop_in_thread()
+            return self._loop
+
+    def _decline_if_blocked(self) -> None:
+        """Hand back the attempts that wait for a blocked loop, so that a new runner can take them."""
+        if self._loop is not None and self._loop.delay > BLOCKED_AFTER:
+            for attempt in list(self._loop.waiting):
+                if self._loop.waiting.pop(attempt, None) is not None:
+                    self._finish(m.Declined(attempt.start.id))
+
+    def _finish(self, last: m.Message) -> None:
+        if self._attempts.pop(last.id, None) is not None:
+            self._channel.send(last)
+
+    # --- questions --------------------------------------------------------------------------------
 
     async def _find(self, asked: m.Find) -> m.Found:
-        kind = await self._here.find(asked.name, asked.seconds, self._code, self._deployment)
+        target = await self._loader.find(asked.name, asked.seconds, self._code, self._deployment)
         check_origin(self._code, asked.name, asked.file)
-        module = () if isinstance(self._code, AppCode) else self._code.module_of(asked.name)
-        self._kinds[asked.name] = kind, (policy := policy_of(kind, self._here.timeout, module))
-        return m.Found(asked.id, policy)
+        operator = self._operators[asked.name] = operator_in(self._code, asked.name, target, self._loader.timeout)
+        return m.Found(asked.id, operator.policy)
 
     async def _take_turn(self, asked: m.TakeTurn) -> m.Answered:
         return m.Answered(asked.id, await self._turns.take(asked.turn, self._code))
@@ -114,85 +180,82 @@ class Runner:
     async def _describe(self, asked: m.Describe) -> m.Answered:
         code = self._code
         assert isinstance(code, AppCode)
-        found = await self._here.loading.run(lambda: code.details(code.files), self._here.timeout, self._here.timeout)
+        found = await self._loader.run(lambda: code.details(code.files))
         return m.Answered(asked.id, found if isinstance(found, dict) else {})
 
     def _answer(self, id: int, work: Coroutine[Any, Any, m.Message]) -> None:
         async def answer() -> None:
             try:
-                self._pipes.send(await work)
+                self._channel.send(await work)
             except StepFailed as problem:
-                self._pipes.send(m.Refused(id, str(problem), problem.lack))
+                self._channel.send(m.Refused(id, str(problem), problem.lack))
             except DidaError as problem:
-                self._pipes.send(m.Refused(id, " ".join(problem.words)))
+                self._channel.send(m.Refused(id, " ".join(problem.words)))
 
         Deferred.fromCoroutine(answer()).addErrback(_logged)
 
 
-def _logged(failure: Any) -> None:
+class _Reader:
+    """An IReadDescriptor that passes the worker's messages to the runner, and ends the process after the last one."""
+
+    def __init__(self, pipes: Pipes, runner: SharedRunner) -> None:
+        self._pipes = pipes
+        self._runner = runner
+
+    def fileno(self) -> int:
+        return self._pipes.reading
+
+    def logPrefix(self) -> str:
+        return "runner"
+
+    def doRead(self) -> None:
+        if (messages := self._pipes.read()) is None:
+            _leave()
+        for message in messages:
+            self._runner.on_message(message)
+
+    def connectionLost(self, reason: Failure) -> None:
+        _leave()
+
+
+def _logged(failure: Failure) -> None:
     _log.failure("a bug in this runner", failure)
 
 
-def _ignore_requests_to_stop() -> None:
-    """A terminal and systemd signal all processes at once, but the worker lets its steps finish first."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda number, frame: None)  # unlike SIG_IGN, programs that it starts do not inherit it
-
-
-def _leave(clean_up: Callable[[], None]) -> None:
-    """End the process, whatever its threads are doing."""
+def _leave() -> NoReturn:
     with suppress(RuntimeError):
         thread = Thread(target=clean_up, daemon=True)
         thread.start()
         thread.join(CLOSE_TIMEOUT)
-    flush_streams()
-    with suppress(Exception):
-        kill_pools()
-    os._exit(0)
+    exit_now()
 
 
-def _clean_up() -> None:
-    close_resources()
-    tracing.flush()
-    atexit._run_exitfuncs()  # error trackers and loggers send what they have buffered
+def _show_twisted_log() -> None:
+    """Operators may use Twisted's log. The worker adds the time to each line."""
+    observer = FilteringLogObserver(textFileLogObserver(sys.stderr, None), [LogLevelFilterPredicate(LogLevel.info)])
+    globalLogBeginner.beginLoggingTo([observer], discardBuffer=True, redirectStandardIO=False)
 
 
 def main() -> None:
     """Load the code and serve the worker until it closes its pipe."""
     os.setsid()  # in a background group of the worker's terminal, one program's prompt would stop the whole runner
-    _ignore_requests_to_stop()
+    ignore_requests_to_stop()
     print_in_order()
     pipes = Pipes()
-    launch = msgspec.convert(json.loads(pipes.first_line()), m.Launch)
-    end_with_parent(launch.worker)
+    launch = pipes.read_launch()
     from twisted.internet import reactor as installed
 
     reactor: Any = steady(installed)
     leave_nothing_to_children(reactor, lambda: (m.FROM_WORKER, m.TO_WORKER, m.CRASH_DUMP), pipes.after_fork)
-    if launch.source.app:  # a plain folder's programs may outlive it, as they do in a worker
-        end_children_with_this_process()
-    globalLogBeginner.beginLoggingTo([_warnings_to(sys.stderr)], discardBuffer=True, redirectStandardIO=False)
+    prepare_process(launch)
+    _show_twisted_log()
     Streams().start()
-    try:
-        with watched_import(m.CRASH_DUMP, launch.import_timeout):
-            code = launch.source.open()
-    except LoadingError as problem:
-        flush_streams()
-        pipes.send(m.Refused(0, str(problem)))
-        os._exit(1)
-    unbuffer_streams()
+    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
     gc.freeze()
-    runner = Runner(reactor, pipes, code, launch)
+    runner = SharedRunner(reactor, pipes, code, launch)
     pipes.send(m.Loaded(0, code.manifest() if isinstance(code, AppCode) else Manifest()))
-    pipes.listen(reactor, runner.on_message, lambda: _leave(_clean_up))
+    reactor.addReader(_Reader(pipes, runner))
     LoopingCall(runner.beat).start(m.BEAT_INTERVAL, now=False).addErrback(_logged)
-    reactor.callWhenRunning(_ignore_requests_to_stop)
+    reactor.callWhenRunning(ignore_requests_to_stop)
     reactor.run()
     os._exit(1)  # an operator has stopped the reactor
-
-
-def _warnings_to(stream: Any) -> Any:
-    """Return an observer of Twisted's log, which operators may use. The worker adds the time."""
-    from twisted.logger import FilteringLogObserver, LogLevel, LogLevelFilterPredicate
-
-    return FilteringLogObserver(textFileLogObserver(stream, None), [LogLevelFilterPredicate(LogLevel.info)])

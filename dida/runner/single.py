@@ -1,238 +1,205 @@
-"""One execution of an operator in a separate process: `python -m dida.runner.single FOLDER …`.
+"""A runner that executes one attempt at a time, in its main thread and without a reactor.
 
-The process reads its task as a line of JSON from standard input, and writes the outcome to descriptor 3. A call of the
-storage is a line there, and its reply one on standard input: the worker has the connections and the ids of the updates.
-Whatever the operator does to this process affects nothing else. What it prints, on descriptors 1 and 2, the worker
-keeps with the step. The process ends with its worker.
+A process of a pool takes attempts until its worker closes the pipe. An isolated process takes one, and then has a few
+seconds for its `atexit` handlers. A second thread reads the worker's messages, so that results and cancellations arrive
+while the step runs.
 """
 
 from __future__ import annotations
 
-import inspect
-import logging
+import gc
 import os
-import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from contextvars import copy_context
+import signal
 from queue import SimpleQueue
-from threading import Lock, Thread
-from typing import Any, Protocol
+from threading import Thread
+from typing import TYPE_CHECKING, NoReturn
 
-import msgspec
+from dida.chains.worker.effects import StepFailed
+from dida.functions.resources import CLOSE_TIMEOUT, close_resources, open_resources
+from dida.runner import messages as m
+from dida.runner.attempt import Attempt
+from dida.runner.code.source import Code
+from dida.runner.finding import find_target, operator_in
+from dida.runner.imports import imports
+from dida.runner.pipes import Pipes
+from dida.runner.policy import Operator
+from dida.runner.printing import DescriptorPrinted, ForwardedPrinted, Printed, Streams
+from dida.runner.process.children import flush_streams
+from dida.runner.process.launch import (
+    clean_up,
+    exit_now,
+    ignore_requests_to_stop,
+    load_code,
+    prepare_process,
+    print_in_order,
+)
+from dida.wire.deployments import Manifest
 
-from dida.chains.records import StepMeta
-from dida.chains.texts import MAX_REASON, NotAnOutput, bounded, output_of, raised
-from dida.client.verbs import decode_result, encode_call
-from dida.errors import DidaError
-from dida.functions import storage
-from dida.functions.attempt import call_operator
-from dida.functions.definition import Stop, is_final
-from dida.functions.link import StepLink
-from dida.functions.live import EmitItem
-from dida.functions.resources import close_resources
-from dida.protocols import tracing
-from dida.protocols.clock import sleep
-from dida.runner.code.loading import OperatorFolder, load
-from dida.runner.code.source import Code, CodeSource
-from dida.runner.process.sandbox import enclose, limit
-from dida.wire import grammar
-from dida.wire.messages import Request
-
-SYNC_INTERVAL = 0.25
-"""Seconds between two reports of progress."""
-TO_WORKER = 3
-"""The descriptor for lines to the worker."""
-
-
-class Worker(Protocol):
-    """The worker that the step belongs to: it has the connections to the storage, and the ids of the updates."""
-
-    def ask(self, **members: Any) -> dict[str, Any]:
-        """Send a storage call and return the worker's reply."""
-
-    def end(self, **members: Any) -> None:
-        """Send the outcome."""
+if TYPE_CHECKING:
+    from dida.runner.loops import Loop
 
 
-class _Piped:
-    """The worker at the other end of two pipes."""
+class SingleRunner:
+    """`printed` takes the output of every attempt. Without it, their output is sent in messages."""
 
-    def __init__(self) -> None:
-        self._output = os.fdopen(TO_WORKER, "wb", buffering=0)
-        self._input = os.fdopen(os.dup(0), "rb")
-        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-        os.set_inheritable(TO_WORKER, False)
-        self._inherited = [TO_WORKER, self._input.fileno()]
-        os.register_at_fork(after_in_child=self._let_go)
-        self._lines: SimpleQueue[bytes] = SimpleQueue()
-        self._asking = Lock()
-        Thread(target=self._read, daemon=True).start()
+    def __init__(self, channel: m.Channel, launch: m.Launch, printed: Printed | None = None) -> None:
+        self._channel = channel
+        self._launch = launch
+        self._printed = printed
+        self._inbox: SimpleQueue[Attempt | None] = SimpleQueue()
+        self._attempt: Attempt | None = None
+        self._operators: dict[str, Operator] = {}
+        self._loop: Loop | None = None
 
-    def _let_go(self) -> None:
-        """A child that the operator forks has no worker: it neither replies for the operator nor keeps its pipe
-        open. In that child's own children, the numbers may stand for other files."""
+    @property
+    def is_busy(self) -> bool:
+        """True from an attempt's `Start` until its `Done`."""
+        return self._attempt is not None
+
+    def on_message(self, message: m.ToRunner | None) -> None:
+        """Take a message from the worker, or None if there will be no more. The reading thread calls this."""
+        if isinstance(message, m.Start):
+            printed = self._printed or ForwardedPrinted(self._channel, message.id)
+            self._attempt = Attempt(message, self._channel, printed, imports.copy())
+            self._wake(self._attempt)
+        elif message is None:
+            self._wake(None)
+        elif (attempt := self._attempt) is not None and attempt.start.id == message.id:
+            attempt.receive(message)
+
+    def _wake(self, attempt: Attempt | None) -> None:
+        self._inbox.put(attempt)
+        if self._loop is not None:
+            self._loop.wake()
+
+    def execute_next(self, code: Code) -> m.Done | None:
+        """Wait for the next attempt and execute it. Return None if there will be none."""
+        if self._loop is not None:  # the tasks of resources go on between steps
+            self._loop.run_until(self._inbox.qsize)
+        if (attempt := self._inbox.get()) is None:
+            return None
+        try:
+            operator = self._find(code, attempt.start)
+        except StepFailed as problem:
+            return attempt.fail(problem)
+        attempt.variables = imports.copy()  # the import may have added to it
+        return self._run_on_loop(attempt, operator) if operator.policy.asynchronous else attempt.run(operator)
+
+    def finish(self, done: m.Done) -> None:
+        """Send an attempt's outcome."""
+        self._attempt = None
+        self._channel.send(done)
+
+    def _find(self, code: Code, start: m.Start) -> Operator:
+        """The files of a worker's own folder may have changed since the last attempt."""
+        operator = self._operators.get(start.name)
+        if operator is None or code.known(start.name) is not operator.target:
+            target = find_target(code, start.name, module=start.module)
+            operator = self._operators[start.name] = operator_in(code, start.name, target, self._launch.timeout)
+            self.close_resources(outdated_only=True)
+        operator.policy.check_combination()
+        return operator
+
+    def _run_on_loop(self, attempt: Attempt, operator: Operator) -> m.Done:
+        from dida.runner.loops import Loop  # an isolated process need not import asyncio
+
+        loop = self._loop = self._loop or Loop()
+        outcome: list[m.Done] = []
+
+        def on_done(done: m.Done) -> None:
+            outcome.append(done)
+            loop.wake()
+
+        loop.start(attempt, operator, on_done)
+        loop.run_until(lambda: outcome)
+        return outcome[0]
+
+    def close_resources(self, outdated_only: bool = False) -> None:
+        """Close the resources. The loop runs meanwhile, because the asynchronous ones are closed on it."""
+        resources = [each for each in open_resources() if each.outdated or not outdated_only]
+        if self._loop is None:
+            close_resources(resources)
+        elif resources:
+            closing = self._loop.asyncio.run_in_executor(None, close_resources, resources)
+            closing.add_done_callback(lambda closing, wake=self._loop.wake: wake())  # type: ignore[misc]
+            self._loop.run_until(closing.done)
+
+
+def _read(pipes: Pipes, runner: SingleRunner) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a step's signals must interrupt its own thread
+    while (messages := pipes.read()) is not None:
+        for message in messages:
+            runner.on_message(message)
+    if runner.is_busy:
+        os._exit(1)  # the worker is gone
+    runner.on_message(None)
+
+
+def _keep_pipes_from_children(pipes: Pipes, descriptors: tuple[int, ...]) -> None:
+    """A child that a step forks must neither answer for it nor keep its pipes open."""
+    inherited = list(descriptors)
+
+    def let_go() -> None:
+        if not inherited:
+            return  # in a child's child, the numbers may stand for other files
         nothing = os.open(os.devnull, os.O_RDWR)
-        while self._inherited:
-            os.dup2(nothing, self._inherited.pop(), inheritable=False)
+        while inherited:
+            os.dup2(nothing, inherited.pop(), inheritable=False)
         os.close(nothing)
+        pipes.after_fork()
 
-    def ask(self, **members: Any) -> dict[str, Any]:
-        with self._asking:
-            self._send(members)
-            return self.receive()
-
-    def end(self, **members: Any) -> None:
-        close_resources()  # the worker kills this process as soon as it has the outcome
-        flush_streams()
-        with self._asking:
-            self._send(members)
-
-    def _send(self, members: dict[str, Any]) -> None:
-        try:
-            self._output.write(msgspec.json.encode(members) + b"\n")
-        except BrokenPipeError:
-            os._exit(1)  # the worker is gone
-
-    def receive(self) -> dict[str, Any]:
-        """Return the next message of the worker; the first one is the task."""
-        message: dict[str, Any] = msgspec.json.decode(self._lines.get())
-        return message
-
-    def _read(self) -> None:
-        """Read the worker's lines, and notice its end, whatever the operator does."""
-        for line in self._input:
-            self._lines.put(line)
-        os._exit(1)
+    os.register_at_fork(after_in_child=let_go)
 
 
-class Storage(storage.Storage):
-    """`IStorage` by calls to the worker."""
-
-    def __init__(self, worker: Worker, deadline: float) -> None:
-        self.deadline = deadline
-        self._worker = worker
-
-    def call(self, request: Request) -> Any:
-        answer = self._worker.ask(**encode_call(request))
-        if "error" in answer:
-            raise DidaError(answer["error"], *answer["words"])
-        return decode_result(request, answer["answer"])
-
-
-class _RemoteLink(StepLink):
-    """From its first use on, a thread keeps it in step with the worker."""
-
-    def __init__(self, worker: Worker, task: Mapping[str, Any]) -> None:
-        super().__init__(*task.get("link", ()))
-        self.emit = lambda value, once: worker.ask(**encode_call(EmitItem(value, once)))
-        self._worker = worker
-        self._syncing = False
-
-    def sync(self) -> None:
-        if not self._syncing:
-            self._syncing = True
-            Thread(target=self._keep_syncing, daemon=True).start()
-
-    def _keep_syncing(self) -> None:
-        with suppress(DidaError):
-            while "error" not in self._worker.ask(progress=self.progress):
-                sleep(SYNC_INTERVAL)
-        self.ended = True
-
-
-def execute(task: Mapping[str, Any], find: Callable[[], type[Any]], worker: Worker, why: str) -> None:
-    """Execute a task and send the outcome. `find` returns the operator's class; `why`: why it runs here."""
-    meta = grammar.structure(task["meta"], StepMeta)
-    try:
-        kind = find()
-    except DidaError as problem:
-        worker.end(failed=bounded(f"could not be loaded: {problem}", MAX_REASON))
-        return
-    if inspect.iscoroutinefunction(kind.process_record):
-        worker.end(failed=f"has {why}, which is for a plain process_record: write def, not async def")
-        return
-    stop, link = False, _RemoteLink(worker, task)
-
-    def call() -> Any:
-        tracing.activate(meta.traceparent)
-        try:
-            storage = Storage(worker, task["deadline"])
-            return call_operator(kind, storage, link, meta, task["input"], task["previous_output"])
-        finally:
-            if meta.traceparent:  # the process is killed once it has reported
-                tracing.flush()
-
-    try:
-        output = copy_context().run(call)
-    except Stop as end:
-        output, stop = end.output, True
-    except BaseException as problem:  # noqa: BLE001 - SystemExit, too, is an outcome
-        flush_streams()
-        worker.end(raised=grammar.unstructure(raised(problem)), final=is_final(kind, problem))
-        return
-    flush_streams()
-    try:
-        worker.end(output=output_of(output), stop=stop, warnings=link.warnings)
-    except NotAnOutput as problem:
-        worker.end(failed=str(problem))
-
-
-def _find(folder: str, task: Mapping[str, Any], worker: Worker) -> type[Any]:
-    if "source" not in task:
-        return find_in(OperatorFolder(folder), task)
-    source = msgspec.convert(task["source"], CodeSource)
-    code = source.open()
-    if source.app and source.app.import_timeout:
-        worker.ask(imported=True)
-    return find_in(code, task)
-
-
-def find_in(code: Code, task: Mapping[str, Any]) -> type[Any]:
-    """Return the class of a task's operator. Raises LoadingError."""
-    name, module = task["operator"], tuple(task.get("module", ()))
-    return load(os.path.abspath(code.path), module, name)[0] if module else code.find(name)
-
-
-def log_all() -> None:
-    """Let `logging` print from INFO on to standard error, until the operator configures it."""
-    if logging.root.level == logging.WARNING:
-        logging.root.setLevel(logging.INFO)
-    if logging.lastResort is not None:
-        logging.lastResort.setLevel(logging.INFO)
-
-
-def print_in_order() -> None:
-    """Flush both streams line by line, so that their order is kept."""
-    os.dup2(1, 2)
-    for number, name in ((1, "stdout"), (2, "stderr")):
-        stream = open(number, "w", 1, encoding="utf-8", errors="backslashreplace", closefd=False)  # noqa: SIM115
-        stream.reconfigure(write_through=bool(os.environ.get("PYTHONUNBUFFERED")))
-        setattr(sys, name, stream)
-        setattr(sys, f"__{name}__", stream)
-
-
-def flush_streams() -> None:
-    """Flush standard output and standard error."""
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(Exception):  # the operator has replaced it
-            stream.flush()
-
-
-def main(words: Sequence[str]) -> None:
-    """Execute the operator for which the worker has started this process."""
-    os.setpgid(0, 0)  # killed with all that it has started
+def _start(printed: Printed | None, *descriptors: int) -> tuple[SingleRunner, Code]:
     print_in_order()
-    log_all()
-    operators, temporary, memory, seconds, sandbox = words
-    os.environ["TMPDIR"] = temporary
-    limit(int(memory), float(seconds))
-    enclose(sandbox, operators, temporary)  # before there is another thread: what holds for this one would not for it
-    its_worker = _Piped()
-    first = its_worker.receive()
-    os.environ.update(first.get("secrets", {}))
-    execute(first, lambda: _find(operators, first, its_worker), its_worker, 'isolation = "process"')
+    pipes = Pipes()
+    launch = pipes.read_launch()
+    prepare_process(launch)
+    _keep_pipes_from_children(pipes, (m.FROM_WORKER, m.TO_WORKER, *descriptors))
+    Streams(printed).start()
+    runner = SingleRunner(pipes, launch, printed)
+    reader = Thread(target=_read, args=(pipes, runner), name="worker", daemon=True)
+    reader.start()
+    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
+    pipes.send(m.Loaded(0, Manifest()))
+    return runner, code
 
 
-if __name__ == "__main__":
-    main(sys.argv[1:])
+def _leave(runner: SingleRunner) -> NoReturn:
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(int(CLOSE_TIMEOUT))
+    runner.close_resources()
+    clean_up()
+    exit_now()
+
+
+def main() -> None:
+    """Be a process of a pool."""
+    os.setsid()
+    ignore_requests_to_stop()
+    os.register_at_fork(after_in_child=_heed_requests_to_stop)
+    runner, code = _start(None, m.CRASH_DUMP)
+    gc.freeze()
+    while (done := runner.execute_next(code)) is not None:
+        runner.finish(done)
+        del done  # an idle process must not hold a large output
+    _leave(runner)
+
+
+def _heed_requests_to_stop() -> None:
+    """`multiprocessing` ends its children by SIGTERM."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_DFL)
+
+
+def main_isolated() -> None:
+    """Be an isolated process."""
+    os.setpgid(0, 0)  # it is killed together with all that it has started
+    runner, code = _start(DescriptorPrinted())
+    if (done := runner.execute_next(code)) is not None:
+        runner.close_resources()  # what they write when they close is part of the step
+        flush_streams()
+        runner.finish(done)
+    _leave(runner)

@@ -240,3 +240,17 @@ class Threads:
         for task, result in done:
             if not task.given_up:
                 task.result.callback(result)
+
+
+def within(deadlines: Deadlines, work: Deferred[Any], seconds: float) -> Deferred[Any]:
+    """Return the result of some work, or TimedOut. The work itself is never cancelled, and a late result is dropped."""
+    result: Deferred[Any] = Deferred(lambda cancelled: deadlines.cancel(deadline))
+    deadline = deadlines.add(seconds, lambda: result.callback(TimedOut(True)))
+
+    def done(outcome: Any) -> None:
+        if not result.called:
+            deadlines.cancel(deadline)
+            result.callback(outcome)
+
+    work.addBoth(done)
+    return result

@@ -25,8 +25,9 @@ from dida.flows.sessions import Sessions
 from dida.protocols.links import ignored
 from dida.runner.code.app import AppCode
 from dida.runner.code.source import Code
+from dida.runner.finding import check_origin
 from dida.runner.interrupts import Blocked
-from dida.runner.loader import InProcess, check_origin
+from dida.runner.loader import Loader
 from dida.runner.printing import FlowPrinted
 from dida.runner.threads import Threads, TimedOut
 from dida.wire.flows import TURN_SECONDS, Turn, Turned
@@ -64,9 +65,9 @@ class _Stopwatch:
 class Turns:
     """The flows of one process."""
 
-    def __init__(self, reactor: Any, here: InProcess, limit: float = TURN_SECONDS) -> None:
+    def __init__(self, reactor: Any, loader: Loader, limit: float = TURN_SECONDS) -> None:
         self._now: Callable[[], float] = reactor.seconds
-        self._here = here
+        self._loader = loader
         self._limit = limit
         self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
         self._transfers = Threads(reactor, THREADS, spare=THREADS)
@@ -121,9 +122,8 @@ class Turns:
         return result
 
     async def _begin(self, turn: Turn, code: Code) -> Replay:
-        kind = code.known(turn.flow) or await self._here.find(turn.flow, turn.deadline, code, turn.code)
+        definition = code.known(turn.flow) or await self._loader.find(turn.flow, turn.deadline, code, turn.code)
         check_origin(code, turn.flow, turn.file)
-        definition = getattr(kind, "definition", None)
         if not isinstance(definition, FlowDefinition):
             raise StepFailed("is no longer a flow")
         replay = definition.replay(turn.run, turn.input, turn.scheduled)

@@ -126,7 +126,7 @@ class LocalSystem(Driver):
         match request:
             case Run():
                 for name in request.operator if machine.known(request) is None else ():
-                    self.catalog.kind(name)
+                    self.catalog.target(name)
                 return scheduler.answer(lambda: machine.submit(request))
             case Result():
                 if (run := self._find(request.run)).state == GOING_ON:

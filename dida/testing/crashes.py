@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dida.flows.definition import FlowDefinition
 from dida.functions.encoding import encode
 from dida.testing import chains
-from dida.testing.chains import Crash, Execution, Meanwhile, NotDeterministic, Operators, kind_of
+from dida.testing.chains import Execution, NotDeterministic, Operators, target_of
 from dida.testing.client import local_client
+from dida.testing.worker import Crash, Meanwhile
 from dida.wire.runs import GOING_ON
 
 Signals = Mapping[str, object] | Sequence[tuple[str, object]]
@@ -34,7 +35,7 @@ def every_crash(
     :raises RunFailed: if a flow fails. With ``may_fail`` the execution has a ``reason`` instead.
     """
     chain = [operators] if callable(operators) or isinstance(operators, str) else operators
-    if not any(isinstance(getattr(kind_of(each, folder), "definition", None), FlowDefinition) for each in chain):
+    if not any(isinstance(target_of(each, folder), FlowDefinition) for each in chain):
         yield from chains.every_crash(operators, input, records, folder, meanwhile, zombie)
         return
 

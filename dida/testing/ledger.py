@@ -7,30 +7,32 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any
-
-from msgspec.structs import replace
+from weakref import WeakKeyDictionary
 
 from dida.addresses import NodeAddress
 from dida.chains.catalog import Catalog, Places
-from dida.chains.messages import Defaults, Ended, Execute
+from dida.chains.messages import Defaults, Ended, Execute, Failed
 from dida.chains.records import Assignment
 from dida.chains.run_record import RunRecord
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
-from dida.chains.texts import raised
-from dida.chains.worker.reports import Outcomes
+from dida.chains.worker.effects import StepFailed
 from dida.chains.worker.run_logs import RunLogs
 from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
 from dida.flows.definition import FlowDefinition
 from dida.flows.large import fetch, save
+from dida.flows.replay import Replay
 from dida.flows.sessions import Sessions
-from dida.functions.definition import file_of, name_of
+from dida.functions.definition import Target, file_of, name_of
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import NEVER
 from dida.ledger.rows import ENDED, PARKED, Schedule
 from dida.ledger.table import LEADER
-from dida.runner.policy import DEFAULT_TIMEOUT, policy_of
+from dida.runner import policy
+from dida.runner.log_levels import own_logs
+from dida.runner.printing import FlowPrinted, Printed
 from dida.scheduling import effects
 from dida.scheduling.context import Context, FixedStorage
 from dida.scheduling.machine import Answer, SchedulerMachine
@@ -38,10 +40,11 @@ from dida.scheduling.record_watch import GAP_INTERVAL, WATCH_INTERVAL
 from dida.scheduling.tasks import Tasks
 from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
-from dida.testing.chains import START, LocalRun, NotDeterministic, Operator, driven, kind_of
+from dida.testing.chains import START, Operator, operator_for, target_of
 from dida.testing.live import LeaderLive, capturing
-from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage
-from dida.wire.flows import Turn, turn_after
+from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage, driven
+from dida.testing.worker import LocalWorkers, Surroundings
+from dida.wire.flows import Turn
 from dida.wire.grammar import unstructure
 from dida.wire.live import Emit, Once
 from dida.wire.logs import LogLine
@@ -67,20 +70,29 @@ class LocalCatalog(Catalog):
         self.blobs = local_blobs()
         self.is_app = app_for(folder) is not None
         self._folder = folder
+        own_logs.add_roots([str(Path(folder).absolute().parent)])
 
     def add(self, operators: Iterable[Operator]) -> None:
         """Take note of the functions and classes among these."""
         for each in filter(callable, operators):
             self.given[name_of(each)] = self._by_file.setdefault(name_of(each), {})[file_of(each)] = each
 
-    def kind(self, name: str, file: str = "") -> type[Any]:
-        """Return an operator's class. `file` decides between several of that name. Raises DidaError."""
+    def target(self, name: str, file: str = "") -> Target:
+        """Return a class or a function. `file` decides between several of that name. Raises DidaError."""
         rivals = self._by_file.get(name, {})
-        return kind_of(rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name), self._folder)
+        given = rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name)
+        return target_of(given, self._folder)
+
+    def operator(self, name: str, file: str) -> policy.Operator:
+        """Return the same with its policy and its hooks. Raises StepFailed."""
+        try:
+            return operator_for(self.target(name, file), self._folder)
+        except DidaError as problem:
+            raise StepFailed(f"could not be loaded: {problem}") from None
 
     def is_flow(self, name: str, code: str = "") -> bool:
         try:
-            return isinstance(getattr(self.kind(name), "definition", None), FlowDefinition)
+            return isinstance(self.target(name), FlowDefinition)
         except DidaError:
             return False  # running it says what is wrong
 
@@ -129,6 +141,7 @@ class LocalScheduler:
         self._skipped = 0.0
         self._leader = ""
         self._sessions = Sessions()
+        self._printed: WeakKeyDictionary[Replay, FlowPrinted] = WeakKeyDictionary()
         self._ready: deque[effects.Query] = deque()
         self._turns: deque[tuple[effects.Query, Turn]] = deque()
         self._steps: deque[tuple[effects.Query, Execute]] = deque()
@@ -209,7 +222,7 @@ class LocalScheduler:
                 self.crash()
             elif self._turns:
                 query, turn = self._turns.popleft()
-                turned = self._turn(turn)
+                turned = self.take_turn(turn)
                 self._tasks.resume(query, No() if turned is None else Ok((), turned))
             elif self._steps:
                 query, request = self._steps.popleft()
@@ -275,77 +288,47 @@ class LocalScheduler:
                 return Ok((), {"records": {key: [(VERSION, text)] for key, text in self.records.items()}})
         return None
 
-    def _turn(self, turn: Turn) -> dict[str, Any] | None:
+    def take_turn(self, turn: Turn) -> dict[str, Any] | None:
+        """Return the members of a turn's reply, or None if its session is gone."""
         self.turns += 1
         replay, reply = self._sessions.take(turn), None
         if replay or not turn.number:
-            replay = replay or self._catalog.kind(turn.flow, turn.file).definition.replay(
-                turn.run, turn.input, turn.scheduled
-            )
-            replay.mistakes.strict = self._catalog.is_app
-            outputs = replay.outputs
-            with capturing(partial(self._log, turn.root, turn.run, turn.flow, 0), lambda: not outputs.is_replaying):
+            replay = replay or self._begin(turn)
+            with capturing():
                 reply = replay.take(fetch(replay, turn))
                 self._sessions.keep(turn, replay, reply := save(replay, turn, reply) if replay.unsaved else reply)
+            for _, level, text in self._printed[replay].take_lines():
+                self.log(turn.root, turn.run, turn.flow, 0, level, text)
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)
         self._close_evicted()
         return None if reply is None else unstructure(reply)
 
+    def _begin(self, turn: Turn) -> Replay:
+        definition = self._catalog.target(turn.flow, turn.file)
+        assert isinstance(definition, FlowDefinition)
+        replay = definition.replay(turn.run, turn.input, turn.scheduled)
+        replay.mistakes.strict = self._catalog.is_app
+        outputs = replay.outputs
+        self._printed[replay] = FlowPrinted(lambda: outputs.is_replaying)
+        replay.prepare(self._printed[replay].enter)
+        return replay
+
     def _execute(self, run: RunRecord, request: Execute) -> None:
-        """Execute a run's steps, and report as a worker does."""
-        kinds: list[Any] = []
-        live = partial(LeaderLive, self._from_step) if request.parent else None
-        local = LocalRun(kinds, self._storage, None, None, False, defaults := dict(run.defaults), live)
-        report: Request
+        with capturing():
+            driven(LocalWorkers(self._storage, _ForRun(self, self._catalog, run)).execute(request))
 
-        def log(level: str, text: str) -> None:
-            step = local.request or request
-            root = step.parent.root if step.parent else ""
-            self._log(root, step.place[0], step.assignment.operator, step.place[1], level, text)
-
-        try:
-            for step in run.chain:
-                kinds.append(
-                    self._catalog.kind(step.operator, run.call.files.get(step.operator, "") if run.call else "")
-                )
-                policy_of(kinds[-1], DEFAULT_TIMEOUT)  # refuses the options that a worker would
-            with capturing(log):
-                done, _ = driven(local.execute(request))
-        except Exception as problem:  # noqa: BLE001 - whatever an operator raises is its failure
-            error = raised(problem)
-            sys.stderr.write(
-                "" if local.awaited else f"{error.trace}\n"
-            )  # as in a worker's log; pytest shows it if the test fails
-            differs = isinstance(problem, NotDeterministic)
-            report = Outcomes().failed(
-                local.request or request,
-                f"on w1 {error.reason}" + f" (tried {local.tries} times)" * (local.tries > 1),
-                mark=local.mark,
-                trace=error.trace,
-                error=(error.kind, error.text),
-                settled=not differs,
-                unresumable=differs,
-                awaited=local.awaited,
-            )
-        else:
-            self.warnings += (text for step in done.chain for text in step.warnings)
-            report = Ended(run=run.id, chain=done.chain, epoch=done.epoch, after=done.meta.after, stop=local.stopped)
-            if request.parent and request.parent.turn and not self.crashes(self.turns + 1):
-                step = done.assignment
-                report = replace(
-                    report, turned=self._turn(turn_after(request.parent.turn, step.output, step.start, step.ms))
-                )
-        for position, text in defaults.items() - run.defaults.items():
-            self._commit()
-            self._start(self.machine.on_report(Defaults(run.id, text, position)))
+    def report(self, message: Request) -> None:
+        """Take a worker's report."""
         self._commit()  # a heartbeat may be overdue, and until then the machine fences nothing
-        self._start(self.machine.on_report(report))
+        self._start(self.machine.on_report(message))
 
-    def _log(self, root: str, run: str, operator: str, position: int, level: str, text: str) -> None:
+    def log(self, root: str, run: str, operator: str, position: int, level: str, text: str) -> None:
+        """Keep a line that a step or a flow has printed."""
         self.logs.add(root or run, LogLine(self.wall(), level, text, run, operator, position, "w1"))
 
-    def _from_step(self, request: Emit | Once) -> Reply:
+    def ask_leader(self, request: Emit | Once) -> Reply:
+        """Return the reply to a request of a running step. Raises DidaError."""
         self._commit()
         replies: list[Reply | Exception] = []
         job = self.ledger.job(request.run.partition("~")[0])
@@ -377,3 +360,41 @@ class LocalScheduler:
     def _skip(self, seconds: float) -> None:
         self._skipped += max(seconds, 1e-6)
         self.settle()
+
+
+class _ForRun(Surroundings):
+    """Connects the workers of one run with the scheduler."""
+
+    def __init__(self, scheduler: LocalScheduler, catalog: LocalCatalog, run: RunRecord) -> None:
+        super().__init__(scheduler.now, scheduler.wall)
+        self._scheduler = scheduler
+        self._catalog = catalog
+        self._run = run
+
+    def operator(self, request: Execute) -> policy.Operator:
+        name = request.assignment.operator
+        return self._catalog.operator(name, request.call.files.get(name, "") if request.call else "")
+
+    def live(self, request: Execute) -> LeaderLive | None:
+        return LeaderLive(self._scheduler.ask_leader, request) if request.parent else None
+
+    def keep_defaults(self, request: Execute, text: str) -> str:
+        if request.next not in self._run.defaults:
+            self._scheduler.report(Defaults(self._run.id, text, request.next))
+        return self._run.defaults.get(request.next, text)
+
+    def printed(self, request: Execute) -> Printed:
+        root = request.parent.root if request.parent else ""
+        run, position = request.place
+        return Printed(on_line=partial(self._scheduler.log, root, run, request.assignment.operator, position))
+
+    def report(self, message: Request) -> None:
+        if isinstance(message, Ended):
+            self._scheduler.warnings += (text for step in message.chain for text in step.warnings)
+        elif isinstance(message, Failed) and message.traceback:
+            sys.stderr.write(f"{message.traceback}\n")  # as in a worker's log; pytest shows it if the test fails
+        self._scheduler.report(message)
+
+    def take_turn(self, turn: Turn) -> dict[str, Any] | None:
+        scheduler = self._scheduler
+        return None if scheduler.crashes(scheduler.turns + 1) else scheduler.take_turn(turn)

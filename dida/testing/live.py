@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from typing import Any, TextIO
+from contextlib import contextmanager
 
 from dida.chains.messages import Execute
 from dida.chains.worker.outbox import Outbox
 from dida.functions.live import RecordOnce
 from dida.functions.warnings import warn
-from dida.runner.log_lines import LineCutter, level_of_write
+from dida.runner.printing import Streams, current_printed
 from dida.wire.live import OTHER_ARGUMENTS, Emit, Once
-from dida.wire.logs import STDERR, STDOUT
 from dida.wire.messages import Reply
 
 
@@ -57,45 +54,23 @@ class LeaderLive:
         return value
 
 
-class _Tee:
-    """A standard stream whose text also goes to a run's log."""
-
-    def __init__(self, stream: TextIO, level: str, lines: LineCutter, is_logged: Callable[[], bool]) -> None:
-        self._stream, self._level, self._lines, self._is_logged = stream, level, lines, is_logged
-
-    def write(self, text: str) -> int:
-        if self._is_logged():
-            self._lines.write(text.encode(errors="backslashreplace"), level_of_write(self._level))
-        return self._stream.write(text)
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._stream, name)
-
-
 class _Records(logging.Handler):
     """Takes the records that a test's own handlers, such as pytest's, keep away from the standard streams."""
 
-    def __init__(self, lines: LineCutter, is_logged: Callable[[], bool]) -> None:
-        super().__init__()
-        self._lines, self._is_logged = lines, is_logged
-
     def emit(self, record: logging.LogRecord) -> None:
-        if self._is_logged():
-            self._lines.write(f"{self.format(record)}\n".encode(errors="backslashreplace"), record.levelname)
+        if (printed := current_printed()) is not None:
+            printed.write(f"{self.format(record)}\n".encode(errors="backslashreplace"), record.levelname)
 
 
 @contextmanager
-def capturing(take: Callable[[str, str], object], is_logged: Callable[[], bool] = lambda: True) -> Iterator[None]:
-    """Pass the level and the text of each line that is printed or logged meanwhile to `take`, too."""
-    lines = LineCutter(take)
-    out: Any = _Tee(sys.stdout, STDOUT, lines, is_logged)
-    err: Any = _Tee(sys.stderr, STDERR, lines, is_logged)
-    records = _Records(lines, is_logged)
+def capturing() -> Iterator[None]:
+    """Keep what steps and flows print or log meanwhile, as a runner does. The test sees it too."""
+    streams, records = Streams(echo=True), _Records()
     if logging.root.handlers:  # otherwise they go to standard error
         logging.root.addHandler(records)
+    streams.start()
     try:
-        with redirect_stdout(out), redirect_stderr(err):
-            yield
+        yield
     finally:
+        streams.stop()
         logging.root.removeHandler(records)
-        lines.end()

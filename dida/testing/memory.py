@@ -6,7 +6,7 @@ replicas do: lag, crashes, lost updates.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -217,3 +217,14 @@ class _Node:
         for output in outputs:
             if isinstance(output, Answer):
                 self._answer = output
+
+
+def driven(work: Coroutine[Any, Any, _T]) -> _T:
+    """Return the result of a coroutine that awaits nothing but the storage in memory."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: _T = end.value
+        return result
+    work.close()
+    raise RuntimeError("an operator awaits more than its storage: await execute_chain(…) in a test with a reactor")

@@ -8,6 +8,7 @@ import os
 import queue
 import threading
 from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -18,10 +19,14 @@ import dida
 from dida.blobs import timed
 from dida.blobs.references import pack
 from dida.blobs.store import prepare, store_at
+from dida.chains.records import StepMeta
 from dida.client.conversation import Conversation
 from dida.client.driver import Driver
-from dida.functions.attempt import call_operator
-from dida.functions.link import StepLink
+from dida.runner.attempt import Attempt
+from dida.runner.loops import run_in_this_task
+from dida.runner.messages import Start
+from dida.runner.policy import operator_of
+from dida.runner.printing import Printed
 from dida.runner.turns import MAX_CONVERTING, Turns
 from dida.wire.flows import SEMANTICS, Event, Turn
 from dida.wire.messages import Ok
@@ -58,13 +63,10 @@ def test_an_async_step_decodes_and_hashes_off_its_loop(location, threads):
     render.__annotations__["page"] = Page
     store_at(location).save((input := pack(f'{{"text": "{"x" * 2**20}"}}', "it")).contents)
     threads.clear()
-    kind, link = dida.operator(render).__dida__.kind, StepLink(blobs=location, room=2**19)
-    storage, meta = SimpleNamespace(call=None), SimpleNamespace(position=0)
-
-    async def attempt():
-        return await call_operator(kind, storage, link, meta, str(input), "")
-
-    assert asyncio.run(attempt()).startswith("dida-blob:bytes:")
+    operator, link = operator_of(dida.operator(render).__dida__, 30), (1, 0, 0, "", 0, "", location, 2**19)
+    start = Start(1, "render", StepMeta("r1", ""), str(input), "", 5, 30, link, "objects")
+    attempt = Attempt(start, None, Printed(), Context())
+    assert asyncio.run(run_in_this_task(attempt, operator)).outcome.startswith("dida-blob:bytes:")
     assert len(threads) >= 2 and threading.current_thread() not in threads
 
 

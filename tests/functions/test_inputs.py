@@ -309,7 +309,7 @@ def test_an_operator_can_be_pickled_by_value():
     def square(n: int) -> int:
         return n * n
 
-    assert square.__dida__.kind
+    assert square.__dida__.checked()
     assert cloudpickle.loads(cloudpickle.dumps(square))(3) == 9
 
 

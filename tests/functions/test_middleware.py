@@ -8,7 +8,7 @@ from contextvars import ContextVar
 import pytest
 
 import dida
-from dida.functions.middleware import with_middleware
+from dida.runner.policy import Hooks, operator_of
 from dida.testing import local_client, run_chain
 from tests.support.apps import write
 from tools.harness.nodes import environment
@@ -16,13 +16,21 @@ from tools.harness.nodes import environment
 tenant = ContextVar("tenant", default="")
 
 
-def wrapped(operator, *chain):
-    return with_middleware(operator.__dida__.kind, [dida.middleware(each).__dida_middleware__ for each in chain])
+@pytest.fixture
+def wrapped(monkeypatch):
+    """Returns the operator that it is given, which then runs inside the given middleware."""
+
+    def wrap(operator, *chain):
+        hooks = Hooks(tuple(dida.middleware(each).__dida_middleware__ for each in chain))
+        monkeypatch.setattr("dida.testing.chains.operator_for", lambda target, folder: operator_of(target, 30, hooks))
+        return operator
+
+    return wrap
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("problem", [None, dida.Stop("early"), ValueError("no")])
-def test_both_kinds_wrap_each_attempt_of_both_kinds_of_step(asynchronous, problem):
+def test_both_kinds_wrap_each_attempt_of_both_kinds_of_step(wrapped, asynchronous, problem):
     log = []
 
     def outer(ctx):
@@ -61,7 +69,7 @@ def test_both_kinds_wrap_each_attempt_of_both_kinds_of_step(asynchronous, proble
         assert log == ["work 1", "inner", "ok"]
 
 
-def test_a_middleware_that_raises_fails_the_step():
+def test_a_middleware_that_raises_fails_the_step(wrapped):
     def refuse():
         raise PermissionError("closed")
         yield

@@ -12,7 +12,6 @@ import pytest
 import pytest_twisted
 from twisted.internet.task import deferLater
 
-import dida.testing.chains
 from dida.errors import DidaError
 from dida.testing import Crash, MemoryStorage, NotDeterministic, every_crash, execute_chain, run_chain
 from tests.support.fakes import the_reactor
@@ -161,7 +160,7 @@ def test_what_an_operator_swallows() -> None:
 
 def test_a_paused_worker_that_does_not_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     """An operator that tries for ever makes the test fail with a reason: it does not hang."""
-    monkeypatch.setattr(dida.testing.chains, "STOPS_WITHIN", 0.2)
+    monkeypatch.setattr("dida.testing.worker.STOPS_WITHIN", 0.2)
     over = Event()
     executions: list[str] = []
 

@@ -54,7 +54,7 @@ def test_a_decorator_around_an_operator_runs(loaded):
         @dida.operator
         def one(): return 1
     """
-    assert loaded({"mall.py": text}, "mall").find("one").definition.function() == 2
+    assert loaded({"mall.py": text}, "mall").find("one").function() == 2
 
 
 @pytest.mark.parametrize("second", [OPERATOR, CLASS])

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import pytest_twisted
 
+from dida.chains.worker.effects import StepFailed
 from dida.functions.resources import close_resources
 from dida.runner.code.loading import AmbiguousOperator, OperatorFolder
 
@@ -54,8 +55,13 @@ async def test_a_decorator_above_the_operator_runs(system):
 async def test_a_step_that_finds_no_loop_is_retried(system):
     put(system, "import dida\n@dida.operator(retries=1)\nasync def one(): return 1")
     system.start(1)
-    loops = system.workers[0].operators.loops
-    loops.current = iter([None, loops.current()]).__next__
+    loops = system.workers[0].operators.local.loops
+
+    def blocked():
+        del loops.current
+        raise StepFailed("found 8 asyncio loops blocked")
+
+    loops.current = blocked
     assert (await system.run('"" one')).words == ("done", "1")
 
 
@@ -69,7 +75,7 @@ def test_a_class_after_a_function_of_its_name_is_ambiguous(tmp_path):
 def test_a_resource_from_a_library_lasts_until_its_file_is_reloaded(tmp_path, factory):
     (tmp_path / "a.py").write_text(f"{WRAPPED}import io, uuid\nmade = dida.resource({factory})")
     folder = OperatorFolder(str(tmp_path))
-    made = sys.modules[folder.find("quiet").__module__].made
+    made = sys.modules[folder.find("quiet").function.__module__].made
     assert made() is made()
     close_resources([made])
     assert not made.outdated

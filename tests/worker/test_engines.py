@@ -16,13 +16,14 @@ from msgspec.json import encode
 from twisted.internet.threads import deferToThread
 
 from dida.chains.messages import Ended, Failed, StepCall
+from dida.chains.records import StepMeta
 from dida.chains.worker.timing import Timing
-from dida.errors import UNAVAILABLE, DidaError
+from dida.errors import UNAVAILABLE
+from dida.runner import messages as m
 from dida.runner.code import unpacked
 from dida.runner.code.loading import OperatorFolder
-from dida.runner.engine import remote
+from dida.runner.engine import channel
 from dida.runner.engine.remote import Home, Task, look
-from dida.runner.printing import Printed
 from dida.wire.messages import Error
 from dida.wire.runs import ListOperators
 from tests.support.engines import LocalEngine
@@ -254,17 +255,20 @@ async def test_another_worker_at_the_address(stage: Stage) -> None:
 
 def test_a_reply_that_comes_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
     """No other call gets it: there is none."""
-    monkeypatch.setattr(remote, "SPARE", 0.1)
+    monkeypatch.setattr(channel, "SPARE", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as server:
         home = Home(id="w1", address=f"127.0.0.1:{server.getsockname()[1]}", ticket="t")
-        worker = remote._Connected(Task(home=home, files={}, step={"deadline": 0.1}), Printed())
-        peer = server.accept()[0]
-        with pytest.raises(DidaError, match="no reply"):
-            worker.ask(call="read", arguments=["a", None])
-        peer.sendall(b'ok {"answer": ["value of a", "1.1"]}\r\n')
-        peer.close()
-        with pytest.raises(DidaError, match="is lost"):
-            worker.ask(call="read", arguments=["b", None])
+        start = m.Start(1, "Op", StepMeta("r1", ""), "", "", 0.1, 1, (1, 0, 0, "", 0, "", "", 0), "bounded lines")
+        worker, received = channel.EngineChannel(Task(home=home, files={}, start=start)), []
+        with server.accept()[0] as peer:
+            peer.sendall(b"ok\r\n")
+            assert worker.begin(received.append)
+            worker.send(m.Call(1, 0, ["read", ["a", None]]))
+            peer.sendall(b'ok {"messages": [["Result", 1, 0, ["value of a", "1.1"]]]}\r\n')
+            worker.send(m.Call(1, 1, ["read", ["b", None]]))
+    first, second = (each for each in received if isinstance(each, m.Result))
+    assert "no reply" in str(first.error)
+    assert "is lost" in str(second.error)
 
 
 def test_files_that_a_cleaner_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,7 +291,7 @@ def test_files_that_a_cleaner_has_taken(tmp_path: Path, monkeypatch: pytest.Monk
 async def test_who_has_no_ticket(stage: Stage) -> None:
     """He reads and writes nothing."""
     for worker, text in (("w1", "the step has ended: its storage is closed"), ("w2", "this worker has no engine")):
-        reply = await stage.ask(worker, StepCall("guessed", call="write", arguments=("k", "v")))
+        reply = await stage.ask(worker, StepCall("guessed", messages=(["Call", 1, 0, ["write", ["k", "v"]]],)))
         assert reply == Error(UNAVAILABLE, (text,))
 
 

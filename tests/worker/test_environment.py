@@ -3,7 +3,7 @@
 import pytest
 import pytest_twisted
 
-from dida.worker.hosts.isolated import environment
+from dida.worker.hosts.environment import environment
 from tests.support.fakes import until
 from tests.worker.test_forks import ISOLATED, forks  # noqa: F401
 from tests.worker.test_node import no_pipes

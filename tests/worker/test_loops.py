@@ -106,7 +106,7 @@ async def test_a_blocked_loop_is_replaced(stage: Stage) -> None:
     )
     file = stage.folder / "ops.py"
     file.write_text(file.read_text().replace("class Blocks:\n", "class Blocks:\n    timeout = 0.2\n    free = False\n"))
-    loops = stage.workers["w1"].operators.loops
+    loops = stage.workers["w1"].operators.local.loops
     loops.blocked_after = 0.2
     assert "did not return within 0.2 s, the limit is its class's timeout" in await stage.reason("Blocks@w1")
     await until(lambda: loops.blocked == 1)

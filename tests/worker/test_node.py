@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import pytest_twisted
 from msgspec.structs import replace
@@ -30,7 +31,7 @@ from dida.chains.messages import (
     Returned,
     WorkerDebug,
 )
-from dida.chains.records import Assignment, Meta
+from dida.chains.records import Assignment, Meta, StepMeta
 from dida.chains.redo import rewound
 from dida.chains.worker.effects import Pause
 from dida.chains.worker.handoff import Handoff
@@ -42,7 +43,9 @@ from dida.interfaces import Access
 from dida.protocols.lines import Answer, NodeCommands
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import ReconnectingClient, Taker
+from dida.runner import messages as m
 from dida.runner.code.loading import OperatorFolder
+from dida.runner.code.source import CodeSource
 from dida.versions import Version
 from dida.wire.messages import NODE, Epoch, Error, Ok, Read, Reply, Request, Status, Write, vocabulary
 from dida.wire.runs import Drain, ListOperators
@@ -566,7 +569,7 @@ async def test_no_process_is_awaited_past_the_deadline(stage: Stage) -> None:
     stage.put(op.replace("class Op:", 'class Op:\n    isolation = "process"'))
     w1 = stage.start("w1", threads=1)
     await stage.send(stage.request("Op@w1"))
-    await until(lambda: not w1.operators._processes.tokens)  # else both load the operator, and either may be first
+    await until(lambda: w1.operators.isolated.slots.taken)  # else both load the operator, and either may be first
     assert "on w1 found no free thread within 0.1 s (1 threads; " in await stage.reason("Op@w1", left=0.1)
     await until(lambda: stage.told.ended)
 
@@ -1291,31 +1294,23 @@ def test_a_process_ends_with_its_worker(tmp_path: Path, body: str) -> None:
     """An operator in a process of its own does not outlive its worker, whatever it does, and leaves no traceback."""
     (tmp_path / "ops.py").write_text(HEAD + PLAIN.format(name="Op", body=f"self.storage.write('begun', ''); {body}"))
     (hears, told), (heard, says) = os.pipe(), os.pipe()
-    arguments = [
-        sys.executable,
-        "-m",
-        "dida.runner.single",
-        str(tmp_path),
-        str(tmp_path),
-        str(2**40),
-        "60",
-        "",
-    ]
-    command = f"import os; os.dup2({says}, 3); os.execv({sys.executable!r}, {arguments})"
-    meta = {"run": "r1", "scheduler": "localhost:1"}
-    task = {"operator": "Op", "meta": meta, "input": "", "previous_output": "", "deadline": 5.0}
+    command = f"import os; os.dup2({says}, 3); os.dup2(0, 4); import dida.runner.single as it; it.main_isolated()"
+    launch = m.Launch(CodeSource(str(tmp_path)), 60, 0, 0, m.Confinement(2**40, 60, "", str(tmp_path), {}))
+    start = m.Start(1, "Op", StepMeta("r1", ""), "", "", 5.0, 60, (1, 0, 0, "", 0, "", "", 0), "bounded lines")
     with subprocess.Popen(
-        [sys.executable, "-c", command], stdin=hears, stderr=subprocess.PIPE, pass_fds=(says,)
+        [sys.executable, "-c", command], stdin=hears, stdout=subprocess.PIPE, pass_fds=(says,)
     ) as process:
         os.close(hears)
         os.close(says)
-        os.write(told, json.dumps(task).encode() + b"\n")
-        assert json.loads(os.read(heard, 1000)) == {"call": "write", "arguments": ["begun", ""]}
-        os.write(told, b'{"answer": ["1.1"]}\n')
+        os.write(told, msgspec.json.Encoder().encode_lines([launch, start]))
+        with open(heard, closefd=False) as lines:
+            assert json.loads(next(lines))[0] == "Loaded"
+            assert json.loads(next(lines)) == ["Call", 1, 0, ["write", ["begun", ""]]]
+        os.write(told, b'["Result", 1, 0, ["1.1"]]\n')
         os.close(heard)
         os.close(told)
         try:
-            assert process.communicate(timeout=5)[1] == b""
+            assert process.communicate(timeout=5)[0] == b""
         finally:
             process.kill()
     assert process.returncode == 1

@@ -13,7 +13,8 @@ from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublish
 from zope.interface import provider
 
 from dida.chains.messages import Ended, Failed
-from dida.runner.printing import LINES_A_SECOND, MAX_PRINTED, LogOfSteps, Printed, Streams
+from dida.runner.printing import MAX_PRINTED, Printed, Streams
+from dida.worker.server.step_log import LINES_A_SECOND, LogOfSteps
 from tests.support.fakes import until
 from tests.worker.test_node import ASYNC, PLAIN, Stage, no_pipes
 

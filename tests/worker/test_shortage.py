@@ -15,8 +15,9 @@ from dida.chains.worker.timing import Timing
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.shortage import Lacking, lack_of, lack_of_descriptors
 from dida.runner.code.loading import LoadingError, OperatorFolder
+from dida.runner.loops import Loop
 from dida.wire.messages import Error
-from dida.worker.hosts.isolated import OperatorProcess
+from dida.worker.hosts.isolated import IsolatedProcess
 from tests.support.fakes import the_reactor
 from tests.worker.test_node import PLAIN, Stage, stage, warnings
 
@@ -69,20 +70,21 @@ async def test_a_step_is_passed_on(
     if what == "process":
         file = stage.folder / "ops.py"
         file.write_text(file.read_text().replace("class Op:\n", 'class Op:\n    isolation = "process"\n'))
-        start = OperatorProcess.start
-        monkeypatch.setattr(OperatorProcess, "start", lambda *given: fails(problem)() if once() else start(*given))
+        start = IsolatedProcess.start
+        monkeypatch.setattr(IsolatedProcess, "start", lambda *given: fails(problem)() if once() else start(*given))
         for id in ("w1", "w2"):
             stage.start(id, timeout=30.0)
         worker = stage.workers["w1"]
     elif what == "loop":
         file = stage.folder / "ops.py"
+        start_thread = Loop.start_thread
         text = file.read_text().replace("class Op:\n", 'class Op:\n    loop = "asyncio"\n')
         file.write_text(
             text.replace("def process", "async def process").replace("self.storage.w", "await self.storage.w")
         )
-        monkeypatch.setattr(operators.loops, "current", fails(problem))
+        monkeypatch.setattr(Loop, "start_thread", lambda loop: fails(problem)() if once() else start_thread(loop))
     elif what == "loading":
-        operators.loading.start_thread = fails(problem)
+        operators.loader.threads.start_thread = fails(problem)
     elif what == "thread":
         operators.threads.start_thread = fails(problem)
     else:

@@ -53,7 +53,11 @@ def test_folders_of_killed_processes(tmp_path: Path) -> None:
 FORKS = """
 import os, sys
 from dida.runner.code.temporary import own_folder
-from dida.runner.single import TO_WORKER, _Piped
+from dida.runner.pipes import Pipes
+from dida.runner.single import _keep_pipes_from_children
+
+def pipes():
+    _keep_pipes_from_children(Pipes(), (3, 4))
 
 def status_of_child(work):
     if not (child := os.fork()):
@@ -65,7 +69,8 @@ def daemon():
     files = [os.open("lines", os.O_WRONLY | os.O_APPEND | os.O_CREAT) for _ in range(20)]
     return status_of_child(lambda: any(os.write(each, b"x") != 1 for each in files))
 
-os.dup2(1, TO_WORKER)
+os.dup2(1, 3)
+os.dup2(0, 4)
 held = HOLDER()
 status = status_of_child(daemon)
 print(status, os.path.getsize("lines"), not isinstance(held, str) or os.path.isdir(held), flush=True)
@@ -73,7 +78,7 @@ os._exit(0)
 """
 
 
-@pytest.mark.parametrize("holder", ["own_folder", "_Piped"])
+@pytest.mark.parametrize("holder", ["own_folder", "pipes"])
 def test_a_grandchild_keeps_the_files_that_its_parent_opened(tmp_path, holder):
     """Neither of them removes the worker's folder when it exits."""
     command = [sys.executable, "-c", FORKS.replace("HOLDER", holder)]

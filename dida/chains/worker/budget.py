@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.chains.messages import Execute
-from dida.functions.link import Durability, StepLink
+from dida.functions.link import Durability, LinkArguments
 
 SHORT = 1024
 """Outputs of up to so many bytes always travel in lines."""
@@ -33,8 +33,8 @@ class Budget:
         """True once the scheduler has something to learn: the step was queued, or its clock was stopped."""
         self.stopping = False
         """True once the step was asked to end: it gets no further attempt."""
-        self.link: StepLink | None = None
-        """Of the running attempt, with the progress that it has reported."""
+        self.progress: tuple[float, float | None] | None = None
+        """The progress that the latest attempt has reported."""
         self.retry: tuple[int, str] | None = None
         """After a failed attempt: the number of the next one, and the error."""
         self.failures = request.failures
@@ -67,14 +67,14 @@ class Budget:
         self.changed |= self.exempt
 
 
-def link_of(request: Execute) -> StepLink:
-    """Return the link for an attempt at a request's step."""
+def link_arguments(request: Execute, is_live: bool) -> LinkArguments:
+    """Return what an attempt needs to know about its run. `is_live` says whether it can emit and call `once`."""
     form = request.call.form if request.call and not request.place[1] else ""
-    link = StepLink(request.assignment.attempt, request.start, 0.0, form, blobs=request.blobs, room=_room(request))
-    if (parent := request.parent) is not None:
-        link.scheduled, link.caller = parent.scheduled, parent.caller
-        link.durability = Durability.LIVE if parent.live else Durability.DURABLE
-    return link
+    parent = request.parent
+    durability = Durability.LIVE if is_live else Durability.DURABLE if parent else Durability.PLAIN
+    scheduled, caller = (parent.scheduled, parent.caller) if parent else (0.0, "")
+    attempt = request.assignment.attempt
+    return attempt, request.start, scheduled, form, durability, caller, request.blobs, _room(request)
 
 
 def _room(request: Execute) -> int:

@@ -79,12 +79,10 @@ class WorkerState:
                 yield Report(Adopt(request=request, late=DOUBT), request)  # the hand-off may yet be given up
 
     def ask_to_stop(self, run: str) -> None:
-        """Let the run's steps know that they should end soon."""
+        """Give the run's steps no further attempt."""
         for budget, request in self.budgets.items():
             if request.meta.run == run:
                 budget.stopping = True
-                if budget.link is not None:
-                    budget.link.ended = True
 
     def anew(self, request: Execute) -> Execute:
         """Return the request as a new execution, which fences the older ones first."""

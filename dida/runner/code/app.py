@@ -14,9 +14,8 @@ from typing import Any, Protocol
 
 from dida.chains.texts import raised
 from dida.errors import UserError
-from dida.flows.definition import FlowDefinition
-from dida.functions.definition import Definition, registered
-from dida.functions.middleware import Middleware, with_middleware
+from dida.functions.definition import Definition, Target, registered
+from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.records import is_class_name
 from dida.runner.code.labelled import Unimported, label_of_module, scan
 from dida.runner.code.loading import (
@@ -30,6 +29,8 @@ from dida.runner.code.loading import (
 )
 from dida.runner.code.modules import submodules
 from dida.runner.code.roots import is_own_file
+from dida.runner.log_levels import own_logs
+from dida.runner.policy import Hooks
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest
 
@@ -40,7 +41,7 @@ class Framework(Protocol):
     def deployment_problem(self, directory: str) -> str: ...
     def set_up(self) -> list[str]: ...
     def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]: ...
-    def wrap(self, kind: type[Any], middleware: list[Middleware]) -> type[Any]: ...
+    def hooks(self, target: Target, declared: Hooks) -> Hooks: ...
 
 
 class AppCode:
@@ -66,6 +67,7 @@ class AppCode:
         self.hints: dict[str, str] = {}
         """What to tell somebody who tries to run a function or class that is not an operator, by name."""
         self._middleware: list[Middleware] = []
+        self._abort_hooks: list[AbortHook] = []
         self._deployed = deployed
         self._worker = worker
         self._testing = testing
@@ -73,8 +75,8 @@ class AppCode:
         self._skipped = {label for label in app.labels if label not in (labels or ())}
         self._unimported: dict[str, Unimported] = {}
         self._django: Framework | None = None
-        self._targets: dict[str, Definition | type[Any]] = {}
-        self._kinds: dict[str, type[Any]] = {}
+        self._targets: dict[str, Target] = {}
+        self._found: dict[str, Target] = {}
 
     def load(self, imported: Iterable[ModuleType] = ()) -> None:
         """Set the application up and import its modules. Raises LoadingError.
@@ -82,6 +84,7 @@ class AppCode:
         `imported` are further modules with operators, which the process has imported before.
         """
         found: list[object] = []
+        own_logs.add_roots(self._places)
         token = registered.set(found)
         try:
             if self.app.django and not (self._testing and os.environ.get("DJANGO_SETTINGS_MODULE")):
@@ -188,6 +191,8 @@ class AppCode:
         for each in {id(each): each for each in found}.values():
             if isinstance(each, Middleware):
                 self._middleware.append(each)
+            elif isinstance(each, AbortHook):
+                self._abort_hooks.append(each)
             elif isinstance(each, Definition):
                 self._add(each.name, each)
             elif isinstance(each, type):
@@ -199,7 +204,7 @@ class AppCode:
             return self._operator_class(value)
         if not callable(value):
             return []
-        marks = [inspect.getattr_static(value, mark, None) for mark in ("__dida__", "__dida_middleware__")]
+        marks = [inspect.getattr_static(value, mark, None) for mark in ("__dida__", *MARKS)]
         is_own = issubclass(type(value), FunctionType) and value.__module__ == module.__name__ and name[0] != "_"
         if is_own and not any(marks) and len(self.hints) < MAX_HINTS:
             self.hints[name] = f"{name} in {self._file_of(module)} is not an operator: add @dida.operator"
@@ -215,7 +220,7 @@ class AppCode:
             self.hints[name] = str(problem)
             return []
 
-    def _add(self, name: str, target: Definition | type[Any]) -> None:
+    def _add(self, name: str, target: Target) -> None:
         if (other := self._targets.get(name, target)) is not target:
             first, second = (f"{file} line {line}" for file, line in map(self._where, (other, target)))
             raise AmbiguousOperator(f"{name} is defined in {first} and in {second}: rename one")
@@ -225,7 +230,7 @@ class AppCode:
             raise NoOperator("{} line {}: {}: remove one".format(*self._where(target), text))
         self._targets[name], self.files[name] = target, self._where(target, with_line=False)[0]
 
-    def _where(self, target: Definition | type[Any], with_line: bool = True) -> tuple[str, int]:
+    def _where(self, target: Target, with_line: bool = True) -> tuple[str, int]:
         if isinstance(target, Definition):
             code = inspect.unwrap(target.function).__code__
             return self._shown(code.co_filename), code.co_firstlineno
@@ -238,13 +243,13 @@ class AppCode:
     def _file_of(self, module: ModuleType | None) -> str:
         return self._shown(getattr(module, "__file__", None) or "?")
 
-    def known(self, name: str) -> type[Any] | None:
-        """Return an operator's class if it was asked for before."""
-        return self._kinds.get(name)
+    def known(self, name: str) -> Target | None:
+        """Return an operator if it was asked for before."""
+        return self._found.get(name)
 
-    def find(self, name: str) -> type[Any]:
-        """Return an operator's class. Raises LoadingError."""
-        if name not in self._kinds:
+    def find(self, name: str) -> Target:
+        """Return the class or the function of that name. Raises LoadingError."""
+        if name not in self._found:
             if (later := self._unimported.get(name)) is not None:
                 if self._labels is not None:
                     raise NoSuchOperator(f"{name} needs a worker with the label {later.label}")
@@ -253,16 +258,16 @@ class AppCode:
                 modules = ", ".join(self.app.modules) or "the installed apps"
                 raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
             try:
-                kind = _as_bound(target).kind if isinstance(target, Definition) else target
+                self._found[name] = _as_bound(target).checked() if isinstance(target, Definition) else target
             except UserError as problem:
                 file, line = self._where(target)
                 raise NoOperator(f"{file} line {line}: {problem}") from None
-            self._kinds[name] = self.wrap(kind)
-        return self._kinds[name]
+        return self._found[name]
 
-    def wrap(self, kind: type[Any]) -> type[Any]:
-        """Return an operator class whose attempts run inside the application's middleware."""
-        return (self._django.wrap if self._django else with_middleware)(kind, self._middleware)
+    def hooks(self, target: Target) -> Hooks:
+        """Return the application's hooks for an operator, together with those of its framework."""
+        declared = Hooks(tuple(self._middleware), tuple(each.function for each in self._abort_hooks))
+        return self._django.hooks(target, declared) if self._django else declared
 
     def check_origin(self, name: str, path: str) -> None:
         """Raise AmbiguousOperator if a caller means an operator of that name in a file that was not imported.
@@ -279,7 +284,8 @@ class AppCode:
 
     def is_flow(self, name: str) -> bool:
         """Return True if the operator of that name is a flow."""
-        return isinstance(self._targets[name], FlowDefinition)
+        target = self._targets[name]
+        return isinstance(target, Definition) and target.is_flow
 
     def manifest(self) -> Manifest:
         """Return the names of the operators."""
@@ -294,7 +300,7 @@ class AppCode:
         target = self._targets[name]
         return (isinstance(target, Definition) and target.label) or self._label_of_module(target)
 
-    def _label_of_module(self, target: Definition | type[Any]) -> str:
+    def _label_of_module(self, target: Target) -> str:
         return label_of_module(self.app, (target.function if isinstance(target, Definition) else target).__module__)
 
     def _engine_of(self, name: str) -> str:
@@ -307,7 +313,7 @@ class AppCode:
         found = {}
         for name in names:
             try:
-                if isinstance(definition := getattr(self.find(name), "definition", None), Definition):
+                if isinstance(definition := self.find(name), Definition):
                     found[name] = definition.describe()
             except LoadingError as problem:
                 found[name] = {"problem": str(problem)}

@@ -26,7 +26,8 @@ from attrs import define, field
 
 from dida.chains.texts import raised
 from dida.errors import DidaError, UserError
-from dida.functions.definition import definition_in
+from dida.functions.definition import Definition, Target, definition_in
+from dida.functions.middleware import MARKS
 from dida.records import is_class_name
 from dida.runner.code import packages
 from dida.runner.code.names import Names
@@ -107,7 +108,7 @@ class OperatorFolder:
     """The files that may define each name."""
     _libraries: dict[str, Outline] = field(factory=dict, init=False)
     """The files of installed packages in which base classes were looked up."""
-    _found: dict[str, tuple[type[Any], Loader]] = field(factory=dict, init=False)
+    _found: dict[str, tuple[Target, Loader]] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._root = os.path.abspath(self.path)
@@ -117,8 +118,8 @@ class OperatorFolder:
         """The Python files at the last scan, by name."""
         return self._files
 
-    def known(self, name: str) -> type[Any] | None:
-        """Return the class if it was found before and neither its files nor the folder have changed since."""
+    def known(self, name: str) -> Target | None:
+        """Return the operator if it was found before and neither its files nor the folder have changed since."""
         found = self._found.get(name)
         if found is None:
             return None
@@ -131,8 +132,8 @@ class OperatorFolder:
             return None
         return kind if loader.is_fresh() and packages.is_current(loader) else None
 
-    def find(self, name: str, rescan: bool = True) -> type[Any]:
-        """Return the class. A LoadingError says why it is not available.
+    def find(self, name: str, rescan: bool = True) -> Target:
+        """Return the class or the function of that name. A LoadingError says why it is not available.
 
         A scan looks at every file: to find many classes, call `operators` once, and then this without `rescan`.
         """
@@ -170,7 +171,7 @@ class OperatorFolder:
             text = f"{name} is defined in {holders[0].name} and {matches[-1].name}, and the call means the second"
             raise AmbiguousOperator(f"{text}, which the first hides: rename one")
 
-    def _load(self, name: str) -> tuple[type[Any], Loader]:
+    def _load(self, name: str) -> tuple[Target, Loader]:
         holders = self.holders(name)
         if not holders:
             if hint := self.hints().get(name):
@@ -245,7 +246,8 @@ class OperatorFolder:
         found = {}
         for name in [name for name, file in operators.items() if self._files[file].classes[name].lines]:
             try:
-                found[name] = self.find(name, rescan=False).definition.describe()
+                if isinstance(target := self.find(name, rescan=False), Definition):
+                    found[name] = target.describe()
             except LoadingError as problem:
                 found[name] = {"problem": str(problem)}
         return found
@@ -358,8 +360,8 @@ class OperatorFolder:
         return f"; only the nearest {MAX_FILES} files are read" if len(self._files) >= MAX_FILES else ""
 
 
-def load(folder: str, module: Parts, name: str) -> tuple[type[Any], Loader]:
-    """Load a class from a module of the folder, whose path is absolute; return the class and the loader."""
+def load(folder: str, module: Parts, name: str) -> tuple[Target, Loader]:
+    """Return an operator and its loader from a module of the folder, whose path is absolute."""
     path = os.path.join(folder, *module)
     try:
         found = import_module(packages.name_of(folder, module))
@@ -369,12 +371,14 @@ def load(folder: str, module: Parts, name: str) -> tuple[type[Any], Loader]:
         raise BrokenFile(_where(problem, folder, path)) from None
     loader = packages.loader_of(found)
     assert loader is not None
-    if any(type(each) is FunctionType and "__dida_middleware__" in vars(each) for each in list(vars(found).values())):
-        raise BrokenFile(f"{loader.path} has a @dida.middleware, which needs {APP} in dida.toml: {USE_APP}")
+    functions = [each for each in list(vars(found).values()) if type(each) is FunctionType]
+    for mark, decorator in MARKS.items():
+        if any(mark in vars(each) for each in functions):
+            raise BrokenFile(f"{loader.path} has a {decorator}, which needs {APP} in dida.toml: {USE_APP}")
     definition = definition_in(found, name)
     if definition is not None:
         try:
-            return definition.kind, loader
+            return definition.checked(), loader
         except UserError as problem:
             raise NoOperator(f"{loader.path}: {problem}") from None
     return checked(getattr(found, name, None), name, loader.path), loader

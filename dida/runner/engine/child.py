@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import json
 import os
 import socket
@@ -16,16 +15,12 @@ import msgspec
 from dida.chains.texts import MAX_REASON, bounded
 from dida.engines import subtasks
 from dida.errors import DidaError
-from dida.functions.resources import close_resources
 from dida.runner.code.by_value import pickle_by_value
-from dida.runner.code.loading import LoadingError
 from dida.runner.code.source import Code
-from dida.runner.engine.children import DONE, Launch
-from dida.runner.engine.remote import Task, execute_here, prepare
-from dida.runner.process.children import end_children_with_this_process
-from dida.runner.process.crashes import watched_import
-from dida.runner.process.sandbox import end_with_parent
-from dida.runner.single import find_in, flush_streams
+from dida.runner.engine.channel import Task
+from dida.runner.engine.children import DONE, ChildLaunch
+from dida.runner.engine.remote import execute_here, find, prepare
+from dida.runner.process.launch import clean_up, exit_now, load_code, prepare_process
 
 NO_SUBTASKS = (
     "a step of a deployment with requirements cannot submit tasks, because they would run without those libraries:"
@@ -44,33 +39,26 @@ def _serve(code: Code, connection: socket.socket) -> None:
         subtasks.parent.set(ask_parent)
         task = msgspec.json.decode(lines.readline(), type=Task)
         with suppress(DidaError):  # the worker has given the step up, or is gone
-            execute_here(task, partial(find_in, code, task.step))
+            execute_here(task, partial(find, code, task))
         connection.sendall(DONE)
 
 
 def main() -> None:
     """Load the code, and execute steps until the parent closes its socket."""
-    launch = msgspec.convert(json.load(sys.stdin), Launch)
-    end_with_parent(launch.parent)
-    if launch.source.app:
-        end_children_with_this_process()
-    control, source = socket.socket(fileno=launch.control), launch.source
+    given = msgspec.convert(json.load(sys.stdin), ChildLaunch)
+    prepare_process(given.launch)
+    source = given.launch.source
+    control = socket.socket(fileno=given.control)
     control.set_inheritable(False)
     refusal = NO_SUBTASKS if source.python else ""
-    sys.meta_path.insert(0, subtasks.Subtasks(launch.dask_worker, partial(pickle_by_value, source.directory), refusal))
-    prepare(shared=False)
-    try:
-        with watched_import(launch.dump, launch.import_timeout):
-            code = source.open()
-    except LoadingError as problem:
-        flush_streams()
-        control.sendall(bounded(str(problem), MAX_REASON).encode(errors="replace"))
-        os._exit(1)
+    sys.meta_path.insert(0, subtasks.Subtasks(given.dask_worker, partial(pickle_by_value, source.directory), refusal))
+    prepare()
+    code = load_code(
+        given.launch, given.dump, lambda why: control.sendall(bounded(why, MAX_REASON).encode(errors="replace"))
+    )
     control.sendall(b"\n")
     while descriptors := socket.recv_fds(control, 1, 1)[1]:
         os.set_inheritable(descriptors[0], False)
         Thread(target=_serve, args=(code, socket.socket(fileno=descriptors[0])), daemon=True).start()
-    close_resources()
-    atexit._run_exitfuncs()
-    flush_streams()
-    os._exit(0)  # the code may have started threads
+    clean_up()
+    exit_now()

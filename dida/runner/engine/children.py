@@ -29,6 +29,8 @@ from dida.runner.code.source import CodeSource, file_variables, search_path
 from dida.runner.code.temporary import own_folder, remove
 from dida.runner.code.unpacked import write_files
 from dida.runner.engine.bundles import CodeVersion
+from dida.runner.messages import Launch
+from dida.runner.policy import DEFAULT_TIMEOUT
 from dida.runner.process.crashes import MAX_DUMP, failed_import
 from dida.runner.process.interpreter import python_command
 from dida.wire.bundles import app_in, unpack
@@ -44,12 +46,10 @@ DONE = b"done\n"
 """The child's last line about a step."""
 
 
-class Launch(msgspec.Struct, frozen=True):
+class ChildLaunch(msgspec.Struct, frozen=True):
     """What a child reads from standard input. `control` and `dump` are descriptors."""
 
-    source: CodeSource
-    import_timeout: float
-    parent: int
+    launch: Launch
     control: int
     dump: int
     dask_worker: dict[str, Any]
@@ -131,7 +131,8 @@ class _Runner:
         variables = {**file_variables(source.app, os.curdir), **os.environ}
         (control, theirs), dump = socket.socketpair(), TemporaryFile()  # noqa: SIM115 - `close` closes it
         with theirs, TemporaryFile() as given:
-            launch = Launch(source, self._code.import_timeout, os.getpid(), theirs.fileno(), dump.fileno(), dask_worker)
+            common = Launch(source, DEFAULT_TIMEOUT, self._code.import_timeout, os.getpid())
+            launch = ChildLaunch(common, theirs.fileno(), dump.fileno(), dask_worker)
             given.write(json.dumps(msgspec.to_builtins(launch)).encode())
             given.seek(0)
             process = subprocess.Popen(  # noqa: S603

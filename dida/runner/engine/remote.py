@@ -1,88 +1,46 @@
 """A step in a process of an engine, which calls `execute` there with a text that the step's worker has made.
 
-The text has the operator's files, its input, and where the worker is. The process connects to the worker: that has the
-connections to the storage, and the ids of the run's updates. So a call from here is the run's like any other, and is
-refused once the worker has given the step up. What the operator prints is sent with its next call, or after a second.
+The text has the attempt's `Start`, the operator's files, and the worker's address. The process connects to the worker,
+which has the connections to the storage and the ids of the run's updates. So a storage call from here is like any other
+of the run, and it is refused once the worker has given the step up.
 
-Only the operators of a worker's own folder share that process. An application or a deployment is downloaded from the
-worker, and gets an interpreter to itself: a process that Ray keeps for that version, or else a child
-(`engine_runners`).
+Only the operators of a worker's own folder share the engine's process. An application or a deployment is downloaded
+from the worker, and gets an interpreter to itself. That is a process which Ray keeps for that version, or else a child
+(`dida.runner.engine.children`).
 """
 
 from __future__ import annotations
 
 import os
-import platform
-from base64 import b64decode
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from contextvars import Context, copy_context
 from functools import cache, partial
-from threading import Lock, Thread
-from typing import Any
-from weakref import WeakSet
+from threading import Lock
 
 import msgspec
 
-from dida import __version__
-from dida.addresses import Address
 from dida.chains.messages import StepCall
 from dida.chains.texts import MAX_REASON, bounded
-from dida.client.sockets import Connection
-from dida.errors import BAD_REQUEST, DidaError, Unavailable
-from dida.protocols.clock import sleep
+from dida.chains.worker.effects import StepFailed
+from dida.errors import BAD_REQUEST, DidaError, UserError
+from dida.protocols import tracing
+from dida.runner import messages as m
+from dida.runner.attempt import Attempt
 from dida.runner.code.by_value import pickle_by_value
-from dida.runner.code.loading import load
+from dida.runner.code.loading import LoadingError, OperatorFolder
 from dida.runner.code.source import Code, file_variables
 from dida.runner.code.unpacked import Unpacked
 from dida.runner.engine.bundles import CodeVersion
+from dida.runner.engine.channel import SPARE, EngineChannel, Home, Task, start_polling, versions
 from dida.runner.engine.children import EngineRunners, NotStarted, unpacked
-from dida.runner.printing import Printed, Streams
-from dida.runner.single import execute as execute_task
-from dida.runner.single import find_in
-from dida.security.client import Access
+from dida.runner.finding import find_target, operator_in
+from dida.runner.imports import imports
+from dida.runner.policy import Operator
+from dida.runner.printing import ForwardedPrinted, Streams
+from dida.runner.programs import watch_programs
 from dida.wire.bundles import unpack
-from dida.wire.messages import Error, Ok, Reply, expect_ok
-
-SPARE = 5.0
-"""Time for the worker's reply beside the deadline of a storage call, in seconds."""
-PRINTED_EVERY = 1.0
-"""Interval at which what operators print is sent, in seconds."""
-
-
-class Home(msgspec.Struct, frozen=True, kw_only=True):
-    """The worker that a step belongs to."""
-
-    id: str
-    address: str
-    ticket: str
-    """Allows the storage calls of one step, until it has ended; or only to look whether the worker is there."""
-    authority: str = ""
-    """The certificate by which its own is judged; empty: no TLS."""
-    cluster: str = ""
-
-    def connect(self) -> Connection:
-        """Connect to it. Raises DidaError."""
-        return Connection(Address.parse(self.address), Access.by(self.authority, self.cluster))
-
-
-class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """One step."""
-
-    home: Home
-    files: Mapping[str, bytes]
-    """The operator's file and those that it may import, by their names in the folder."""
-    step: Mapping[str, Any]
-    """As a separate process gets it (`dida.runner.single`)."""
-    shared: bool = False
-    """True if the process also runs other programs' tasks."""
-    code: CodeVersion | None = None
-    """In place of `files`."""
-
-
-def versions() -> str:
-    """Return what must be the same on both sides."""
-    major, minor, _ = platform.python_version_tuple()
-    return f"Python {major}.{minor} and DIDA {__version__}"
+from dida.wire.messages import Error
 
 
 def look(text: str) -> str:
@@ -102,47 +60,65 @@ def look(text: str) -> str:
 
 
 def execute(text: str) -> None:
-    """Execute a step, unless it has begun elsewhere. The outcome goes to its worker; DidaError if that is gone."""
+    """Execute a step, unless it has begun elsewhere.
+
+    Its outcome goes to its worker. Raises DidaError if that is gone.
+    """
     task = msgspec.json.decode(text, type=Task)
     if task.code is None:
-        prepare(task.shared)
+        prepare()
         with ExitStack() as stack:
-            execute_here(task, lambda: _load(task, stack.enter_context(_unpacked.folder(task.files))))
+            execute_here(task, lambda: find(OperatorFolder(stack.enter_context(_unpacked.folder(task.files))), task))
     elif task.shared or task.code.has_requirements or not _own.claim(task.code.version):
         _execute_in_child(task, task.code, text)
     else:
         _own.execute(task, task.code)
 
 
-def _load(task: Task, folder: str) -> type[Any]:
-    return load(folder, tuple(task.step["module"]), task.step["operator"])[0]
+def find(code: Code, task: Task) -> Operator:
+    """Return a task's operator. Raises StepFailed."""
+    start = task.start
+    return operator_in(code, start.name, find_target(code, start.name, module=start.module), start.timeout)
 
 
-def execute_here(task: Task, find: Callable[[], type[Any]]) -> None:
-    """Execute a step in this process, unless it has begun elsewhere. `find` returns its class. Raises DidaError."""
-    printed = Printed()
-    worker = _Connected(task, printed)
-    if not worker.begin():
-        return
-    printing = printed.enter()
-    try:
-        execute_task(task.step, find, worker, "an engine")
-    except OSError as problem:
-        worker.end(failed=f"was not executed: its files can't be used there: {problem}")
-    finally:
-        printed.leave(printing)
-        worker.close()
+def execute_here(task: Task, find_operator: Callable[[], Operator]) -> None:
+    """Execute a step in this thread, unless it has begun elsewhere. Raises DidaError."""
+    with closing(EngineChannel(task)) as channel:
+        attempt = Attempt(task.start, channel, ForwardedPrinted(channel, task.start.id), Context())
+        if not channel.begin(attempt.receive):
+            return
+        try:
+            operator = find_operator()
+        except StepFailed as problem:
+            done = attempt.fail(StepFailed(str(problem)))  # another worker would send it to the same cluster
+        except OSError as problem:
+            done = attempt.fail(StepFailed(f"was not executed: its files can't be used there: {problem}"))
+        else:
+            attempt.variables = _variables()
+            done = attempt.run(operator)
+            if task.start.meta.traceparent:
+                tracing.flush()
+        channel.send(done)
+
+
+def _variables() -> Context:
+    """Return the context for an attempt. The engine's own variables stay, so that the step can submit tasks."""
+    variables = copy_context()
+    for variable, value in imports.copy().items():
+        variables.run(variable.set, value)
+    return variables
 
 
 def _execute_in_child(task: Task, code: CodeVersion, text: str) -> None:
     with _creating:
         runners = _runners()
-    with closing(_Connected(task, Printed())) as worker:
+    with closing(EngineChannel(task)) as channel:
         try:
-            runners.execute(code, text, partial(worker.download, code), worker.keep_waiting)
+            runners.execute(code, text, partial(channel.download, code), channel.keep_waiting)
         except NotStarted as problem:
-            if worker.begin():  # else the child had begun it
-                worker.end(failed=bounded(f"could not be loaded on the cluster: {problem}", MAX_REASON))
+            if channel.begin(lambda message: None):  # otherwise the child had begun it
+                why = bounded(f"could not be loaded on the cluster: {problem}", MAX_REASON)
+                channel.send(m.Done(task.start.id, m.Failed(why)))
 
 
 class _OwnVersion:
@@ -159,21 +135,25 @@ class _OwnVersion:
 
     def execute(self, task: Task, code: CodeVersion) -> None:
         """Execute a step of that version. Raises DidaError."""
-        prepare(shared=False)
+        prepare()
         if self._code is not None and os.path.isdir(self._code.path):
             execute_here(task, partial(self._find, task, self._code))
             return
         if self._code is not None:  # a cleaner of temporary files has taken it
             os._exit(1)
-        with closing(_Connected(task, Printed())) as worker:
-            files = unpack(worker.download(code))
+        with closing(EngineChannel(task)) as channel:
+            files = unpack(channel.download(code))
         opened = False
 
-        def open_and_find() -> type[Any]:
+        def open_and_find() -> Operator:
             nonlocal opened
-            source, opened = unpacked(code.version, files), True
-            os.environ.update(file_variables(source.app, os.curdir))
-            self._code = source.open()
+            source = unpacked(code.version, files)
+            opened = True
+            try:
+                os.environ.update(file_variables(source.app, os.curdir))
+                self._code = imports.run(source.open)
+            except (LoadingError, UserError) as problem:
+                raise StepFailed(bounded(f"could not be loaded: {problem}", MAX_REASON)) from None
             return self._find(task, self._code)
 
         try:
@@ -182,106 +162,30 @@ class _OwnVersion:
             if opened and self._code is None:  # it is half imported: Ray starts another process for the next step
                 os._exit(1)
 
-    def _find(self, task: Task, code: Code) -> type[Any]:
-        kind = find_in(code, task.step)
+    def _find(self, task: Task, code: Code) -> Operator:
+        operator = find(code, task)
         pickle_by_value(code.path)
-        return kind
-
-
-class _Connected:
-    """The worker, by a connection of this step."""
-
-    def __init__(self, task: Task, printed: Printed) -> None:
-        self._ticket = task.home.ticket
-        self._deadline = float(task.step["deadline"])
-        self._printed = printed
-        self._asking = Lock()
-        self._connection = task.home.connect()
-        self._closed = False
-        _connected.add(self)
-
-    def begin(self) -> bool:
-        """Return True if this process is to execute the step."""
-        with self._asking:
-            reply = self._say(begin=versions())
-        if isinstance(reply, Error):
-            self.close()
-        return not self._closed
-
-    def download(self, code: CodeVersion) -> bytes:
-        """Return the step's bundle. Raises DidaError."""
-        return b"".join(b64decode(self._before_begin(part=index).words[0]) for index in range(code.parts))
-
-    def keep_waiting(self) -> None:
-        """Tell the worker that the step's code is being prepared. Raises DidaError if the step has ended."""
-        self._before_begin()
-
-    def _before_begin(self, part: int | None = None) -> Ok:
-        with self._asking:
-            return expect_ok(self._say(preparing=True, part=part))
-
-    def ask(self, **members: Any) -> dict[str, Any]:
-        """Make a storage call."""
-        with self._asking:
-            reply = self._say(**members)
-        return {"error": reply.code, "words": reply.words} if isinstance(reply, Error) else dict(reply.object)
-
-    def end(self, **members: Any) -> None:
-        """Send the outcome."""
-        with self._asking:
-            self._say(end=members)
-
-    def tell_printed(self) -> None:
-        """Send what was printed lately, unless a call is under way, which does so, too."""
-        if not self._printed.empty and self._asking.acquire(blocking=False):
-            try:
-                with suppress(DidaError):
-                    self._say()
-            finally:
-                self._asking.release()
-
-    def _say(self, **members: Any) -> Reply:
-        if self._closed:
-            raise Unavailable("the connection to this step's worker is lost")
-        request = StepCall(self._ticket, printed=self._printed.take(), deadline=self._deadline, **members)
-        try:
-            return self._connection.ask(request, self._deadline + SPARE)
-        except BaseException:
-            self.close()  # the reply may still come, and no other call must get it
-            raise
-
-    def close(self) -> None:
-        """Close the connection: for the worker this is the end of the try."""
-        self._closed = True
-        self._connection.close()
+        return operator
 
 
 _unpacked = Unpacked()
-_connected: WeakSet[_Connected] = WeakSet()
 _own = _OwnVersion()
 _runners = cache(EngineRunners)
 _creating = Lock()
 
 
-@cache
-def prepare(shared: bool) -> None:
+def prepare() -> None:
     """Let what operators print go to their steps, and let them spread their functions over the cluster.
 
-    These go as text, too: the other processes do not have the files. A child that an operator forks has no worker.
+    Those functions travel by value, because the other processes do not have the files.
     """
-    Streams().start(shared)
-    Thread(target=_tell_printed, daemon=True).start()
-    os.register_at_fork(after_in_child=_let_go)
+    with _creating:
+        _prepare()
+
+
+@cache
+def _prepare() -> None:
+    Streams().start()
+    watch_programs()
+    start_polling()
     pickle_by_value()
-
-
-def _tell_printed() -> None:
-    while True:
-        sleep(PRINTED_EVERY)
-        for worker in list(_connected):
-            worker.tell_printed()
-
-
-def _let_go() -> None:
-    for worker in list(_connected):
-        worker.close()

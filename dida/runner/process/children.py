@@ -10,7 +10,12 @@ import traceback
 from contextlib import suppress
 from typing import NoReturn
 
-from dida.runner.single import flush_streams
+
+def flush_streams() -> None:
+    """Flush standard output and standard error."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # the operator has replaced it
+            stream.flush()
 
 
 def end_children_with_this_process() -> None:

@@ -1,39 +1,38 @@
-"""The process from which those of operators are forked. It has imported what they need, which takes them ten times as
-long as to be forked.
+"""The process from which isolated ones are forked. It has imported what they need, which takes far longer than a fork.
 
     python -m dida.runner.process.fork_server
 
-Its worker (`forks`) sends a line of JSON for each, with a number and the words of `isolated`,
-and the descriptors 0 to 3 of the process. It gets `NUMBER pid PID`, and in the end `NUMBER ended STATUS`, as from
-`waitpid`; or `NUMBER failed ERRNO`. This process has no threads, and ends with its worker.
+For each new process, the worker (`dida.worker.hosts.forks`) sends a line with a number, together with the process's
+descriptors. The server answers `NUMBER pid PID`, and later `NUMBER ended STATUS` with the status from `waitpid`. If the
+fork fails, it answers `NUMBER failed ERRNO`. The server has no threads, and it ends with its worker.
 """
 
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import select
 import signal
 import socket
-import sys
-from collections.abc import Sequence
 from contextlib import suppress
 
 import twisted.internet.task  # noqa: F401 - most files of operators import it, and it takes long
 
-from dida.runner.single import main
+from dida.runner import messages as m
+from dida.runner.programs import watch_programs
+from dida.runner.single import main_isolated
 
-DESCRIPTORS = 4
+DESCRIPTORS = (1, m.TO_WORKER, m.FROM_WORKER)
+"""The descriptors that a new process gets, in the order in which they are sent."""
 
 
-def serve() -> Sequence[str]:
-    """Fork processes for the worker. Return in each of them, with its words; the server itself never returns."""
+def serve() -> None:
+    """Fork processes for the worker. This returns in each of them, and never in the server itself."""
     os.setpgid(0, 0)  # Ctrl-C at a terminal is for the worker, which lets its steps end
     control = socket.socket(fileno=fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, 10))
     nothing = os.open(os.devnull, os.O_RDWR)
-    os.dup2(nothing, 0)
-    os.dup2(nothing, DESCRIPTORS - 1)  # what comes later has higher numbers than a process needs
+    for place in (0, m.TO_WORKER, m.FROM_WORKER):  # what is opened later has higher numbers than a process needs
+        os.dup2(nothing, place)
     ended, wake = os.pipe()
     os.set_blocking(ended, False)
     os.set_blocking(wake, False)
@@ -42,7 +41,6 @@ def serve() -> Sequence[str]:
     numbers: dict[int, int] = {}
     given: list[int] = []
     read = b""
-    words: list[str]
 
     def say(*words: object) -> None:
         with suppress(ConnectionError):  # the worker has ended: the next look at the connection says so
@@ -57,7 +55,7 @@ def serve() -> Sequence[str]:
         if control.fileno() not in ready:
             continue
         try:
-            data, descriptors, _, _ = socket.recv_fds(control, 65536, 16 * DESCRIPTORS)
+            data, descriptors, _, _ = socket.recv_fds(control, 65536, 16 * len(DESCRIPTORS))
         except ConnectionError:
             data = b""
         if not data:
@@ -65,8 +63,8 @@ def serve() -> Sequence[str]:
         given += descriptors
         *lines, read = (read + data).split(b"\n")
         for line in lines:
-            number, words = json.loads(line)
-            mine, given = given[:DESCRIPTORS], given[DESCRIPTORS:]
+            number = int(line)
+            mine, given = given[: len(DESCRIPTORS)], given[len(DESCRIPTORS) :]
             try:
                 pid = os.fork()
             except OSError as problem:
@@ -75,11 +73,11 @@ def serve() -> Sequence[str]:
                 if not pid:
                     signal.set_wakeup_fd(-1)
                     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                    for place, descriptor in enumerate(mine):
+                    for place, descriptor in zip(DESCRIPTORS, mine, strict=True):
                         os.dup2(descriptor, place)
                     control.detach()
-                    os.closerange(DESCRIPTORS, 2**16)
-                    return words
+                    os.closerange(max(DESCRIPTORS) + 1, 2**16)
+                    return
                 numbers[pid] = number
                 say(number, "pid", pid)
             for descriptor in mine:
@@ -87,5 +85,6 @@ def serve() -> Sequence[str]:
 
 
 if __name__ == "__main__":
-    main(serve())
-    sys.exit()
+    watch_programs()
+    serve()
+    main_isolated()

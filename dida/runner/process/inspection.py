@@ -152,7 +152,7 @@ def _inspect(
 
 def _label_of(folder: OperatorFolder, name: str) -> str:
     """Return an imported operator's label, which its text does not show if it is computed."""
-    definition = getattr(folder.known(name), "definition", None)
+    definition = folder.known(name)
     return definition.label if isinstance(definition, Definition) else ""
 
 
@@ -226,7 +226,7 @@ def _is_base(name: str, folder: OperatorFolder) -> bool:
 
 def _check_inputs(folder: Code, check: Check, operators: Mapping[str, str]) -> None:
     for where, name, text in check.inputs:
-        definition = getattr(folder.known(name), "definition", None) if name in operators else None
+        definition = folder.known(name) if name in operators else None
         if isinstance(definition, Definition):  # a class takes any text
             try:
                 definition.signature.bind(text)

@@ -9,11 +9,11 @@ _PARENT = os.path.abspath(os.path.join(__file__, *[os.pardir] * 4))
 """The directory that has this very DIDA."""
 
 
-def python_command(python: str, module: str, title: str = "") -> list[str]:
-    """Return the command that calls a module's `main`, with an interpreter or else this one.
+def python_command(python: str, module: str, title: str = "", function: str = "main") -> list[str]:
+    """Return the command that calls a function of a module, in the given interpreter or else in this one.
 
     The working directory is not on its `sys.path`, so that no file there passes for the deployed one.
     The `title` shows in `ps`, but not in `sys.argv`, which users' code may parse.
     """
-    code = f"import sys; sys.path.append(sys.argv.pop(1)); import {module} as it; sys.path.pop(); it.main()"
+    code = f"import sys; sys.path.append(sys.argv.pop(1)); import {module} as it; sys.path.pop(); it.{function}()"
     return [python or sys.executable, "-P", "-c", f"{code}  # {title}" if title else code, _PARENT]

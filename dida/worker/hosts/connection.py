@@ -1,30 +1,309 @@
-"""What every place that executes an operator is told about the attempt."""
+"""The worker's side of one attempt, on every host: it answers the attempt's messages, and judges how it has ended."""
 
 from __future__ import annotations
 
-from msgspec import Struct
+from collections.abc import Awaitable, Callable
+from random import uniform
+from typing import Any
 
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from dida.chains.journal import History
 from dida.chains.messages import Execute
-from dida.chains.worker.budget import Budget
-from dida.functions.link import StepLink
+from dida.chains.records import Mark, StepMeta
+from dida.chains.worker.budget import Budget, link_arguments
+from dida.chains.worker.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
+from dida.client.verbs import decode_call, encode_result
+from dida.errors import BadRequest, DidaError
+from dida.functions.warnings import add_warning
+from dida.runner import messages as m
+from dida.runner.failures import UnawaitedCalls
 from dida.runner.policy import ExecutionPolicy
 from dida.runner.printing import Printed
+from dida.runner.storage import ENDED
 from dida.worker.server.run_storage import RunStorage
 
+MAX_BOUNDED_LINE = 4 * 1024 * 1024
+"""The most bytes of one line from an isolated process or from an engine."""
+MAX_BOUNDED_CALLS = 100
+"""The most storage calls that such a process may have in flight. DIDA's own code there makes one at a time."""
+JITTER = 0.25
+"""The share by which a function's pause before a retry may be shortened."""
 
-class StepAttempt(Struct, frozen=True):
-    """One call of an operator."""
+Host = Callable[["Connection"], Awaitable[m.Done]]
+"""Has an attempt executed somewhere. It opens the connection, and raises StepFailed if no `Done` comes in time."""
 
-    request: Execute
-    policy: ExecutionPolicy
-    storage: RunStorage
-    limit: float
-    """Its timeout, in seconds."""
-    budget: Budget
-    link: StepLink
-    printed: Printed
+_log = Logger()
+
+
+class Connection:
+    """`limit` is the attempt's timeout, in seconds. All methods run on the reactor's thread."""
+
+    def __init__(
+        self,
+        request: Execute,
+        policy: ExecutionPolicy,
+        storage: RunStorage,
+        limit: float,
+        budget: Budget,
+        printed: Printed,
+    ) -> None:
+        self.request = request
+        self.policy = policy
+        self.storage = storage
+        self.limit = limit
+        self.budget = budget
+        self.printed = printed
+        self.abort: tuple[m.Interruption, str] | None = None
+        """If this is set, the abort hooks are called for an earlier attempt, in place of the operator."""
+        self.done: Deferred[Any] = Deferred()
+        """It fires when the attempt has really ended, which may be long after its timeout."""
+        self.is_open = False
+        """True from `Start` until `Done`, or until the attempt's process is lost."""
+        self.interruption: tuple[m.Interruption, str] | None = None
+        """Why the worker has stopped waiting for the attempt, with the text for the abort hooks."""
+        self.is_heard = False
+        """True if the attempt has failed by itself, so that its middleware has seen an error."""
+        self.on_close: Callable[[], None] | None = None
+        self._id = 0
+        self._send: Callable[[m.Message], object] = _drop
+        self._transport: m.Transport = "objects"
+        self._calls: dict[int, Deferred[Any]] = {}
+        self._settled: Callable[[], None] | None = None
 
     @property
     def seconds(self) -> float:
         """The timeout after any wait for a thread or a process, which a fixed deadline includes."""
         return self.limit if self.budget.exempt else min(self.limit, self.budget.granted)
+
+    # --- for hosts --------------------------------------------------------------------------------
+
+    def open(self, id: int, send: Callable[[m.Message], object], transport: m.Transport) -> m.Start:
+        """Return the message that begins the attempt. `send` gets all further ones."""
+        self._id = id
+        self._send = send
+        self._transport = transport
+        self.is_open = True
+        self.done = Deferred()
+        request = self.request
+        if self.policy.asynchronous:
+            self.storage.after_effects = self._after_effects
+        if self.policy.is_function:  # it uses no more of the meta record
+            run, position = request.place
+            meta = StepMeta(run, "", traceparent=request.meta.traceparent, position=position)
+        else:
+            meta = request.step_meta()
+        return m.Start(
+            id,
+            request.assignment.operator,
+            meta,
+            request.input,
+            request.previous_output,
+            self.storage.deadline,
+            self.limit,
+            link_arguments(request, self.storage.live is not None or bool(request.parent and request.parent.live)),
+            transport,
+            abort=self.abort,
+        )
+
+    def receive(self, message: m.Message) -> None:
+        """Take a message from the attempt."""
+        if isinstance(message, m.Done | m.Declined):
+            self.is_heard = isinstance(message, m.Declined) or isinstance(message.outcome, m.Failed)
+            self._close(message)
+        elif isinstance(message, m.Call):
+            self._on_call(message)
+        elif isinstance(message, m.Print):
+            self.printed.keep(message.data)
+            self.printed.skip(message.skipped)
+        elif isinstance(message, m.PrintLine):
+            self.printed.on_line(message.level, message.text)
+        elif isinstance(message, m.Emitted) and (live := self.storage.live) is not None:
+            for value, once in message.items:
+                live.emit(value, once)
+        elif isinstance(message, m.Progress) and not self.interruption:
+            self.budget.progress = message.done, message.total
+        elif isinstance(message, m.Abandon) and message.number in self._calls:
+            self._calls[message.number].cancel()
+        elif isinstance(message, m.Settled) and (then := self._settled) is not None:
+            self._settled = None
+            then()
+
+    def lose(self, problem: StepFailed) -> None:
+        """End the attempt, because its process has ended or has broken the rules."""
+        if self.is_open:
+            self.interruption = self.interruption or ("lost", f"the step {problem}")
+            self._close(Failure(problem))
+
+    def give_up(self, why: m.Interruption, text: str = "the step was cancelled") -> None:
+        """Tell an attempt that is still open that its outcome no longer counts."""
+        if self.is_open and not self.interruption:
+            self.interruption = why, text
+            self._send(m.End(self._id, why))
+
+    def timed_out(self, remark: str = "") -> StepFailed:
+        """Give the attempt up, and return its failure."""
+        policy = self.policy
+        if self.seconds != policy.timeout:
+            cause = "the run's deadline"
+        elif policy.has_own_timeout:
+            cause = "the limit is its own timeout" if policy.is_function else "the limit is its class's timeout"
+        else:
+            cause = "the limit is --operator-timeout"
+        text = f"did not return within {self.seconds:.1f} s, {cause}"
+        self.give_up("timeout", f"the step {text}")
+        failed = StepFailed(text + remark)
+        failed.final = policy.final_timeout
+        failed.error = "TimeoutError", str(failed)
+        return failed
+
+    def found_none_free(self, what: str, seconds: float, count: int, option: str) -> StepFailed:
+        """Return the failure of an attempt that has waited for a thread or a process until its run's deadline."""
+        plural = "processes" if what == "process" else f"{what}s"
+        failed = StepFailed(f"found no free {what} within {seconds:.1f} s ({count} {plural}; raise {option})")
+        failed.final = self.policy.final_timeout
+        failed.error = "TimeoutError", str(failed)
+        return failed
+
+    # --- for the worker ---------------------------------------------------------------------------
+
+    def ask_to_stop(self) -> None:
+        """Let `ctx.cancelled` become true, and still wait for the outcome."""
+        if self.is_open:
+            self._send(m.StopSoon(self._id))
+
+    def tell_aborted(self) -> None:
+        """Let an attempt that was given up know that the abort hooks are called for it."""
+        if self.is_open and self.interruption:
+            self._send(m.End(self._id, self.interruption[0], aborted=True))
+
+    async def execute(self, host: Host, history: History) -> Outcome:
+        """Have the host execute the attempt. Raises StepFailed, StepLost and StepSuperseded."""
+        storage = self.storage
+        try:
+            try:
+                self.policy.check_combination()
+                done = await host(self)
+            finally:
+                self.give_up("cancelled")
+                self.budget.queued = False
+                storage.close(ENDED)
+            output = self._output(done)
+            self._check_storage()
+            mark = _mark_of(history, output)
+            if history.long:
+                await self._relieve_journal()
+        except StepFailed as problem:
+            failed = self._worst(problem)
+            self._add_retry_policy(failed, history)
+            raise failed from None
+        warnings: list[str] = []
+        for text in done.warnings:
+            add_warning(warnings, text)
+        return Outcome(output, storage.records, mark, storage.known, done.stop, tuple(warnings))
+
+    def _output(self, done: m.Done) -> str:
+        outcome = done.outcome
+        if isinstance(outcome, str):
+            if self.storage.unanswered:
+                raise StepFailed(str(UnawaitedCalls(self.storage.unanswered)))
+            return outcome
+        if outcome.timed_out:
+            raise self.timed_out()
+        failed = StepFailed(outcome.why)
+        failed.lack = outcome.lack
+        failed.final = outcome.final
+        failed.error = outcome.error
+        failed.trace = outcome.trace
+        raise failed
+
+    def _check_storage(self) -> None:
+        """Raise what ends the execution, whatever the operator has made of it."""
+        storage = self.storage
+        if storage.superseded is not None:
+            raise StepSuperseded(storage.superseded)
+        if storage.lost:
+            raise StepLost(storage.lost, storage.records)
+        if storage.differs:
+            raise NotDeterministic(storage.differs)
+
+    def _worst(self, problem: StepFailed) -> StepFailed:
+        try:
+            self._check_storage()
+        except NotDeterministic as differs:
+            return differs
+        return problem
+
+    async def _relieve_journal(self) -> None:
+        """Store the entries that are too many to travel with the run."""
+        try:
+            await self.storage.relieve()
+        except DidaError as problem:
+            raise StepFailed(f"was executed, but its journal can't be kept: {problem}") from None
+
+    def _add_retry_policy(self, problem: StepFailed, history: History) -> None:
+        policy = self.policy
+        if self.storage.awaited and problem.final:
+            problem.awaited = self.storage.awaited
+            problem.trace = ""
+        problem.unsure = bool(self.storage.unanswered) or history.unsure
+        problem.mark = history.mark
+        problem.retries = policy.retries
+        share = uniform(1 - JITTER, 1) if policy.is_function else 1.0
+        problem.backoff = share * policy.backoff
+        problem.max_backoff = share * policy.max_backoff
+
+    # --- storage calls ----------------------------------------------------------------------------
+
+    def _on_call(self, call: m.Call) -> None:
+        if self._transport == "bounded lines" and (len(self._calls) >= MAX_BOUNDED_CALLS or call.number in self._calls):
+            self.lose(StepFailed(f"made more than {MAX_BOUNDED_CALLS} storage calls at a time"))
+            return
+        asked = self._calls[call.number] = maybeDeferred(self._call, call.request)
+        asked.addBoth(self._answer, call.number)
+
+    def _call(self, request: Any) -> Deferred[Any]:
+        if self._transport == "objects":
+            return self.storage.call(request)
+        if not (isinstance(request, list) and len(request) == 2 and isinstance(request[0], str)):
+            raise BadRequest("invalid storage call")
+        return self.storage.call(decode_call(*request))
+
+    def _answer(self, result: Any, number: int) -> None:
+        del self._calls[number]
+        is_direct = self._transport == "objects"
+        if not isinstance(result, Failure):
+            self._send(m.Result(self._id, number, result if is_direct else encode_result(result)))
+            return
+        problem = result.value
+        if isinstance(problem, CancelledError):
+            return
+        if not isinstance(problem, DidaError):
+            _log.failure("a storage call of a step ended in a bug", result)
+            problem = BadRequest("see the worker's log")
+        self._send(m.Result(self._id, number, error=problem if is_direct else [problem.code, *problem.words]))
+
+    def _after_effects(self, then: Callable[[], None]) -> None:
+        self._settled = then
+        self._send(m.Settle(self._id))
+
+    def _close(self, ending: m.Message | Failure) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._send = _drop
+            if self.on_close is not None:
+                self.on_close()
+            self.done.callback(ending)
+
+
+def _mark_of(history: History, output: str) -> Mark:
+    try:
+        return history.end(output)
+    except DidaError as problem:
+        raise NotDeterministic(problem.words[0]) from None
+
+
+def _drop(message: m.Message) -> None:
+    """Nobody listens before the attempt has begun, or after it has ended."""

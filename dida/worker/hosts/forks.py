@@ -1,13 +1,12 @@
-"""The processes of one worker's operators, forked by `dida.runner.process.fork_server`."""
+"""The isolated processes of one worker, which are forked by `dida.runner.process.fork_server`."""
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -17,10 +16,11 @@ from twisted.internet.process import ProcessReader, ProcessWriter
 from twisted.internet.protocol import Factory, ProcessProtocol, Protocol, connectionDone
 from twisted.python.failure import Failure
 
+from dida.runner.messages import FROM_WORKER
 from dida.runner.process.fork_server import DESCRIPTORS
 
-PATIENCE = 1.0
-"""Time in which the server takes a request, in seconds."""
+REQUEST_TIMEOUT = 1.0
+"""The seconds within which the server must take a request."""
 Lost = Callable[[int], None]
 """Receives an error number when a process could not be started, or nobody knows what has become of it."""
 
@@ -34,8 +34,10 @@ class Forked:
         self._protocol = protocol
         self._killed = False
         self._ended = False
-        writer = ProcessWriter(reactor, self, 0, ends[0])
-        self.pipes = {0: writer} | {n: ProcessReader(reactor, self, n, end) for n, end in ends.items() if n}
+        self.pipes = {
+            number: (ProcessWriter if number == FROM_WORKER else ProcessReader)(reactor, self, number, end)
+            for number, end in ends.items()
+        }
 
     def started(self, pid: int) -> None:
         """The server has forked it."""
@@ -60,14 +62,6 @@ class Forked:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(self.pid, getattr(signal, f"SIG{name}"))
 
-    def writeToChild(self, number: int, data: bytes) -> None:
-        if number in self.pipes:
-            self.pipes[number].write(data)
-
-    def closeChildFD(self, number: int) -> None:
-        if number in self.pipes:
-            self.pipes[number].loseConnection()
-
     # --- what its pipes need ------------------------------------------------------------------------
 
     def childDataReceived(self, number: int, data: bytes) -> None:
@@ -91,17 +85,17 @@ class Forks(Protocol):
         self._numbers = count()
         self._read = b""
 
-    def start(self, protocol: ProcessProtocol, words: Sequence[str], lost: Lost) -> None:
-        """Start a process with these words, for `dida.runner.single`. Raises OSError."""
+    def start(self, protocol: ProcessProtocol, lost: Lost) -> None:
+        """Start an isolated process. Raises OSError."""
         control = self._control or self._start_server()
         number, ends, given = next(self._numbers), dict[int, int](), list[int]()
         try:
-            for place in range(DESCRIPTORS):
+            for place in DESCRIPTORS:
                 reading, writing = os.pipe()
-                ends[place], theirs = (reading, writing) if place else (writing, reading)
+                ends[place], theirs = (writing, reading) if place == FROM_WORKER else (reading, writing)
                 given.append(theirs)
-            control.settimeout(PATIENCE)  # where hundreds begin at once
-            socket.send_fds(control, [json.dumps([number, words]).encode() + b"\n"], given)
+            control.settimeout(REQUEST_TIMEOUT)  # hundreds of steps may begin at once
+            socket.send_fds(control, [b"%d\n" % number], given)
         except BaseException:
             for end in ends.values():
                 os.close(end)

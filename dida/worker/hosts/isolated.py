@@ -1,273 +1,232 @@
-"""Operators in separate processes, which are killed at their time-outs (see `dida.runner.single`)."""
+"""The host for `isolation="process"`: a forked runner for one attempt, which is killed at its timeout."""
 
 from __future__ import annotations
 
-import os
-import re
-import signal
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from fnmatch import fnmatchcase
+from functools import partial
 from tempfile import mkdtemp
 from threading import Thread
-from types import MappingProxyType
 from typing import Any
 
-import msgspec
 from attrs import frozen
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ProcessExitedAlready
-from twisted.internet.protocol import ProcessProtocol
-from twisted.python.failure import Failure
+from twisted.internet.interfaces import IDelayedCall
 
-from dida.chains.messages import Execute
-from dida.chains.worker.budget import link_of
-from dida.client.verbs import CALLS, decode_call, encode_result
-from dida.errors import DidaError
-from dida.functions.link import StepLink
+from dida.chains.texts import MAX_REASON, bounded
+from dida.chains.worker.effects import StepFailed
+from dida.functions.resources import CLOSE_TIMEOUT
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.shortage import lack_of
+from dida.runner import messages as m
 from dida.runner.code.source import CodeSource
-from dida.runner.code.sources import Parts
 from dida.runner.code.temporary import own_folder, remove
-from dida.runner.printing import Printed
+from dida.runner.failures import lacking
+from dida.runner.log_lines import LevelReader
+from dida.runner.process.crashes import slow_import
+from dida.runner.process.interpreter import python_command
 from dida.runner.process.sandbox import entrance
-from dida.runner.single import TO_WORKER
-from dida.wire import grammar
+from dida.runner.threads import TimedOut, within
 from dida.wire.app import import_timeout
+from dida.worker.hosts.child import ChildProcess
+from dida.worker.hosts.connection import MAX_BOUNDED_LINE, Connection
+from dida.worker.hosts.environment import environment, further_variables
 from dida.worker.hosts.forks import Forks
-from dida.worker.server.run_storage import RunStorage
+from dida.worker.hosts.slots import Slots
 
-MAX_LINE = 4 * 1024 * 1024
-"""The most bytes of one line from the process."""
 OUTPUT = (1, 2)
-"""The descriptors on which it prints."""
-MAX_REST = 16
-"""The most reads of what a process has left behind in a pipe."""
-MAX_CALLS = 100
-"""The most calls of one operator that wait: its own code makes one after the other."""
-SECRET = re.compile(r"(^|_)(TOKEN|AUTH|PASS)(_|$)|_PWD$|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
-ORDINARY_WORD = re.compile(
-    r"(MON|DON|TUR|HOC|JOC|WHIS)KEY|SECRET(AR(Y|I)|ION)|(BY|COM)PASS(?!W(OR)?D)"
-    r"|(?<![A-Z])(HOT|TURN|LOW|LAC|MIC|HIC|SMO|FLUN|MALAR|SAN|VAL|SORT)KEY",
-    re.IGNORECASE,
-)
-"""Words that only look like secrets. They are exceptions, so that an unknown name such as STRIPEKEY stays filtered."""
-URL_WITH_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
-
-
-async def answered(storage: RunStorage, call: str, arguments: list[Any]) -> dict[str, Any]:
-    """Make a storage call of an operator that runs elsewhere; return the reply as a message to it."""
-    try:
-        return {"answer": encode_result(await storage.call(decode_call(call, arguments)))}
-    except DidaError as problem:
-        return {"error": problem.code, "words": problem.words}
-
-
-def _is_secret(name: str, value: str) -> bool:
-    return bool(SECRET.search(ORDINARY_WORD.sub("x", name)) or URL_WITH_PASSWORD.search(value))
-
-
-def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return those that look like secrets, or the others; none of DIDA."""
-    return {
-        name: value
-        for name, value in among.items()
-        if not name.startswith("DIDA_") and _is_secret(name, value) == secret
-    }
-
-
-def environment(python: str = "") -> dict[str, str]:
-    """Return the environment of operators: this process's, without secrets. Another `python` has its own packages."""
-    inherited = _variables(secret=False)
-    return inherited if python else {**inherited, "PYTHONPATH": os.pathsep.join(each for each in sys.path if each)}
-
-
-def task_of(request: Execute, module: Parts, deadline: float) -> dict[str, Any]:
-    """Return what a process needs to know of the next step; `deadline` is that of a storage call, in seconds."""
-    return {
-        "operator": request.assignment.operator,
-        "module": module,
-        "meta": grammar.unstructure(request.step_meta()),
-        "input": request.input,
-        "previous_output": request.previous_output,
-        "deadline": deadline,
-        "link": link_of(request).arguments,
-    }
+"""The descriptors on which the process prints."""
+NO_PROCESS = "the resources to start a process"
 
 
 @frozen
 class Bounds:
-    """What each process may take."""
+    """What each isolated process of a worker may take."""
 
     memory: int = 2**40
-    """Bytes of address space."""
+    """The bytes of address space."""
     sandbox: str = ""
-    """`landlock` or `bwrap`: no files but its own, and no connections; empty: none."""
-    pass_env: tuple[str, ...] = ()
-    """Names or glob patterns of the secret environment variables that the process gets."""
+    """With `landlock` or `bwrap` the process has no files but its own, and no connections."""
 
 
-class OperatorProcess(ProcessProtocol):
-    """One process. `outcome` fires with its last line; if there is none, with how it ended."""
+class IsolatedProcess(ChildProcess):
+    """The process of one attempt. `on_end` is called once, when the process has ended or could not be started."""
 
-    def __init__(
-        self,
-        request: Execute,
-        storage: RunStorage,
-        module: Parts,
-        printed: Printed,
-        bounds: Bounds,
-        seconds: float,
-        link: StepLink | None = None,
-        source: CodeSource | None = None,
-        variables: Mapping[str, str] = MappingProxyType({}),
-    ) -> None:
-        """`module` is the module of the operator's class; if it is empty the process looks for it. `seconds`: the
-        operator's time-out. `variables` are those of an application's `env-file`."""
-        self.outcome: Deferred[dict[str, Any]] = Deferred(lambda outcome: self.kill())
-        self.on_imported: Callable[[], None] = lambda: None
-        """Called when the process has imported an application that sets `import-timeout`."""
-        self._request = request
-        self._storage = storage
-        self._module = module
-        self._printed = printed
-        self._bounds = bounds
-        self._seconds = seconds
-        self._link = link or StepLink()
-        self._source = source or CodeSource("")
-        self._variables = variables
-        self._temporary = ""
-        self._pid: int | None = None
-        self._late = False
-        self._calls = 0
-        """Those that have no reply yet."""
-        self._lines = grammar.LineBuffer(MAX_LINE)
+    def __init__(self, reactor: Any, launch: m.Launch, connection: Connection, on_end: Callable[[], None]) -> None:
+        super().__init__(launch, MAX_BOUNDED_LINE)
+        assert launch.confinement is not None
+        self.loaded: Deferred[None] = Deferred()
+        """It fires when the process has imported the code, or has ended."""
+        self._reactor = reactor
+        self._confinement = launch.confinement
+        self._connection = connection
+        self._on_end = on_end
+        self._output = LevelReader(connection.printed.write)
+        self._lingering: IDelayedCall | None = None
 
-    def start(self, reactor: Any, folder: str, forks: Forks) -> None:
-        """Start the process. Raises OSError."""
-        self._temporary = mkdtemp(dir=own_folder())
-        seconds = self._seconds + import_timeout(self._source.app, 0)
-        words = [folder, self._temporary, str(self._bounds.memory), str(seconds), self._bounds.sandbox]
-        before = entrance(self._bounds.sandbox, folder, self._temporary, self._source.python)
-        if not before:
-            forks.start(self, words, self._lost)
-            return
-        command = [*before, self._source.python or sys.executable, "-m", "dida.runner.single", *words]
-        ends = {0: "w", **dict.fromkeys(OUTPUT, "r"), TO_WORKER: "r"}
-        reactor.spawnProcess(self, command[0], command, env=environment(self._source.python), childFDs=ends)
+    def start(self, forks: Forks) -> None:
+        """Start the process, and send it the attempt. Raises OSError."""
+        source, confinement = self.launch.source, self._confinement
+        if before := entrance(confinement.sandbox, source.directory, confinement.temporary, source.python):
+            command = [*before, *python_command(source.python, "dida.runner.single", function="main_isolated")]
+            ends = {0: "w", **dict.fromkeys(OUTPUT, "r"), m.TO_WORKER: "r", m.FROM_WORKER: "w"}
+            self._reactor.spawnProcess(self, command[0], command, env=environment(source.python), childFDs=ends)
+        else:
+            forks.start(self, self._on_lost)
+        start = self._connection.open(1, self.send, "bounded lines")
+        self.send(replace(start, module=self._connection.policy.module))
 
-    def kill(self) -> None:
-        """Kill the process. In the sandbox, and after its time-out, all that it has started ends with it."""
-        pid = self._pid or (self.transport.pid if self.transport is not None else None)
-        if pid and (self._late or self._bounds.sandbox):
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(pid, signal.SIGKILL)
+    def kill(self, with_children: bool = True) -> None:
+        """Kill the process. In a sandbox, what it has started always ends with it."""
+        self.take_rest(*OUTPUT)
+        if with_children or self._confinement.sandbox:
+            self.kill_group()
         if self.transport is not None:
             with suppress(ProcessExitedAlready):
-                self.transport.signalProcess("KILL")
-            for number in (0, *OUTPUT, TO_WORKER):  # whatever else the operator has started may hold the other ends
-                self.transport.closeChildFD(number)
+                self.transport.signalProcess("KILL")  # its id may not be known yet
 
-    def give_up(self) -> None:
-        """Kill the process and all that it has started: it is past its time-out, and its outcome does not count."""
-        self._late = True
-        self._end({})
+    def stop(self) -> None:
+        """Stop watching the process, because the worker ends. A process with an outcome ends by itself."""
+        if self._lingering is not None and self._lingering.active():
+            self._lingering.cancel()
+        self.close_pipes()
 
-    # --- ProcessProtocol ------------------------------------------------------------------------
+    def on_message(self, message: m.ToWorker) -> None:
+        if isinstance(message, m.Loaded):
+            self._note_loaded()
+        elif isinstance(message, m.Refused):
+            self._connection.receive(m.Done(1, m.Failed(bounded(f"could not be loaded: {message.why}", MAX_REASON))))
+        elif self._connection.is_open and not isinstance(message, m.Declined):
+            if isinstance(message, m.Done):
+                self.take_rest(*OUTPUT)
+                self._linger()
+            self._connection.receive(message)
 
-    def connectionMade(self) -> None:
-        self._pid = self.transport.pid if self.transport is not None else None
-        secrets = {
-            name: value
-            for pattern in self._bounds.pass_env
-            for name, value in _variables(True, {**self._variables, **os.environ}).items()
-            if fnmatchcase(name, pattern)
-        }
-        task = task_of(self._request, self._module, self._storage.deadline)
-        if self._source.app or self._source.deployment:
-            task["source"] = msgspec.structs.replace(self._source, shipped=())
-        self._send(**task, secrets=_variables(False, self._variables) | secrets)
+    def _linger(self) -> None:
+        """Give the process some time for its `atexit` handlers."""
+        if not self.has_exited:
+            self._lingering = self._reactor.callLater(CLOSE_TIMEOUT + 1, self.kill, False)
 
-    def childDataReceived(self, childFD: int, data: bytes) -> None:
-        if childFD != TO_WORKER:
-            self._printed.write(data)
-            return
-        lines = self._lines.take(data)
-        if self._lines.overlong:
-            self._end({"failed": f"sent more than {MAX_LINE} bytes in one line: write less at a time"})
-        for line in lines:
-            if not self.outcome.called:
-                self._take(line)
+    @property
+    def is_lingering(self) -> bool:
+        """True once it has sent its outcome."""
+        return self._lingering is not None
 
-    def _lost(self, error: int) -> None:
-        """It was not started, or nobody knows whether it has ended."""
-        self._clean_up()
-        self._end({"lacking": error})
+    def on_output(self, data: bytes) -> None:
+        self._output.feed(data)
 
-    def _clean_up(self) -> None:
-        with suppress(RuntimeError):  # no more threads: it goes with the folder of the worker
-            Thread(target=remove, args=(self._temporary,), daemon=True).start()  # there may be many files
-
-    def processExited(self, reason: Failure) -> None:
-        self._clean_up()
-        self._take_rest(TO_WORKER)
-        status: Any = reason.value
-        how = f"by signal {status.signal}" if status.signal else f"with exit status {status.exitCode}"
-        self._end({"failed": f"ended its process {how}"})
-
-    def _take_rest(self, number: int) -> None:
-        """Read what the process has written and is still in the pipes, at most some pipes full."""
-        transport: Any = self.transport
-        pipe = transport.pipes.get(number)
-        if pipe is not None:
-            with suppress(OSError):
-                for _ in range(MAX_REST):
-                    self.childDataReceived(number, os.read(pipe.fd, 65536))
-
-    # --- its lines ------------------------------------------------------------------------------
-
-    def _take(self, line: bytes) -> None:
-        try:
-            message = msgspec.json.decode(line)
-            call = message.get("call")
-            if "imported" in message:
-                self.on_imported()
-                self._send()
-                return
-            if "progress" in message:
-                self._link.progress = msgspec.convert(
-                    message["progress"], tuple[int | float, int | float | None] | None
-                )
-                self._send()
-                return
-        except (msgspec.DecodeError, AttributeError):
-            self._end({"failed": "wrote to the descriptor of the connection to its worker"})
-            return
-        if call is None:
-            self._end(message)
-        elif isinstance(call, str) and call in CALLS:
-            self._calls += 1
-            if self._calls > MAX_CALLS:
-                self._end({"failed": f"made more than {MAX_CALLS} storage calls at a time"})
-                return
-            Deferred.fromCoroutine(self._answer(call, message.get("arguments", []))).addErrback(self._bug)
-
-    async def _answer(self, call: str, arguments: list[Any]) -> None:
-        try:
-            self._send(**await answered(self._storage, call, arguments))
-        finally:
-            self._calls -= 1
-
-    def _bug(self, failure: Failure) -> None:
-        self._end({"failed": f"made an invalid storage call: {failure.getErrorMessage()}"})
-
-    def _send(self, **members: Any) -> None:
-        if self.transport is not None and not self.outcome.called:
-            self.transport.writeToChild(0, msgspec.json.encode(members) + b"\n")
-
-    def _end(self, outcome: dict[str, Any]) -> None:
-        if not self.outcome.called:
-            for number in OUTPUT if self.transport is not None else ():
-                self._take_rest(number)
-            self.outcome.callback(outcome)
+    def on_violation(self, why: str) -> None:
         self.kill()
+        self._connection.lose(StepFailed(why))
+
+    def on_exit(self, status: int) -> None:
+        if self._confinement.sandbox:
+            self.kill_group()
+        how = f"by signal {-status}" if status < 0 else f"with exit status {status}"
+        self.end(StepFailed(f"ended its process {how}"))
+
+    def _on_lost(self, error: int) -> None:
+        """The fork server could not start the process, or has ended, so that nobody would hear of its end."""
+        self.kill(with_children=False)
+        self.close_pipes()
+        self.end(lacking(lack_of(OSError(error, "")) or NO_PROCESS))
+
+    def end(self, problem: StepFailed) -> None:
+        """Clean up after the process. Its attempt fails with the problem, unless it has an outcome."""
+        if self._lingering is not None and self._lingering.active():
+            self._lingering.cancel()
+        with suppress(RuntimeError):  # without a thread, the directory goes when the worker's does
+            Thread(target=remove, args=(self._confinement.temporary,), daemon=True).start()  # it may have many files
+        self._connection.lose(problem)
+        self._note_loaded()
+        self._on_end()
+
+    def _note_loaded(self) -> None:
+        if not self.loaded.called:
+            self.loaded.callback(None)
+
+
+class IsolatedHost:
+    """At most `size` isolated processes run at a time."""
+
+    def __init__(self, reactor: Any, size: int, bounds: Bounds) -> None:
+        self.bounds = bounds
+        self._reactor = reactor
+        self.slots = Slots(reactor, size)
+        self._forks = Forks(reactor, environment)
+        self._deadlines = Deadlines(reactor)
+        self._processes: dict[Connection, IsolatedProcess] = {}
+
+    def stop(self) -> None:
+        """Let the fork server end."""
+        for process in self._processes.values():
+            process.stop()
+        self._forks.stop()
+
+    async def execute(
+        self, source: CodeSource, variables: Mapping[str, str], forks: Forks | None, connection: Connection
+    ) -> m.Done:
+        """See `dida.worker.hosts.connection.Host`.
+
+        `variables` are those of the application's `env-file`. `forks` is given if the code has its own interpreter.
+        """
+        left = connection.budget.granted
+        if not await self.slots.take(connection.budget):
+            raise connection.found_none_free("thread", left, self.slots.size, "--threads")
+        process = self._start(source, variables, forks or self._forks, connection)
+        try:
+            if seconds := import_timeout(source.app, 0):
+                await self._wait_for_import(process, connection, seconds)
+            done: m.Done | TimedOut = await within(self._deadlines, connection.done, connection.seconds)
+            if isinstance(done, TimedOut):
+                raise connection.timed_out()
+            return done
+        finally:
+            if not (process.is_lingering or process.has_exited):
+                connection.give_up("cancelled")
+                connection.done.addErrback(lambda killed: None)
+                process.kill()
+
+    def _start(
+        self, source: CodeSource, variables: Mapping[str, str], forks: Forks, connection: Connection
+    ) -> IsolatedProcess:
+        """Start a process in the slot that was taken. Raises StepFailed."""
+        process = None
+        try:
+            confinement = m.Confinement(
+                self.bounds.memory,
+                connection.limit + import_timeout(source.app, 0) + CLOSE_TIMEOUT,
+                self.bounds.sandbox,
+                mkdtemp(dir=own_folder()),
+                further_variables(variables, connection.policy.pass_env),
+            )
+            launch = m.Launch(replace(source, shipped=()), connection.limit, 0.0, 0, confinement)
+            process = IsolatedProcess(self._reactor, launch, connection, partial(self._on_end, connection))
+            self._processes[connection] = process
+            process.start(forks)
+        except (OSError, MemoryError, RuntimeError) as problem:
+            failed = lacking(lack_of(problem) or NO_PROCESS)
+            if process is None:
+                self.slots.release()
+            else:
+                process.end(failed)
+            raise failed from None
+        return process
+
+    def _on_end(self, connection: Connection) -> None:
+        del self._processes[connection]
+        self.slots.release()
+
+    async def _wait_for_import(self, process: IsolatedProcess, connection: Connection, seconds: float) -> None:
+        """With `import-timeout`, the import counts as a wait for a thread, and the step's timeout starts after it."""
+        budget = connection.budget
+        budget.set_queued(True, self._reactor.seconds())
+        limit = seconds if budget.flexible else min(seconds, budget.granted)
+        if not isinstance(await within(self._deadlines, process.loaded, limit), TimedOut):
+            budget.set_queued(False, self._reactor.seconds())
+        elif budget.flexible:
+            raise StepFailed(f"could not be loaded: {slow_import(process.launch.source.app, seconds)}")
+        else:
+            raise connection.timed_out()

@@ -16,7 +16,7 @@ from typing import Any
 
 from attrs import frozen
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.defer import Deferred, DeferredLock, succeed
 from twisted.internet.defer import TimeoutError as Overdue
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -31,18 +31,18 @@ from dida.runner import messages as m
 from dida.runner.code.source import CodeSource, file_variables
 from dida.runner.code.temporary import own_folder, remove
 from dida.runner.code.unpacked import write_files
-from dida.runner.loader import CodeLacking, lacking
+from dida.runner.failures import CodeLacking, lacking
 from dida.runner.policy import ExecutionPolicy
-from dida.runner.printing import LogOfSteps
-from dida.runner.threads import Threads, TimedOut
+from dida.runner.threads import Threads, TimedOut, within
 from dida.wire.app import import_timeout
 from dida.wire.bundles import app_in
 from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
-from dida.worker.hosts.connection import StepAttempt
+from dida.worker.hosts.connection import Connection
+from dida.worker.hosts.environment import environment
 from dida.worker.hosts.forks import Forks
-from dida.worker.hosts.isolated import environment
-from dida.worker.hosts.process import NotBegun, RemoteStep, RunnerProcess
+from dida.worker.hosts.process import RunnerProcess
+from dida.worker.server.step_log import LogOfSteps
 
 MAX_ALONE = 8
 """The most runners of one version that run a single step. Further steps wait for one of them."""
@@ -175,54 +175,55 @@ class Runners:
         policy: ExecutionPolicy = answer.policy
         return self._policies.setdefault((name, file), policy)
 
-    async def execute(self, it: StepAttempt) -> Any:
-        """Return an attempt's output, a `Stop` or TimedOut. Raises StepFailed."""
-        budget, outcome = it.budget, NotBegun
-        while outcome is NotBegun:
+    async def execute(self, connection: Connection) -> m.Done:
+        """See `dida.worker.hosts.connection.Host`."""
+        budget, threads = connection.budget, self._settings.threads
+        is_alone = bool(budget.runners_lost)
+        while True:
             runner = self._shared
-            if runner is None or not runner.usable or budget.runners_lost:
+            if runner is None or not runner.usable or is_alone:
                 runner = await self._take(budget)
-            step = RemoteStep(runner, it, self._reactor)
+            left = budget.granted
             try:
-                if it.policy.asynchronous:
-                    outcome = await self._within(step.begin(), it.seconds)
+                if connection.policy.asynchronous or connection.abort:
+                    ending = await within(self._deadlines, runner.begin(connection), connection.seconds)
                 else:
-                    outcome = await self._settings.threads.run(
-                        step.begin, it.limit, budget.granted, budget, remote=True
-                    )
+                    begin = partial(_begin_if_usable, runner, connection)
+                    ending = await threads.run(begin, connection.limit, left, budget, remote=True)
+                if isinstance(ending, m.Done):
+                    return ending
+                if isinstance(ending, TimedOut):
+                    raise self._too_late(runner, connection, ending, left)
+                if isinstance(ending, m.Declined):
+                    self._replace_blocked(runner)
             finally:
-                step.give_up()
-                if budget.runners_lost:
-                    runner.retired |= step.given_up  # the next step would not be alone
+                if is_alone:
+                    runner.retired |= connection.is_open  # the next step would not be alone
                     self._release(runner)
-            if isinstance(outcome, TimedOut) and outcome.begun and not budget.runners_lost:
-                self._blame_the_runner(runner)
-        return outcome
 
-    def _blame_the_runner(self, runner: RunnerProcess) -> None:
-        """Raise RunnerLost if a step has timed out while another one may have held up the whole process."""
-        if runner.is_silent(BLAMELESS_AFTER) and (len(runner.steps) > 1 or runner.open_turns):
+    def _too_late(self, runner: RunnerProcess, connection: Connection, late: TimedOut, left: float) -> StepFailed:
+        """Return the failure of a step that has timed out. It is RunnerLost if another one may have held it up."""
+        if not late.begun:
+            return connection.found_none_free("thread", left, self._settings.threads.size, "--threads")
+        remark = "" if connection.policy.asynchronous else "; its thread runs on until its runner is replaced"
+        failed = connection.timed_out(remark)
+        has_company = len(runner.steps) > 1 or runner.open_turns
+        if not connection.budget.runners_lost and has_company and runner.is_silent(BLAMELESS_AFTER):
             self._retire(runner, "does not answer")
-            raise RunnerLost("timed out while its runner was blocked")
+            return RunnerLost("timed out while its runner was blocked")
+        return failed
 
-    def _within(self, work: Deferred[Any], seconds: float) -> Deferred[Any]:
-        """Return the result of the work, or TimedOut."""
-        result: Deferred[Any] = Deferred(lambda cancelled: self._deadlines.cancel(deadline))
-        deadline = self._deadlines.add(seconds, lambda: result.callback(TimedOut(True)))
-
-        def done(outcome: Any) -> None:
-            if not result.called:
-                self._deadlines.cancel(deadline)
-                result.callback(outcome)
-
-        work.addBoth(done)
-        return result
+    def _replace_blocked(self, runner: RunnerProcess) -> None:
+        """Retire a runner that has declined a step. Raises StepFailed if too many have been retired already."""
+        self._retire(runner, "has a blocked asyncio loop")
+        if not runner.retired:
+            raise StepFailed("found the asyncio loop of its runner blocked: operators must not block their loop")
 
     async def _ask(self, runner: RunnerProcess, question: Callable[[int], m.Message], seconds: float) -> Any:
         """Return a runner's answer. Raises RunnerLost and Overdue."""
         asked = runner.ask(question)
         try:
-            answer = await self._within(asked, seconds)
+            answer = await within(self._deadlines, asked, seconds)
         finally:
             asked.cancel()
         if isinstance(answer, TimedOut):
@@ -254,7 +255,6 @@ class Runners:
             answer = await self._ask(runner, lambda id: m.TakeTurn(id, turn), 0.75 * turn.deadline)
         except (RunnerLost, Overdue) as problem:
             if runner is self._for_turns:  # the next flow must not take the blame for this one
-                runner.retired = True
                 runner.kill()
             why = str(problem) if isinstance(problem, RunnerLost) else "blocked its process"
             losses = self._suspects[turn.run] = self._suspects.pop(turn.run, 0) + 1
@@ -319,7 +319,7 @@ class Runners:
         self._failed_at = float("-inf")
         started = Deferred.fromCoroutine(self._started("_shared"))
         try:
-            await self._within(started, seconds)
+            await within(self._deadlines, started, seconds)
         except StepFailed:
             return "" if self._lack else self.problem
         finally:
@@ -446,7 +446,7 @@ class Runners:
             ):
                 runner.close()
             elif runner.is_stuck():
-                self._retire(runner, "has a stuck thread")
+                self._retire(runner, "has a stuck thread or has blocked its asyncio loop")
             elif runner is self._shared and runner.is_silent():
                 self._retire(runner, "does not answer")
 
@@ -473,3 +473,8 @@ class Runners:
         for runner in self._all:
             runner.wait_for_end(ends - self._reactor.seconds())
             runner.kill()
+
+
+def _begin_if_usable(runner: RunnerProcess, connection: Connection) -> Deferred[Any]:
+    """The runner may have been retired while the step waited for a thread. The result is then None."""
+    return runner.begin(connection) if runner.usable else succeed(None)

@@ -28,7 +28,7 @@ from dida.runner.code.environments import Environment
 from dida.runner.code.source import CodeSource, search_path
 from dida.runner.code.temporary import own_folder, remove
 from dida.runner.code.unpacked import write_files
-from dida.runner.loader import CodeLacking
+from dida.runner.failures import CodeLacking
 from dida.runner.process.inspection import inspect_code
 from dida.runner.threads import Threads, TimedOut
 from dida.wire.app import APP_FILE, import_timeout

@@ -35,7 +35,7 @@ from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
-from dida.runner.loader import CodeLacking
+from dida.runner.failures import CodeLacking
 from dida.wire.messages import Error, Reply
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.execution import Operators, WrongWorker

@@ -112,7 +112,7 @@ class HeldSteps:
         self._plan()
         held: dict[str, list[tuple[Budget, Execute]]] = {}
         for budget, request in self._steps.items():
-            if budget.changed or budget.retry or (budget.link and budget.link.progress):
+            if budget.changed or budget.retry or budget.progress:
                 held.setdefault(self._leader.scheduler_of(request), []).append((budget, request))
         for url, steps in held.items():
             to = Address.parse(url)
@@ -124,8 +124,8 @@ class HeldSteps:
         times, progress, retries, failures = [], [], [], {}
         for budget, request in steps:
             times.append((request.meta.run, round(max(budget.allowance, budget.left(self._looked)), 3), budget.queued))
-            if budget.link and budget.link.progress:
-                progress.append((request.meta.run, request.next, *budget.link.progress))
+            if budget.progress:
+                progress.append((request.meta.run, request.next, *budget.progress))
             if budget.retry:
                 retries.append((request.meta.run, request.next, *budget.retry))
                 failures[request.meta.run] = budget.failures

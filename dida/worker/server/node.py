@@ -10,6 +10,7 @@ import os
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from threading import Lock
 from typing import Any
 
@@ -45,6 +46,8 @@ from dida.wire.logs import LogLine, ReadLogs
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
+from dida.worker.hosts.connection import Connection
+from dida.worker.server.aborts import Aborts
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.departure import Draining
@@ -136,6 +139,8 @@ class WorkerNode(NodeCommands):
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
         operators.announce = self._held.announce
         operators.keep_defaults = self._held.keep_defaults
+        self._aborts = Aborts(reactor, self._call_abort_hooks, self.departure.on_idle)
+        operators.on_abort = self._aborts.watch
         self.debug_reporter = DebugReporter(me.id, self._pool, debug)
         self._turns = TurnDriver(reactor, self.state, operators, self.versions, self.storage_client)
         self._driver = StepDriver(
@@ -184,6 +189,7 @@ class WorkerNode(NodeCommands):
         self.registration.stop()
         self.departure.stop()
         self.reports.stop()
+        self._aborts.stop()
         self._driver.cancel()
         self._turns.stop()
         self._held.stop()
@@ -222,7 +228,12 @@ class WorkerNode(NodeCommands):
         return reply
 
     def _idle(self) -> bool:
-        return not (self._driver.tasks or self._accepted or self.reports.waiting)
+        return not (self._driver.tasks or self._accepted or self.reports.waiting or self._aborts.pending)
+
+    async def _call_abort_hooks(self, aborted: Connection) -> None:
+        request = aborted.request
+        scheduler = self.state.leader.scheduler_of(request)
+        await self.versions.run(request.code, scheduler, None, partial(self.operators.call_abort_hooks, aborted))
 
     def _refusal(self) -> str:
         """Return why this worker takes no further operators; empty if it does."""
@@ -260,6 +271,7 @@ class WorkerNode(NodeCommands):
     def cmd_cancel(self, request: CancelStep) -> Answer:
         if request.gently:
             self.state.ask_to_stop(request.run)
+            self.operators.ask_to_stop(request.run)
         else:
             self.steps.cancel(request.run)
             self._driver.cancel(request.run)

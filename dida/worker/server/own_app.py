@@ -20,7 +20,7 @@ from dida.client.shipping import app_files
 from dida.errors import UserError
 from dida.runner.code.source import CodeSource, search_path
 from dida.runner.code.watch import Watch
-from dida.runner.loader import lacking
+from dida.runner.failures import lacking
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest
 from dida.worker.hosts.shared import IDLE_TIMEOUT, NotLoaded, Runners, RunnerSettings

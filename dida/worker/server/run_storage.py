@@ -6,7 +6,7 @@ The module is a little long because a call, its entry in the journal and its del
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -26,7 +26,7 @@ from dida.client.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.functions.defaults import KeepDefaults
 from dida.functions.large import any_deleted, in_thread
-from dida.functions.live import AwaitChange, EmitItem, RecordOnce
+from dida.functions.live import AwaitChange, RecordOnce
 from dida.functions.state import AnyDeleted
 from dida.functions.storage import AsyncStorage
 from dida.functions.transactions import Backoff
@@ -121,7 +121,6 @@ class RunStorage(AsyncStorage):
         for each in known:
             self._seen.keep(each.key, each.value, each.version)
         self._closed = ""
-        self._silent = False
         self._slots: deque[_Slot] = deque()
         self.after_effects = apart
         self._calling = False
@@ -175,7 +174,7 @@ class RunStorage(AsyncStorage):
                 return self._in_order(maybeDeferred(self._keep_defaults, request.text), lambda result: None)
             if type(request) is AnyDeleted:
                 return self._in_order(Deferred.fromCoroutine(self._any_deleted(request)), lambda result: None)
-            if isinstance(request, EmitItem | RecordOnce | AwaitChange):
+            if isinstance(request, RecordOnce | AwaitChange):
                 return self._in_order(maybeDeferred(self._live, request, *words), lambda result: None)
             return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
@@ -186,14 +185,12 @@ class RunStorage(AsyncStorage):
             return False  # the record was written already, and the step must take the same way again
         return await in_thread(partial(any_deleted, self._history.blobs, request.references))
 
-    def _live(self, request: EmitItem | RecordOnce | AwaitChange, *words: Any) -> Any:
+    def _live(self, request: RecordOnce | AwaitChange, *words: Any) -> Any:
         """Answer a call that is no part of the journal."""
         if self._closed or self.live is None:
             raise Unavailable(self._closed or "this step has to run on its own")
         if isinstance(request, RecordOnce):
             return self.live.once(request, self.deadline)
-        if isinstance(request, EmitItem):
-            return self.live.emit(*words)
         self.awaited = words[0]
         return None
 
@@ -379,22 +376,18 @@ class RunStorage(AsyncStorage):
             raise
         self._history.prune(len(self._storage_client.replicas.groups))
 
-    def begin(self, operator: Generator[Any, Any, Any]) -> Deferred[Any]:
-        """Start the operator. What is there by its first pause is delivered then, not a turn later."""
+    def begin(self, start: Callable[[], _T]) -> _T:
+        """Call a function that starts an operator here. What is there by its first pause is delivered then."""
         self._begins = True
         try:
-            return Deferred.fromCoroutine(operator)  # in a context of its own
+            return start()
         finally:
             self._begins = False
             self._deliver()
 
-    def close(self, why: str, silent: bool = False) -> None:
-        """Refuse further calls: the step has ended. Calls that the operator has given up are not unanswered.
-
-        `silent`: never answer them, so that a coroutine that goes on whatever it is given stops at its next call.
-        """
+    def close(self, why: str) -> None:
+        """Refuse further calls: the step has ended. Calls that the operator has given up are not unanswered."""
         self._closed = why
-        self._silent = silent
         for slot in [slot for slot in self._slots if slot.answer.called]:
             if slot.note is not None:
                 self._slots.remove(slot)
@@ -455,8 +448,6 @@ class RunStorage(AsyncStorage):
         """Answer a call that is not made, in a later turn of the reactor: else an operator that goes on whatever it is
         given would never let the reactor run."""
         asked: Deferred[Any] = Deferred()
-        if self._silent:
-            return asked
         self._storage_client.reactor.callLater(0, asked.errback, problem)
         return self._in_order(asked, lambda result: None)
 
@@ -526,11 +517,11 @@ class RunStorage(AsyncStorage):
             slot = self._slots.popleft()
             assert slot.note is not None
             slot.note(slot.result)
-            if self.after_effects is not None:
-                self._busy = True
-                self.after_effects(self._go_on)
+            self._busy = self.after_effects is not None
             if not slot.answer.called:
                 slot.answer.callback(slot.result)
+            if self.after_effects is not None:
+                self.after_effects(self._go_on)
         self._deliver_soon()
 
     def _go_on(self) -> None:

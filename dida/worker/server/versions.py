@@ -35,7 +35,7 @@ class Versions:
         self.app = app
         self._reactor = reactor
         self._operators = operators
-        self._turns = Turns(reactor, operators.here)
+        self._turns = Turns(reactor, operators.loader)
 
     @property
     def all_runners(self) -> list[Runners]:

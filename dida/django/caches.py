@@ -1,0 +1,56 @@
+"""Lets steps reuse the connections of Django's caches, as the threads of a WSGI server do.
+
+Django keeps its cache backends in the context, and every step has a new one, so each would open new connections. Here a
+step borrows a set of backends and returns it afterwards. No two steps use one at a time, since some are not
+thread-safe.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextvars import ContextVar
+from threading import local
+from types import SimpleNamespace
+from typing import Any
+
+from django.core.cache import caches
+
+_borrowed: ContextVar[SimpleNamespace | None] = ContextVar("caches", default=None)
+_spare: list[SimpleNamespace] = []
+"""The sets that no step is using. There are never more than the most steps that have run at once."""
+_of_thread = local()
+"""The backends of code that runs outside of any step."""
+
+os.register_at_fork(after_in_child=_spare.clear)
+
+
+class _Backends:
+    """Takes the place of the `Local` in which Django keeps each backend as an attribute."""
+
+    def __getattr__(self, alias: str) -> Any:
+        return getattr(_borrowed.get() or _of_thread, alias)
+
+    def __setattr__(self, alias: str, backend: Any) -> None:
+        setattr(_borrowed.get() or _of_thread, alias, backend)
+
+    def __delattr__(self, alias: str) -> None:
+        delattr(_borrowed.get() or _of_thread, alias)
+
+
+def keep_between_steps() -> None:
+    """Change where Django keeps its cache backends. Call this after the imports."""
+    caches._connections = _Backends()
+
+
+def borrow() -> Iterator[None]:
+    """The middleware that gives a step its backends."""
+    try:
+        backends = _spare.pop()
+    except IndexError:
+        backends = SimpleNamespace()
+    _borrowed.set(backends)
+    try:
+        yield
+    finally:
+        _spare.append(backends)

@@ -1,0 +1,160 @@
+"""One attempt at a decorated function: its arguments are decoded, its body runs, and its result is encoded."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from itertools import chain, count
+from typing import Any
+
+from dida.blobs.references import MAX_INLINE, SETTING, Packed
+from dida.errors import InvalidValue
+from dida.functions.context import AsyncContext, Context
+from dida.functions.defaults import KeepDefaults
+from dida.functions.definition import Definition, Stop
+from dida.functions.exception_groups import leaves
+from dida.functions.large import at_once, in_thread, is_small, stored
+from dida.functions.link import Durability, StepLink
+from dida.functions.live import AwaitChange, GuardedAsyncStorage, GuardedStorage, LiveStep, Wait, check_durable
+from dida.functions.state import AsyncState, awaitable, finish
+from dida.functions.storage import Storage
+from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
+from dida.versions import Version
+
+MAX_ATOMIC_OUTPUT = 128 * 1024
+"""The most bytes of an atomic step's output, which shares a line with its writes."""
+NOT_ATOMIC = "only an atomic step can raise dida.Wait: add atomic=True"
+
+
+class FunctionCall:
+    """An attempt at a plain `def`. `input` is that of the run, which `ctx.input` shows."""
+
+    _guard: Callable[[Any], object] = GuardedStorage
+    _blocking = staticmethod(at_once)
+
+    def __init__(
+        self, definition: Definition, storage: Any, link: StepLink, run: str, position: int, input: str
+    ) -> None:
+        self._definition = definition
+        self._signature = definition.signature
+        self._storage = storage
+        self._link = link
+        self._run = run
+        self._position = position
+        self._input = input
+
+    def execute(self, text: str) -> Any:
+        """Call the function with the arguments in a text, and return its encoded result."""
+        arguments = finish(self._arguments(awaitable(self._storage.call), text))
+        call = partial(self._call, Context, arguments)
+        if self._definition.atomic:
+            return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
+        try:
+            return self._signature.result.encode_large(call(None), "result")
+        except Wait as wait:
+            raise InvalidValue(NOT_ATOMIC) from wait
+
+    async def _arguments(self, storage: Caller, text: str) -> Iterator[Mapping[str, Any]]:
+        """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
+        bind = partial(self._signature.bind, text, self._link.form)
+        values, defaults = await self._blocking(bind) if type(text) is Packed else bind()
+        kept = defaults and await storage(KeepDefaults(defaults))
+        again = (self._signature.bind(text, self._link.form, kept).values for _ in count())
+        return chain([values], again) if kept == defaults else again
+
+    async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
+        """Large bytes are hashed off the event loop. Other values stay on it, so that no task changes them."""
+        encode = partial(self._signature.result.encode_large, result, "result", limit)
+        return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()
+
+    def _call(
+        self, context: type[Context | AsyncContext], arguments: Iterator[Mapping[str, Any]], state: AsyncState | None
+    ) -> Any:
+        values = next(arguments)
+        if not self._signature.has_context:
+            return self._signature.call(values)
+        call = self._storage.call if context is AsyncContext else awaitable(self._storage.call)
+        live = LiveStep(self._link, call, self._definition.atomic, self._blocking)
+        ctx = context(self._run, self._position, self._input, self._own_storage, self._link, state, live)
+        return self._signature.call(values, ctx)
+
+    @property
+    def _own_storage(self) -> Any:
+        if self._definition.atomic:
+            return _NoStorage("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
+        if self._definition.options.get("inline"):
+            return _NoStorage("an inline step has no storage: add atomic=True and use ctx.state, or remove inline=True")
+        return self._guard(self._storage) if self._link.durability == Durability.LIVE else self._storage
+
+    async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
+        read: dict[str, Version | None] = {}
+
+        async def body(tx: AsyncTransaction) -> tuple[str, bool]:
+            nonlocal read
+            read = tx.checks
+            try:
+                output, stop = await self._encoded(await call(tx), MAX_ATOMIC_OUTPUT), False
+            except Stop as end:
+                output, stop = end.output, True
+            if not is_small(self._link, output, MAX_ATOMIC_OUTPUT):
+                output = await self._blocking(partial(stored, self._link, output, MAX_ATOMIC_OUTPUT))
+            if len(output.encode()) > MAX_ATOMIC_OUTPUT:
+                raise InvalidValue(
+                    f"the result is longer than the {MAX_ATOMIC_OUTPUT} bytes of an atomic step: store it, or {SETTING}"
+                )
+            return output, stop
+
+        try:
+            output, stop = await transact(storage, body, 0.0, lambda tx, end: StepCommit(tx.checks, tx.writes, *end))
+        except Wait as wait:
+            check_durable(self._link, "dida.Wait")
+            if not read:
+                raise InvalidValue(
+                    "the step raised dida.Wait without reading a record, so nothing can wake it"
+                ) from wait
+            await storage(AwaitChange(read))
+            raise
+        if stop:
+            raise Stop(output)
+        return output
+
+
+class AsyncFunctionCall(FunctionCall):
+    """An attempt at an `async def`."""
+
+    _guard = GuardedAsyncStorage
+    _blocking = staticmethod(in_thread)
+
+    async def execute(self, text: str) -> Any:
+        arguments = await self._arguments(self._storage.call, text)
+
+        async def call(state: AsyncState) -> Any:
+            try:
+                return await self._call(AsyncContext, arguments, state)
+            except BaseExceptionGroup as group:
+                if all(isinstance(each, Stop | Wait) for each in leaves(group)):
+                    raise leaves(group)[0] from None
+                raise
+
+        if self._definition.atomic:
+            return await self._atomically(self._storage.call, call)
+        state = AsyncState(self._own_storage.call)
+        try:
+            result = await call(state)
+        except Stop:
+            state.check_awaited()
+            raise
+        except Wait as wait:
+            raise InvalidValue(NOT_ATOMIC) from wait
+        state.check_awaited()
+        return await self._encoded(result)
+
+
+class _NoStorage(Storage):
+    deadline = 0.0
+
+    def __init__(self, why: str) -> None:
+        self._why = why
+
+    def call(self, request: object) -> Any:
+        raise InvalidValue(self._why)

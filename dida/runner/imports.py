@@ -1,0 +1,58 @@
+"""The context variables that `setup` and the imports of users' code have left, from which every attempt starts.
+
+In an ordinary program all imports run in one context, and so does everything after them. Here the files of a folder are
+imported on demand, in whichever thread is free, so what they set is collected in one place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context, ContextVar, copy_context
+from threading import Lock
+from typing import TypeVar
+
+T = TypeVar("T")
+
+is_importing: ContextVar[bool] = ContextVar("is_importing", default=False)
+_MISSING = object()
+
+
+class ImportContext:
+    """There is one for each process, as there is one `sys.modules`. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._context = Context()
+        self._lock = Lock()
+
+    def copy(self) -> Context:
+        """Return the context for an attempt."""
+        return self._context.copy()
+
+    def adopt_current(self) -> None:
+        """Take over the current context, in which an application has been imported."""
+        self._context = copy_context()
+
+    def run(self, load: Callable[[], T]) -> T:
+        """Call a function that may import users' code, and keep the variables that it sets."""
+        before = self._context
+        after = before.copy()
+        try:
+            return after.run(_importing, load)
+        finally:
+            with self._lock:
+                merged = self._context.copy()
+                for variable, value in after.items():
+                    if before.get(variable, _MISSING) is not value:
+                        merged.run(variable.set, value)
+                self._context = merged
+
+
+def _importing(load: Callable[[], T]) -> T:
+    token = is_importing.set(True)
+    try:
+        return load()
+    finally:
+        is_importing.reset(token)
+
+
+imports = ImportContext()

@@ -1,0 +1,81 @@
+"""How every process for users' code begins and ends: a shared runner, a pool's, an isolated one, or an engine's."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import NoReturn
+
+from dida.functions.resources import close_resources
+from dida.protocols import tracing
+from dida.runner import messages as m
+from dida.runner.code.loading import LoadingError
+from dida.runner.code.source import Code
+from dida.runner.imports import imports
+from dida.runner.printing import unbuffer_streams
+from dida.runner.process.children import end_children_with_this_process, flush_streams, kill_pools
+from dida.runner.process.crashes import watched_import
+from dida.runner.process.sandbox import enclose, end_with_parent, limit
+from dida.runner.programs import watch_programs
+
+
+def print_in_order() -> None:
+    """Let both streams write to descriptor 1 line by line, so that their order is kept."""
+    os.dup2(1, 2)
+    for number, name in ((1, "stdout"), (2, "stderr")):
+        stream = open(number, "w", 1, encoding="utf-8", errors="backslashreplace", closefd=False)  # noqa: SIM115
+        stream.reconfigure(write_through=bool(os.environ.get("PYTHONUNBUFFERED")))
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+
+
+def ignore_requests_to_stop() -> None:
+    """A terminal and systemd signal all processes at once, but the worker lets its steps finish first."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, frame: None)  # unlike SIG_IGN, programs that it starts do not inherit it
+
+
+def prepare_process(launch: m.Launch) -> None:
+    """Confine this process if it is an isolated one, and tie it to its parent. It must not have a second thread yet."""
+    if (confinement := launch.confinement) is not None:
+        os.environ.update(confinement.variables, TMPDIR=confinement.temporary)
+        limit(confinement.memory, confinement.seconds)
+        enclose(confinement.sandbox, launch.source.directory, confinement.temporary)
+    elif launch.source.app:  # a plain folder's programs may outlive it, as they do in a worker
+        end_children_with_this_process()
+    if launch.parent:
+        end_with_parent(launch.parent)
+
+
+def load_code(launch: m.Launch, dump: int, refuse: Callable[[str], object]) -> Code:
+    """Import the code, or else tell `refuse` why that fails and exit. A crash is written to the descriptor `dump`."""
+    watch_programs()
+    try:
+        with watched_import(dump, launch.import_timeout) if launch.import_timeout else nullcontext():
+            code = launch.source.open()
+    except LoadingError as problem:
+        flush_streams()
+        refuse(str(problem))
+        os._exit(1)
+    imports.adopt_current()
+    unbuffer_streams()
+    return code
+
+
+def clean_up() -> None:
+    """Close the resources, and let error trackers and loggers send what they have buffered."""
+    close_resources()
+    tracing.flush()
+    atexit._run_exitfuncs()
+
+
+def exit_now() -> NoReturn:
+    """End the process, whatever its threads are doing."""
+    flush_streams()
+    with suppress(Exception):
+        kill_pools()
+    os._exit(0)

@@ -1,0 +1,128 @@
+"""Ends the programs that a step has started when that step times out or is cancelled.
+
+Python has no hook that tells of a new child process, so the functions that start one are wrapped. Only a program that
+the step's own thread or main task has started counts. Those of a resource, of a background task or of a process pool
+may be serving other steps too.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache, wraps
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+PRUNE_AT = 256
+"""The number of noted programs at which those that have ended are forgotten."""
+POOLS = ("billiard", "concurrent", "joblib", "loky", "multiprocessing")
+"""The packages that start processes on demand and keep them for later callers."""
+
+current: ContextVar[Programs | None] = ContextVar("programs", default=None)
+
+
+class Programs:
+    """The programs that one attempt has started."""
+
+    def __init__(self) -> None:
+        self.main_task: object = None
+        """The asyncio task of an `async def` step."""
+        self._started: dict[int, str] = {}
+        """The start time of each process, by which it is told from a later one with the same id."""
+
+    def enter(self) -> None:
+        """Note the programs that are started in the current context from now on."""
+        current.set(self)
+
+    def note(self, pid: int) -> None:
+        """Note a new child of this process, unless another task than the main one has started it."""
+        if self.main_task is not None and _current_task() not in (None, self.main_task):
+            return
+        if len(self._started) >= PRUNE_AT:
+            self._started = dict(self._running())
+        self._started[pid] = _start_time(pid)
+
+    def kill(self) -> None:
+        """Kill those that still run, together with their descendants."""
+        doomed = [pid for pid, _ in self._running()]
+        children = _children() if doomed else {}
+        for pid in doomed:
+            doomed += children.pop(pid, ())
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, signal.SIGKILL)
+
+    def _running(self) -> Iterator[tuple[int, str]]:
+        for pid, started in list(self._started.items()):
+            with suppress(ChildProcessError):
+                if hasattr(os, "waitid"):
+                    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                if _start_time(pid) == started:
+                    yield pid, started
+
+
+def _current_task() -> object:
+    asyncio = sys.modules["asyncio"]
+    return asyncio._get_running_loop() and asyncio.current_task()
+
+
+def _stat(pid: int | str) -> list[bytes]:
+    """Return the fields of /proc/PID/stat from the state on, or none if there is no such file."""
+    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
+        return file.read().rpartition(b")")[2].split()
+    return []
+
+
+def _start_time(pid: int) -> str:
+    return b"".join(_stat(pid)[19:20]).decode()
+
+
+def _children() -> dict[int, list[int]]:
+    """Return the children of every process. Without /proc none are known."""
+    found: dict[int, list[int]] = {}
+    with suppress(OSError):
+        for name in filter(str.isdigit, os.listdir("/proc")):
+            if fields := _stat(name):
+                found.setdefault(int(fields[1]), []).append(int(name))
+    return found
+
+
+@cache
+def watch_programs() -> None:
+    """Wrap the functions that start processes. Call this before users' code is imported."""
+    popen: Any = subprocess.Popen
+    process: Any = BaseProcess
+    popen.__init__ = _noting(popen.__init__, lambda arguments, result: arguments[0].pid)
+    process.start = _noting(process.start, lambda arguments, result: arguments[0].pid)
+    for name in ("fork", "posix_spawn", "posix_spawnp"):
+        setattr(os, name, _noting(getattr(os, name), lambda arguments, result: result))
+    os.system = _noting_system(os.system)
+
+
+def _noting(start: Callable[..., Any], pid_of: Callable[[tuple[Any, ...], Any], int]) -> Any:
+    @wraps(start)
+    def noting(*arguments: Any, **options: Any) -> Any:
+        result = start(*arguments, **options)
+        programs = current.get()
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        if programs is not None and caller.partition(".")[0] not in POOLS and (pid := pid_of(arguments, result)):
+            programs.note(pid)
+        return result
+
+    return noting
+
+
+def _noting_system(system: Callable[[Any], int]) -> Any:
+    """The C library does not say which process it has started, so a step's shell is started here instead."""
+
+    @wraps(system)
+    def noting(command: Any) -> int:
+        if current.get() is None:
+            return system(command)
+        return os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", command], os.environ), 0)[1]
+
+    return noting

@@ -1,0 +1,148 @@
+"""The host of tests: the real attempt and the real connection, in the test's thread and without a reactor.
+
+Time is virtual here, so a step never times out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from math import inf
+from threading import RLock
+from typing import Any
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred
+
+from dida.functions.large import may_block
+from dida.functions.resources import close_resources, open_resources
+from dida.runner import messages as m
+from dida.runner.attempt import Attempt
+from dida.runner.deferreds import run_on_reactor
+from dida.runner.loops import run_in_this_task
+from dida.runner.policy import Operator
+from dida.testing.memory import MemoryClient
+from dida.worker.hosts.connection import Connection
+
+ENDINGS = (Exception, SystemExit, GeneratorExit, BaseExceptionGroup, asyncio.CancelledError)
+"""What fails a step. Any other exception, such as KeyboardInterrupt or that of `pytest.fail`, ends the test."""
+
+
+class InTest:
+    """Executes one attempt. It is also that attempt's channel."""
+
+    def __init__(self, operator: Operator, client: MemoryClient) -> None:
+        self.error: BaseException | None = None
+        """The exception by which the attempt has failed, with its traceback."""
+        self.after_call: Callable[[m.Call], BaseException | None] = lambda call: None
+        """It is called when a storage call has been made. What it returns is raised by that call and all later ones."""
+        self._operator = operator
+        self._client = client
+        self._lock = RLock()
+        self._replies: deque[m.Message] = deque()
+        self._death: BaseException | None = None
+        self._on_reply: Callable[[], None] = self._deliver
+
+    async def execute(self, connection: Connection) -> m.Done:
+        """See `dida.worker.hosts.connection.Host`."""
+        start = replace(connection.open(0, self._replies.append, "objects"), timeout=inf)
+        variables = copy_context()
+        variables.run(may_block.set, True)
+        self._connection = connection
+        self._attempt = Attempt(start, self, connection.printed, variables, self._keep_error)
+        if not self._operator.policy.asynchronous:
+            done = self._attempt.run(self._operator)
+        elif self._operator.policy.loop:
+            done = self._run_on_asyncio()
+        else:
+            done = await self._run_with_deferreds()
+        if self.error is not None and self.error is not self._death and not isinstance(self.error, ENDINGS):
+            raise self.error
+        connection.receive(done)
+        return done
+
+    def _keep_error(self, error: BaseException) -> None:
+        self.error = error
+
+    # --- the channel ------------------------------------------------------------------------------
+
+    def send(self, message: m.Message) -> None:
+        """Let the connection deal with a message at once. The step's other threads wait meanwhile."""
+        with self._lock:
+            if self._death is None:
+                copy_context().run(self._receive, message)
+            if isinstance(message, m.Call):
+                self._death = self._death or self.after_call(message)
+                if self._death is not None:
+                    self._replies.clear()
+                    self._replies.append(m.Result(message.id, message.number, error=self._death))
+            self._on_reply()
+
+    def _receive(self, message: m.Message) -> None:
+        may_block.set(True)
+        self._connection.receive(message)
+        self._client.reactor.run()
+
+    def soon(self, flush: Callable[[], None]) -> None:
+        """Nothing gathers here."""
+        flush()
+
+    def _deliver(self) -> None:
+        while self._replies:
+            self._attempt.receive(self._replies.popleft())
+
+    # --- asynchronous steps -----------------------------------------------------------------------
+
+    def _run_on_asyncio(self) -> m.Done:
+        """Run the step on a loop of its own, whatever runs in this thread. A framework may have its own way."""
+        run, work = self._operator.hooks.run_in_test, self._closing_resources()
+        done: m.Done
+        if run is not None and asyncio._get_running_loop() is None:
+            done = self._attempt.variables.run(run, work)
+        else:
+            with ThreadPoolExecutor(1) as thread:
+                done = thread.submit(self._attempt.variables.run, asyncio.run, work).result()
+        return done
+
+    async def _closing_resources(self) -> m.Done:
+        """Run the step, and then close the asynchronous resources, which cannot outlive its loop."""
+        try:
+            return await asyncio.create_task(run_in_this_task(self._attempt, self._operator))
+        finally:
+            await asyncio.to_thread(close_resources, [each for each in open_resources() if each.asynchronous])
+
+    async def _run_with_deferreds(self) -> m.Done:
+        """Deliver each result only while the step is waiting, so that it cannot get away without `await`."""
+        outcome: list[m.Done] = []
+        news: Deferred[None] = Deferred()
+        is_waiting = False
+
+        def wake() -> None:
+            nonlocal is_waiting
+            if is_waiting:
+                is_waiting = False
+                reactor: Any = sys.modules["twisted.internet.reactor"]
+                reactor.callLater(0, news.callback, None)
+
+        self._connection.storage.after_effects = None
+        self._on_reply = wake
+        work = run_on_reactor(self._attempt, self._operator, _unwatched)
+        work.addCallback(outcome.append).addCallback(lambda result: wake())
+        while not outcome:
+            if self._replies:
+                self._attempt.receive(self._replies.popleft())
+            else:  # the step awaits something that only a running reactor can bring
+                news, is_waiting = Deferred(), True
+                try:
+                    await news
+                finally:
+                    is_waiting = False
+        return outcome[0]
+
+
+def _unwatched(begin: Callable[[], Coroutine[Any, Any, m.Done]]) -> Coroutine[Any, Any, m.Done]:
+    return begin()

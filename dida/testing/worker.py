@@ -1,0 +1,281 @@
+"""The workers of a test: they drive the real `StepMachine`, and perform its effects in memory.
+
+A pause between two attempts takes no time. On request, one worker dies in the middle of a step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from queue import Empty, SimpleQueue
+from threading import Event, Thread
+from typing import Any
+
+from attrs import frozen
+from msgspec.structs import replace
+
+from dida.chains.messages import Execute
+from dida.chains.worker import effects
+from dida.chains.worker.effects import Outcome, StepFailed, StepLost, StepSuperseded
+from dida.chains.worker.reports import Outcomes
+from dida.chains.worker.state import WorkerState
+from dida.chains.worker.step import StepMachine
+from dida.chains.worker.timing import Timing
+from dida.errors import DidaError
+from dida.runner import messages as m
+from dida.runner.policy import Operator
+from dida.runner.printing import Printed
+from dida.testing.host import InTest
+from dida.testing.memory import MemoryClient, MemoryStorage, driven
+from dida.wire.flows import Turn
+from dida.wire.messages import Epoch, Ok, Read, Request, Update
+from dida.worker.hosts.connection import Connection
+from dida.worker.server.run_storage import LiveCalls, RunStorage
+
+STOPS_WITHIN = 10.0
+"""The seconds within which a worker that was paused must have stopped."""
+
+Meanwhile = Callable[[MemoryStorage], object] | None
+"""What other clients do between the crash and the next execution."""
+
+
+@frozen
+class Crash:
+    """The worker of the step at `position` dies once: right after its storage call number `call` (from 1), or its
+    update number `update` (reads do not count), or else at its end.
+
+    What the step has done by then stays, but its outcome is lost; another worker executes it again.
+    """
+
+    position: int
+    call: int | None = None
+    update: int | None = None
+    event: int | None = None
+    """Of a flow, from 1; only `every_crash` sets it."""
+
+    def __attrs_post_init__(self) -> None:
+        if self.call is not None and self.update is not None:
+            raise ValueError("give Crash either call or update, not both")
+
+
+class _Died(BaseException):
+    """The worker dies. The operator cannot catch this exception as an Exception."""
+
+
+class Surroundings:
+    """What the workers of a test need from outside. `now` is their clock, and `wall` gives the time of day."""
+
+    def __init__(self, now: Callable[[], float], wall: Callable[[], float]) -> None:
+        self.now = now
+        self.wall = wall
+
+    def operator(self, request: Execute) -> Operator:
+        """Return the operator of the request's next step. Raises StepFailed."""
+        raise NotImplementedError
+
+    def live(self, request: Execute) -> LiveCalls | None:
+        """Return where an attempt's items and its records of `once` go, if its run has such a place."""
+        raise NotImplementedError
+
+    def keep_defaults(self, request: Execute, text: str) -> str:
+        """Return the defaults that were first generated for the step's input."""
+        raise NotImplementedError
+
+    def printed(self, request: Execute) -> Printed:
+        """Return where the step's output goes."""
+        return Printed()
+
+    def report(self, message: Request) -> None:
+        """Take a report for the scheduler."""
+        raise NotImplementedError
+
+    def take_turn(self, turn: Turn) -> Mapping[str, Any] | None:
+        """Return the members of the reply to a flow's turn, or None if the turn is left to the scheduler."""
+        return None
+
+
+class LocalWorkers:
+    """Executes the steps of one run."""
+
+    def __init__(
+        self,
+        storage: MemoryStorage,
+        surroundings: Surroundings,
+        crash: Crash | None = None,
+        meanwhile: Meanwhile = None,
+        zombie: bool = False,
+    ) -> None:
+        self.calls: dict[int, int] = {}
+        """For each step, the number of storage calls in its last attempt."""
+        self.failure: StepFailed | None = None
+        """How the latest attempt has failed, if it has."""
+        self.error: BaseException | None = None
+        """The operator's own exception in that attempt."""
+        self.request: Execute | None = None
+        """That of the latest attempt, or of the latest step that had no need of one."""
+        self._storage = storage
+        self._client = MemoryClient(storage)
+        self._surroundings = surroundings
+        self._crash = crash
+        self._meanwhile = meanwhile
+        self._zombie = zombie
+        self._resume_zombie: Callable[[], None] | None = None
+
+    async def execute(self, request: Execute) -> None:
+        """Execute the steps from the request's next one on, until the run has been reported as ended or failed."""
+        following: Execute | None = request
+        while following is not None:
+            accepted = replace(following, meta=following.meta.copy())
+            try:
+                following = await self._step(following)
+            except _Died:
+                following = self._after_crash(accepted)
+
+    async def _step(self, request: Execute) -> Execute | None:
+        """Run one step's machine, and return the request that it hands on."""
+        around, id = self._surroundings, request.assignment.worker
+        state = WorkerState(id, f"{id}.test", around.now, Outcomes(), Timing(choose_after=inf))
+        state.on_execute(request)
+        printed = around.printed(request)
+        work = StepMachine(state, request, around.wall(), printed.end).run()
+        self.request = request
+        following, result = None, None
+        try:
+            while True:
+                effect = work.throw(result) if isinstance(result, Exception) else work.send(result)
+                if isinstance(effect, effects.Offer):
+                    following = effect.request
+                try:
+                    result = await self._perform(effect, printed)
+                except (StepFailed, StepLost, StepSuperseded, DidaError) as problem:
+                    result = problem
+        except StopIteration:
+            return following
+        finally:
+            work.close()
+
+    async def _perform(self, effect: effects.Effect, printed: Printed) -> Any:
+        match effect:
+            case effects.Attempt():
+                return await self._attempt(effect, printed)
+            case effects.Fence(request):
+                shards = await self._client.fence(request.meta.run, request.epoch, self._storage.deadline)
+                if (resume := self._resume_zombie) is not None:
+                    self._resume_zombie = None
+                    resume()
+                return shards
+            case effects.Report(message):
+                self._surroundings.report(message)
+            case effects.TakeTurn(turn):
+                return self._surroundings.take_turn(turn)
+            case effects.Offer():
+                return Ok()
+            case effects.Ask():
+                return Ok(("0",))  # a permit of a queue with a rate, for which no retry has to wait
+        return None
+
+    async def _attempt(self, effect: effects.Attempt, printed: Printed) -> Outcome:
+        request = self.request = effect.request
+        self.failure = self.error = None
+        crash = self._crash if self._crash is not None and self._crash.position == request.next else None
+        try:
+            if crash is not None and (crash.call or crash.update) and self._zombie:
+                outcome = self._attempt_with_pause(effect, printed, crash)
+            else:
+                outcome = await self._execute(effect, printed, crash, _Died)
+        except StepFailed as problem:
+            self.failure = problem
+            raise
+        if crash is not None:
+            raise _Died
+        self.calls[request.next] = effect.history.calls
+        return outcome
+
+    async def _execute(
+        self, effect: effects.Attempt, printed: Printed, crash: Crash | None, on_crash: Callable[[], _Died | None]
+    ) -> Outcome:
+        request, around, budget = effect.request, self._surroundings, effect.budget
+        operator = around.operator(request)
+        storage = RunStorage(
+            self._client,
+            request.meta,
+            self._storage.deadline,
+            effect.history,
+            known=request.known,
+            keep_defaults=lambda text: around.keep_defaults(request, text),
+        )
+        storage.live = around.live(request)
+        budget.set_exempt(operator.policy.declared, around.now())
+        host, deaths = InTest(operator, self._client), list[_Died]()
+        if crash is not None and (crash.call or crash.update):
+            host.after_call = _countdown(crash, on_crash, deaths)
+        connection = Connection(request, operator.policy, storage, operator.policy.timeout, budget, printed)
+        try:
+            return await connection.execute(host.execute, effect.history)
+        finally:
+            self.error = host.error
+            if deaths:
+                raise deaths[0]
+
+    def _attempt_with_pause(self, effect: effects.Attempt, printed: Printed, crash: Crash) -> Outcome:
+        """Execute the attempt in a thread, which stands still from the moment of the crash until it is fenced."""
+        news: SimpleQueue[Outcome | BaseException] = SimpleQueue()
+        resumed = Event()
+
+        def pause() -> None:
+            news.put(_Died())
+            resumed.wait()
+
+        def work() -> None:
+            try:
+                news.put(driven(self._execute(effect, printed, crash, pause)))
+            except BaseException as problem:  # noqa: BLE001 - it is raised below, unless it is a zombie's
+                news.put(problem)
+
+        def resume() -> None:
+            resumed.set()
+            try:
+                news.get(timeout=STOPS_WITHIN)
+            except Empty:
+                raise RuntimeError(
+                    f"the paused worker kept running for more than {STOPS_WITHIN} s: let the operator propagate its "
+                    f"storage error"
+                ) from None
+
+        Thread(target=work, daemon=True).start()
+        first = news.get()
+        if isinstance(first, _Died):
+            self._resume_zombie = resume
+        if isinstance(first, BaseException):
+            raise first
+        return first
+
+    def _after_crash(self, accepted: Execute) -> Execute:
+        """Return the request with which another worker executes the step again, as a scheduler would send it."""
+        assert self.request is not None
+        self._crash = None
+        if self._meanwhile is not None:
+            self._meanwhile(self._storage)
+        again = replace(accepted, epoch=Epoch(self.request.epoch.number + 1, "test"), ask=True)
+        worker = "w2" if accepted.assignment.worker == "w1" else "w1"
+        return again.with_step(worker=worker, attempt=self.request.assignment.attempt + 1)
+
+
+def _countdown(
+    crash: Crash, on_crash: Callable[[], _Died | None], deaths: list[_Died]
+) -> Callable[[m.Call], BaseException | None]:
+    """Return a function that is told of each storage call, and calls `on_crash` after the one that the crash names."""
+    left = crash.call or crash.update or 0
+    counted: Sequence[type[Request]] = (Update,) if crash.update else (Update, Read)
+
+    def after_call(call: m.Call) -> BaseException | None:
+        nonlocal left
+        if not isinstance(call.request, tuple(counted)):
+            return None
+        left -= 1
+        if left or (death := on_crash()) is None:
+            return None
+        deaths.append(death)
+        return death
+
+    return after_call

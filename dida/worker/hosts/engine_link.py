@@ -1,0 +1,220 @@
+"""A worker's connection to one engine, through which it submits the tasks of its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from threading import Thread
+from typing import Any
+
+import msgspec
+from attrs import define
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from dida.engines.engine import Engine, EngineAway, EngineRefused, Survey
+from dida.functions.needs import Amounts, fits, shortfall
+from dida.runner.engine.channel import Home, Task
+from dida.runner.threads import Threads, TimedOut
+
+RECONNECT_PAUSE = 1.0
+"""The seconds before another attempt to reach an engine."""
+REFUSED_PAUSE = 10.0
+"""The seconds before another attempt if its processes cannot execute steps, which somebody must mend first."""
+RESEND_PAUSE = 0.2
+"""The seconds before a task that the engine has lost is sent again."""
+SURVEY_INTERVAL = 2.0
+"""The seconds between two checks that a connected cluster is alive, and of which workers it has."""
+CLIENT_TIMEOUT = 60.0
+"""The seconds after which a call of an engine's client counts as failed."""
+
+_log = Logger()
+
+
+@define(eq=False)
+class EngineTask:
+    """What a link knows of a step."""
+
+    needs: Amounts
+    fail: Callable[[str], None]
+    """Ends a step that has not begun, with the reason."""
+    begun: bool = False
+    held: bool = False
+    """True while it is not submitted, for example because no known worker of the cluster fits its needs."""
+
+
+class EngineLink:
+    """One engine. It is connected, and connected again whenever it was away; tasks wait for that."""
+
+    def __init__(self, reactor: Any, name: str, engine: Engine) -> None:
+        self.name = name
+        self.state = "not reached"
+        self.busy_until = 0.0
+        """The time by which the steps that it has begun must have ended."""
+        self._reactor = reactor
+        self._engine = engine
+        self._threads = Threads(reactor, 1)
+        self._tasks: dict[str, tuple[Task, EngineTask]] = {}
+        self._look = ""
+        self._capacities: Sequence[Amounts] = ()
+        self._calls: set[Deferred[Any]] = set()
+        """Calls of its client that have not returned."""
+        self._pause: IDelayedCall | None = None
+        self._connecting = False
+        self._refused = False
+        self._stopped = False
+
+    def start(self, home: Home) -> None:
+        """Connect; `home` tells the engine's processes where this worker is."""
+        self._look = msgspec.json.encode(home).decode()
+        self._reconnect()
+
+    def submit(self, key: str, task: Task, step: EngineTask) -> None:
+        """Give the engine a task, as soon as it is there."""
+        self._tasks[key] = task, step
+        if self._refused:
+            self._refuse()
+        elif not self._connecting:
+            self._send(key)
+
+    def abandon(self, key: str) -> None:
+        """Forget a task."""
+        _, step = self._tasks.pop(key)
+        self._do(lambda: self._engine.abandon(key, step.begun)).addErrback(_logged)
+
+    def stop(self) -> None:
+        """Leave the engine, without waiting for it."""
+        self._stopped = True
+        for call in list(self._calls):
+            call.cancel()
+        self._cancel_pause()
+        self._threads.stop()
+        Thread(target=self._engine.close, daemon=True).start()
+
+    def _cancel_pause(self) -> None:
+        if self._pause is not None and self._pause.active():
+            self._pause.cancel()
+
+    def _after(self, seconds: float, call: Callable[[], None]) -> None:
+        self._cancel_pause()
+        self._pause = self._reactor.callLater(seconds, call)
+
+    def _do(self, call: Callable[[], object]) -> Deferred[Any]:
+        """Call the engine's client, in the thread for that."""
+        result = self._threads.run(call, CLIENT_TIMEOUT, CLIENT_TIMEOUT)
+        self._calls.add(result)
+        return result.addBoth(self._done, result)
+
+    def _done(self, result: Any, call: Deferred[Any]) -> Any:
+        self._calls.remove(call)
+        if isinstance(result, TimedOut):
+            raise EngineAway(f"no reply within {CLIENT_TIMEOUT:g} s")
+        return result
+
+    def _send(self, key: str) -> None:
+        if key in self._tasks and not (self._tasks[key][1].begun or self._stopped):
+            task, step = self._tasks[key]
+            step.held = not self._fits(step)
+            if step.held:
+                return
+            over = partial(self._reactor.callFromThread, self._over)
+            self._do(lambda: self._engine.submit(key, msgspec.json.encode(task).decode(), over, step.needs)).addErrback(
+                self._away
+            )
+
+    def _fits(self, step: EngineTask) -> bool:
+        return not step.needs or any(fits(step.needs, each) for each in self._capacities)
+
+    def _survey(self) -> None:
+        self._do(self._engine.survey).addCallbacks(self._surveyed, self._silent)
+
+    def _surveyed(self, survey: Survey) -> None:
+        if self._connecting:
+            return
+        self._after(SURVEY_INTERVAL, self._survey)
+        self._capacities = survey.capacities
+        caveat = survey.mismatch or ("" if survey.capacities else "the cluster has no workers")
+        self._note(f"connected, but {caveat}" if caveat else "connected", False)
+        for key, (_, step) in list(self._tasks.items()):
+            if self._capacities and not (step.begun or self._fits(step)):
+                lack = shortfall(step.needs, self._capacities)
+                step.fail(f"was not executed: no {self.name} worker has {lack}: add one, or ask for less")
+            elif step.held:
+                self._send(key)
+
+    def _silent(self, failure: Failure) -> None:
+        if self._connecting or self._stopped:
+            return
+        self._note(failure.getErrorMessage(), False)
+        if any(step.begun for _, step in self._tasks.values()):  # Ray ends the tasks of a client that disconnects
+            self._after(SURVEY_INTERVAL, self._survey)
+            for key in [key for key, (_, step) in self._tasks.items() if step.held]:
+                self._send(key)
+        else:
+            self._reconnect()
+
+    def _away(self, failure: Failure) -> None:
+        if failure.check(EngineAway):
+            self._reconnect()
+        else:
+            _logged(failure)
+
+    def _over(self, key: str, problem: str) -> None:
+        """The engine expects nothing more of a task: it has failed to begin it, or has lost it before."""
+        if key not in self._tasks:
+            return
+        _, step = self._tasks[key]
+        if step.begun:
+            return  # its connection tells how it ends
+        if problem:
+            step.fail(f"was not executed by {self.name}: {problem}")
+        elif not (self._connecting or self._stopped):
+            step.held = True  # the survey sends it again, or finds that the connection is lost too
+            self._after(RESEND_PAUSE, self._survey)
+
+    def _reconnect(self) -> None:
+        """Connect, and again after a while if that fails; then send all tasks that have not begun."""
+        if not (self._connecting or self._stopped):
+            self._connecting = True
+            self._cancel_pause()
+            self._connect()
+
+    def _connect(self) -> None:
+        def connect() -> Survey:
+            self._engine.connect(self._look)
+            return self._engine.survey()
+
+        self._do(connect).addCallbacks(self._connected, self._failed)
+
+    def _connected(self, survey: Survey) -> None:
+        self._connecting = False
+        for _, step in self._tasks.values():
+            step.held = True
+        self._surveyed(survey)
+
+    def _failed(self, failure: Failure) -> None:
+        if failure.check(CancelledError):
+            return
+        self._note(" ".join(failure.getErrorMessage().split()), failure.check(EngineRefused) is not None)
+        self._after(REFUSED_PAUSE if self._refused else RECONNECT_PAUSE, self._connect)
+
+    def _note(self, state: str, refused: bool) -> None:
+        if state != self.state:
+            self.state = state
+            log = _log.info if state == "connected" else _log.warn
+            log("engine {name}: {state}", name=self.name, state=state)
+        self._refused = refused
+        if refused:
+            self._refuse()
+
+    def _refuse(self) -> None:
+        for _, step in list(self._tasks.values()):
+            if not step.begun:
+                step.fail(f"was not executed: {self.state}")
+
+
+def _logged(failure: Failure) -> None:
+    if not failure.check(CancelledError):
+        _log.failure("the client of an engine has failed", failure)

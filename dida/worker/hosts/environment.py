@@ -1,0 +1,48 @@
+"""Which environment variables an isolated process gets: none that look like secrets, unless it asks for them."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from fnmatch import fnmatchcase
+
+SECRET = re.compile(r"(^|_)(TOKEN|AUTH|PASS)(_|$)|_PWD$|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
+ORDINARY_WORD = re.compile(
+    r"(MON|DON|TUR|HOC|JOC|WHIS)KEY|SECRET(AR(Y|I)|ION)|(BY|COM)PASS(?!W(OR)?D)"
+    r"|(?<![A-Z])(HOT|TURN|LOW|LAC|MIC|HIC|SMO|FLUN|MALAR|SAN|VAL|SORT)KEY",
+    re.IGNORECASE,
+)
+"""Words that only look like secrets. They are exceptions, so that an unknown name such as STRIPEKEY stays filtered."""
+URL_WITH_PASSWORD = re.compile(r"://[^/@:]*:[^/@]*@")
+
+
+def _is_secret(name: str, value: str) -> bool:
+    return bool(SECRET.search(ORDINARY_WORD.sub("x", name)) or URL_WITH_PASSWORD.search(value))
+
+
+def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return those that look like secrets, or the others; none of DIDA."""
+    return {
+        name: value
+        for name, value in among.items()
+        if not name.startswith("DIDA_") and _is_secret(name, value) == secret
+    }
+
+
+def environment(python: str = "") -> dict[str, str]:
+    """Return the environment of operators: this process's, without secrets. Another `python` has its own packages."""
+    inherited = _variables(secret=False)
+    return inherited if python else {**inherited, "PYTHONPATH": os.pathsep.join(each for each in sys.path if each)}
+
+
+def further_variables(from_file: Mapping[str, str], pass_env: Iterable[str]) -> dict[str, str]:
+    """Return what one process gets besides `environment`: the `env-file`'s variables, and the secrets that it names."""
+    secrets = {
+        name: value
+        for pattern in pass_env
+        for name, value in _variables(True, {**from_file, **os.environ}).items()
+        if fnmatchcase(name, pattern)
+    }
+    return _variables(False, from_file) | secrets

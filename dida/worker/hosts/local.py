@@ -1,0 +1,181 @@
+"""The host for a worker's own folder: its attempts run in the worker's process, and their messages are method calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from threading import get_ident
+from typing import Any
+
+from dida.chains.worker.budget import Budget
+from dida.chains.worker.effects import StepFailed
+from dida.protocols import tracing
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.shortage import Lacking
+from dida.runner import messages as m
+from dida.runner.attempt import Attempt
+from dida.runner.code.loading import OperatorFolder
+from dida.runner.deferreds import run_on_reactor
+from dida.runner.failures import lacking
+from dida.runner.finding import operator_in
+from dida.runner.imports import imports
+from dida.runner.lifetimes import ResourceLifetimes
+from dida.runner.loader import Loader
+from dida.runner.loops import BLOCKED_AFTER, Loop, loop_in_thread
+from dida.runner.policy import Operator
+from dida.runner.programs import watch_programs
+from dida.runner.threads import Threads, TimedOut, within
+from dida.worker.hosts.connection import Connection
+
+MAX_BLOCKED = 8
+"""The most blocked loops that a worker abandons at a time."""
+
+
+class Loops:
+    """The asyncio loop of a worker's own process, which cannot be replaced as a runner can.
+
+    So a loop that a step blocks is abandoned, and later steps get another one.
+    """
+
+    def __init__(self) -> None:
+        self.blocked_after = BLOCKED_AFTER
+        self._loop: Loop | None = None
+        self._blocked: list[Loop] = []
+
+    @property
+    def blocked(self) -> int:
+        """The number of loops that steps are blocking."""
+        if self._loop is not None and self._loop.delay > self.blocked_after:
+            self._blocked.append(self._loop)
+            self._loop = None
+        return len(self._blocked)
+
+    def current(self) -> Loop:
+        """Return the loop for the next step. Raises StepFailed."""
+        for loop in [loop for loop in self._blocked if not (loop.running or loop.waiting)]:
+            loop.stop()
+            self._blocked.remove(loop)
+        blocked = self.blocked
+        if self._loop is None:
+            if blocked >= MAX_BLOCKED:
+                raise StepFailed(f"found {blocked} asyncio loops blocked: operators must not block their loop")
+            self._loop = loop_in_thread()
+        return self._loop
+
+    def stop(self) -> None:
+        """Let all loops end."""
+        for loop in (*self._blocked, *filter(None, (self._loop,))):
+            loop.stop()
+
+
+class _DirectChannel:
+    """Calls the connection, on the reactor's thread unless the message only adds to what the step has reported."""
+
+    def __init__(self, reactor: Any, connection: Connection) -> None:
+        self._reactor = reactor
+        self._connection = connection
+        self._reactor_thread = get_ident()
+
+    def send(self, message: m.Message) -> None:
+        if get_ident() == self._reactor_thread or isinstance(message, m.Emitted | m.Progress):
+            self._connection.receive(message)
+        else:
+            self._reactor.callFromThread(self._connection.receive, message)
+
+    def soon(self, flush: Callable[[], None]) -> None:
+        flush()
+
+
+class LocalHost:
+    """`threads` runs the `def` steps. `tracer_provider` is the worker's, if it exports spans."""
+
+    def __init__(self, reactor: Any, loader: Loader, threads: Threads, tracer_provider: Any = None) -> None:
+        self.loops = Loops()
+        self.resources = ResourceLifetimes()
+        self._reactor = reactor
+        self._loader = loader
+        self._threads = threads
+        self._tracer_provider = tracer_provider
+        self._deadlines = Deadlines(reactor)
+        self._operators: dict[str, Operator] = {}
+        self._checked: set[str] = set()
+        """The operators whose files have been looked at in the moment `_checked_in`."""
+        self._checked_in: object = None
+        watch_programs()
+
+    def stop(self) -> None:
+        """Close the resources, and let the loops end."""
+        self.resources.stop()
+        self.loops.stop()
+
+    def known(self, folder: OperatorFolder, name: str, moment: object) -> Operator | None:
+        """Return an operator that was found before, unless its files have changed. They are looked at once a moment."""
+        if moment != self._checked_in:
+            self._checked_in = moment
+            self._checked.clear()
+        operator = self._operators.get(name)
+        if operator is not None and name not in self._checked:
+            if folder.known(name) is not operator.target:
+                del self._operators[name]
+                return None
+            self._checked.add(name)
+        return operator
+
+    async def find(self, folder: OperatorFolder, name: str, budget: Budget) -> Operator:
+        """Return an operator of the folder. Raises StepFailed."""
+        target = folder.known(name) or await self._loader.find(name, budget.left(self._reactor.seconds()), folder)
+        self.resources.look()
+        operator = self._operators[name] = operator_in(folder, name, target, self._loader.timeout)
+        return operator
+
+    async def execute(self, operator: Operator, connection: Connection) -> m.Done:
+        """See `dida.worker.hosts.connection.Host`."""
+        start = connection.open(0, lambda message: attempt.receive(message), "objects")
+        channel = _DirectChannel(self._reactor, connection)
+        attempt: Attempt = Attempt(start, channel, connection.printed, imports.copy())
+        if start.meta.traceparent:
+            attempt.variables.run(tracing.activate, start.meta.traceparent, lambda: self._tracer_provider)
+        self.resources.enter(attempt)
+        try:
+            if not operator.policy.asynchronous:
+                return await self._in_thread(attempt, operator, connection)
+            if operator.policy.loop:
+                return await self._on_loop(attempt, operator, connection, channel)
+            connection.storage.after_effects = None  # a result has had all its effects when it has been delivered
+            connection.storage.begin(partial(run_on_reactor, attempt, operator)).addCallback(connection.receive)
+            return await self._done(connection)
+        finally:
+            self.resources.leave(attempt)
+
+    async def _in_thread(self, attempt: Attempt, operator: Operator, connection: Connection) -> m.Done:
+        budget, threads = connection.budget, self._threads
+        left = budget.granted
+        try:
+            done: m.Done | TimedOut = await threads.run(partial(attempt.run, operator), connection.limit, left, budget)
+        except Lacking as problem:
+            raise lacking(problem.what) from None
+        if not isinstance(done, TimedOut):
+            connection.receive(done)
+            return done
+        if done.begun:
+            raise connection.timed_out("; its thread can't be stopped and keeps running")
+        raise connection.found_none_free("thread", left, threads.size, "--threads")
+
+    async def _on_loop(
+        self, attempt: Attempt, operator: Operator, connection: Connection, channel: m.Channel
+    ) -> m.Done:
+        loop = self.loops.current()
+        loop.start(attempt, operator, channel.send)
+        try:
+            return await self._done(connection)
+        finally:
+            if connection.is_open:
+                connection.give_up("cancelled")
+                loop.probe()
+
+    async def _done(self, connection: Connection) -> m.Done:
+        waiting = within(self._deadlines, connection.done, connection.limit) if connection.is_open else connection.done
+        done: m.Done | TimedOut = await waiting
+        if isinstance(done, TimedOut):
+            raise connection.timed_out()
+        return done

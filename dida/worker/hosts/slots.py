@@ -1,0 +1,65 @@
+"""Limits how many processes of one kind a worker runs at a time."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from dida.chains.worker.budget import Budget
+
+
+class Slots:
+    """Steps get their slots in the order in which they ask."""
+
+    def __init__(self, reactor: Any, size: int) -> None:
+        self.size = size
+        self.taken = 0
+        self._reactor = reactor
+        self._waiting: deque[Deferred[bool]] = deque()
+        self._is_handing_over = False
+
+    @property
+    def waiting(self) -> int:
+        """The number of steps that wait for a slot."""
+        return len(self._waiting)
+
+    async def take(self, budget: Budget) -> bool:
+        """Wait for a slot, and return False if the run's fixed deadline passes first.
+
+        Without a fixed deadline, the wait is bounded by the timeouts of the steps ahead.
+        """
+        if self.taken < self.size and not self._waiting:
+            self.taken += 1
+            return True
+        budget.set_queued(True, self._reactor.seconds())
+        turn: Deferred[bool] = Deferred(self._withdraw)
+        self._waiting.append(turn)
+        if not budget.flexible:
+            turn.addTimeout(budget.granted, self._reactor, lambda cancelled, seconds: False)
+        if not await turn:
+            return False
+        budget.set_queued(False, self._reactor.seconds())
+        if budget.granted <= 0:
+            self.release()
+            return False
+        return True
+
+    def release(self) -> None:
+        """Give a slot back."""
+        self.taken -= 1
+        if self._is_handing_over:  # a long line of steps that fail at once would recurse
+            return
+        self._is_handing_over = True
+        try:
+            while self._waiting and self.taken < self.size:
+                self.taken += 1
+                self._waiting.popleft().callback(True)
+        finally:
+            self._is_handing_over = False
+
+    def _withdraw(self, turn: Deferred[bool]) -> None:
+        with suppress(ValueError):
+            self._waiting.remove(turn)
