@@ -18,6 +18,7 @@ from tools.harness.netcat import ask, object_of
 from tools.harness.nodes import NodeProcess, until
 
 JOB = f'run {"x" * 100} empty {{"durable": true}}'
+APP = ("--modules", "flows", "--path", str(OPERATORS))
 AT_ONCE = 50
 at_least, at_most = partial(Target, least=True, ratio=True), partial(Target, least=False, ratio=True)
 
@@ -27,9 +28,9 @@ def _flow(name: str, calls: int) -> str:
 
 
 @contextmanager
-def durable_system(code: Sequence[str] = ("--modules", "flows", "--path", str(OPERATORS))) -> Iterator[Chains]:
+def durable_system(code: Sequence[str] = APP, workers: int = 2) -> Iterator[Chains]:
     """A system whose scheduler leads the ledger and has run some flows. `code` are the workers' options for theirs."""
-    with chains(3, storage_options=("--membership", "majority"), disks=True, code=code) as system:
+    with chains(3, storage_options=("--membership", "majority"), disks=True, code=code, workers=workers) as system:
         one_by_one(system.port, _flow("in_a_row", 3), 20, "ok done")
         yield system
 
@@ -81,10 +82,10 @@ def in_turns_row(
     return Row(group=group, what=what, dida=first, beside=beside)
 
 
-def job_rate(system: Chains, count: int) -> float:
+def job_rate(system: Chains, count: int, job: str = JOB) -> float:
     """Return the jobs per second, from the first submission to the last outcome."""
     begun = time.perf_counter()
-    _submit(system, JOB, count)
+    _submit(system, job, count)
     _drain(system)
     return count / (time.perf_counter() - begun)
 
@@ -99,10 +100,10 @@ def queues(bench: Bench) -> Iterator[Row]:
         )
 
 
-def cpu_per_job(bench: Bench, system: Chains) -> float:
+def cpu_per_job(bench: Bench, system: Chains, job: str = JOB) -> float:
     """Return the milliseconds of CPU to queue and finish a job."""
     before, count = cpu_of(system), bench.scaled(2000)
-    _submit(system, JOB, count)
+    _submit(system, job, count)
     _drain(system)
     return 1000 * (cpu_of(system) - before) / count
 

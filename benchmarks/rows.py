@@ -22,7 +22,7 @@ from benchmarks.live import live
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
 from benchmarks.report import Beside, Figure, Row, Target
-from benchmarks.runners import runners
+from benchmarks.runners import pool, runners
 from benchmarks.secured import tls
 from benchmarks.steps import steps
 from benchmarks.transactions import transactions
@@ -362,6 +362,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "backlog": ledger.backlog,
     "flows": ledger.flows,
     "runners": runners,
+    "pool": pool,
     "live": live,
     "history": history,
     "blobs": blobs,

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from benchmarks.bench import Bench
-from benchmarks.ledger import at_most, cpu_per_job, durable_system, flow_p50, in_turns_row
+from benchmarks.ledger import APP, JOB, at_least, at_most, cpu_per_job, durable_system, flow_p50, in_turns_row, job_rate
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import OPERATORS, Chains, chains
 from benchmarks.report import Row
@@ -34,6 +34,23 @@ def runners(bench: Bench) -> Iterator[Row]:
             reload, start = partial(_reload, system, file, count(1)), partial(_import_and_start, file.parent)
             beside = [("import and a worker's start", start, at_most(1.5))]
             yield in_turns_row(bench, "runners", "saved file to first result", "ms", reload, beside)
+
+
+def pool(bench: Bench) -> Iterator[Row]:
+    """One worker's pool of two processes, beside its runner with threads."""
+    with durable_system((*APP, "--processes", "2"), workers=1) as system:
+        pooled = JOB.replace("empty", "empty_in_pool")
+        job_rate(system, 100, pooled)
+        cpu = partial(cpu_per_job, bench, system)
+        beside = [("in threads", cpu, at_most(1.3))]
+        yield in_turns_row(bench, "pool", "in a pool: CPU per queued job", "ms", partial(cpu, pooled), beside)
+
+        def rate(operator: str) -> float:
+            return job_rate(system, bench.scaled(60), f'run 0.05 {operator} {{"durable": true}}')
+
+        beside = [("in threads", partial(rate, "compute"), at_least(1.7))]
+        what = "in a pool: steps that compute for 50 ms"
+        yield in_turns_row(bench, "pool", what, "/s", partial(rate, "compute_in_pool"), beside)
 
 
 def _reload(system: Chains, file: Path, versions: Iterator[int]) -> float:

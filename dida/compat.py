@@ -165,7 +165,7 @@ MOVED = {
     "worker.runtime.runner_messages": "runner.messages",
     "worker.runtime.runner_process": "worker.hosts.process",
     "worker.runtime.runner_steps": "runner.attempt",
-    "worker.runtime.runners": "worker.hosts.shared",
+    "worker.runtime.runners": "worker.hosts.shared worker.hosts.group",
     "worker.runtime.threads": "runner.threads",
     "worker.runtime.turns": "runner.turns",
     "worker.code": "",

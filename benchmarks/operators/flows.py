@@ -66,3 +66,20 @@ def take(ctx: dida.Context, change: int) -> None:
 async def guest(flow: dida.Flow) -> None:
     await flow.call(take, 1)
     await flow.call(take, -1)
+
+
+@dida.operator(isolation="pool")
+def empty_in_pool(text: str) -> str:
+    return ""
+
+
+@dida.operator
+def compute(seconds: float) -> None:
+    ends = time.thread_time() + seconds
+    while time.thread_time() < ends:
+        sum(range(1000))
+
+
+@dida.operator(isolation="pool")
+def compute_in_pool(seconds: float) -> None:
+    compute(seconds)

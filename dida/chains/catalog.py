@@ -63,6 +63,13 @@ class Catalog:
         self._needed: dict[str, str] = {}
         """The label of each operator that needs one. It outlasts the workers that have listed it."""
         self.label_changes = 0
+        """It grows whenever the operators that need a label or a pool change."""
+        self.processes: dict[str, int] = {}
+        """The size of each worker's pool."""
+        self._pooled_at: dict[str, Collection[str]] = {}
+        self._pooled: frozenset[str] = frozenset()
+        self.has_pools = False
+        """True once any operator has asked for a pool. Until then, runs skip all that is about pools."""
         self.with_runners: set[str] = set()
         """The workers that can execute a deployed application."""
         self.loading: set[str] = set()
@@ -83,6 +90,7 @@ class Catalog:
             self.bundles.pop(code, None)
         else:
             self.bundles[code] = BundleCatalog(code, manifest, self)
+            self.has_pools |= bool(manifest.pooled)
 
     def on_deployed(self, code: str, time: float) -> None:
         """Take note of the current deployment."""
@@ -119,6 +127,22 @@ class Catalog:
     def label_of(self, operator: str) -> str:
         """Return the label that an operator needs, if any."""
         return self._needed.get(operator, "")
+
+    def on_pool(self, worker: str, processes: int, operators: Collection[str]) -> None:
+        """Take note of the size of a worker's pool, and of the operators in its own code that run there."""
+        self.processes[worker] = processes
+        self._pooled_at[worker] = operators
+        if not processes:
+            del self.processes[worker], self._pooled_at[worker]
+        pooled = frozenset[str]().union(*self._pooled_at.values())
+        if pooled != self._pooled:
+            self._pooled = pooled
+            self.has_pools = True
+            self.label_changes += 1
+
+    def is_pooled(self, operator: str) -> bool:
+        """Return True if an operator needs a process of a pool."""
+        return operator in self._pooled
 
     def with_label(self, label: str, workers: Places) -> Places:
         """Return the workers that have a label."""
@@ -216,6 +240,10 @@ class BundleCatalog:
     def label_of(self, operator: str) -> str:
         """Return the label that an operator needs, if any."""
         return self.manifest.labels.get(operator, "") if self.manifest else ""
+
+    def is_pooled(self, operator: str) -> bool:
+        """Return True if an operator needs a process of a pool."""
+        return self.manifest is not None and operator in self.manifest.pooled
 
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute this code."""

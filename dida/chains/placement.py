@@ -136,6 +136,33 @@ def choose_again(runs: Runs, run: RunRecord, step: Assignment, workers: Places) 
     return new
 
 
+def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, now: float) -> Assignment | None:
+    """Return a step that is about to be sent, with a worker that has a free process if it needs one.
+
+    Return None if it must wait. Until then the clock of a default deadline stands still, as in the wait for a thread.
+    """
+    pools = runs.pools
+    catalog = runs.catalog.of(run.code)
+    able = catalog.able(step.operator, workers) if catalog.is_pooled(step.operator) else {}
+    free = {id: pools.free(id, run) for id in able if id in runs.catalog.processes}
+    if free and free.get(step.worker, 0) <= 0:
+        worker = max(free, key=free.__getitem__)
+        if free[worker] <= 0:
+            pools.hold(run, step)
+            run.extend(run.limit, now)
+            return None
+        runs.policy.on_confirm(step.worker)
+        runs.policy.on_move(worker)
+        run.why[step.position] = f"it had a free process; {step.worker} was planned"
+        host, port = able[worker]
+        step = run.chain[step.position] = replace(step, worker=worker, host=host, port=port)
+    if pools.waiting.pop(run, None):
+        run.queued = None
+        run.progress = now
+    runs.note_turn(run)
+    return step
+
+
 def reassign(
     runs: Runs,
     id: str,

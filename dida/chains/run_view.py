@@ -8,6 +8,7 @@ from typing import ClassVar, NamedTuple
 from msgspec import Struct, to_builtins
 
 from dida import errors
+from dida.chains.pools import NO_FREE_PROCESS
 from dida.chains.records import Assignment, Step
 from dida.chains.run_record import MAX_SHOWN, RunRecord, cut
 from dida.errors import DidaError
@@ -251,4 +252,6 @@ def still_running(run: RunView, detail: bool, now: float) -> DidaError:
         and ((unsent := execution.waits or execution.redispatch_reason) or run.phase == "queued")
     ):
         members["waiting_for"] = "a worker" if unsent else "a free thread"
+        if unsent == NO_FREE_PROCESS:
+            members["waiting_for"] = "a free process of a worker"
     return DidaError(errors.TIMED_OUT, text, object=members)

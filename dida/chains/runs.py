@@ -10,6 +10,7 @@ from __future__ import annotations
 from dida.chains.catalog import Catalog
 from dida.chains.changes import ChangedRuns
 from dida.chains.losses import ReportedLosses
+from dida.chains.pools import Pools
 from dida.chains.records import Assignment
 from dida.chains.run_index import MAX_BYTES, MAX_LOOKED, RunIndex
 from dida.chains.run_record import GRACE, RunRecord
@@ -48,6 +49,7 @@ class Runs(RunIndex):
         were adopted, or a worker was to hand it on."""
         self.changed = ChangedRuns()
         self.catalog = Catalog()
+        self.pools = Pools(self.catalog)
         self.losses = ReportedLosses()
 
     def add(self, run: RunRecord) -> None:
@@ -64,6 +66,8 @@ class Runs(RunIndex):
         self.changed.note(run.parent.run if run.parent else run.id)
         step = step or (run.current if run.state == GOING_ON else None)
         worker = step.worker if step is not None else ""
+        if self.catalog.has_pools:
+            self.pools.note(run, step)
         if worker != run.turn:
             self.policy.on_turn(run.turn, worker)
             run.turn = worker

@@ -48,7 +48,7 @@ class Options(TypedDict, total=False):
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     backoff: float
     max_backoff: float
-    isolation: Literal["thread", "process"]
+    isolation: Literal["thread", "pool", "process"]
     pass_env: Sequence[str]
     on: str
     engine: Literal["dask", "ray"]
@@ -74,7 +74,8 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
     :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
-    :param isolation: ``"process"`` runs each attempt in its own process, which gets the secrets in ``pass_env``.
+    :param isolation: ``"pool"`` runs it in the main thread of a reusable process, which has no other step meanwhile.
+        ``"process"`` runs each attempt in a new process, which gets the secrets in ``pass_env``.
     :param on: a label, such as ``"gpu"``. The step runs only on workers that were started with that ``--label``.
     :param engine: ``"dask"`` or ``"ray"`` runs it on that cluster, on a worker that has the ``cores``, ``memory``,
         ``gpus`` and ``resources`` asked for (see `Needs`).
@@ -142,7 +143,7 @@ class Definition:
     @property
     def runs_inline(self) -> bool:
         """True if it asks to run beside the flow that calls it, and needs no other place."""
-        elsewhere = self.label or self.options.get("engine") or self.options.get("isolation") == "process"
+        elsewhere = self.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
         return bool(self.options.get("inline")) and not elsewhere
 
     @cached_property
@@ -191,6 +192,12 @@ class Definition:
 
 Target = Definition | type[Any]
 """What an operator's name stands for: a decorated function, or an operator class."""
+
+
+def is_pooled(target: Target | None) -> bool:
+    """Return True for an operator with `isolation="pool"`."""
+    isolation = target.options.get("isolation") if isinstance(target, Definition) else getattr(target, "isolation", "")
+    return isinstance(isolation, str) and isolation == "pool"
 
 
 def is_final(target: Target, problem: BaseException) -> bool:

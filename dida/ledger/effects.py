@@ -34,6 +34,8 @@ class LedgerEnvironment:
     """True while all storage nodes accept users' keys in a ledger commit."""
     splittable: bool = False
     """True if a partition could split the storage into two working halves. A standby then never takes over."""
+    processes: Callable[[str], int] = lambda label: 0
+    """The number of processes in the pools of the workers that have a label, or of all."""
     warn: Callable[[str], object] = lambda text: None
     """Writes a warning to the scheduler's log."""
     clock_jumps: ClockJumps = field(init=False)

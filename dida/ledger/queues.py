@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
-from dida.ledger.labels import LabelledSteps
+from dida.ledger.labels import LabelledSteps, Need
 from dida.ledger.rows import Job, Queue
 
 NEVER = float("inf")
@@ -40,8 +40,8 @@ class Backlog:
         """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
         self.resuming: dict[Job, None] = {}
         """Running ones that gave up their slot while no worker had their label, and need it back."""
-        self._for_label: dict[str, list[_Entry]] = {}
-        """Queued ones that wait for a worker with that label. They hold their key, so that none overtakes them."""
+        self._for_label: dict[Need, list[_Entry]] = {}
+        """Queued ones that wait for a label or for a process. They hold their key, so that none overtakes them."""
         self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
         self._ready: list[_Entry] = []
         self._blocked: dict[tuple[bool, str], list[_Entry]] = {}

@@ -7,6 +7,7 @@ from itertools import dropwhile, islice
 
 from msgspec.structs import replace
 
+from dida.chains.pools import NO_FREE_PROCESS
 from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
 from dida.chains.run_record import RunRecord
@@ -150,6 +151,8 @@ class Views:
             return awaited_change(job)
         if job.phase == COMPENSATING or (job.flow and job.phase not in ENDED):
             return waiting_for(self._ledger.jobs, job)
+        if child is not None and child.redispatch_reason == NO_FREE_PROCESS:
+            return "a free process of a worker"
         if child is not None and (child.waits or child.redispatch_reason):
             label = self._ledger.jobs.labels.label_of(job)
             return f"a worker with the label {label}" if label else f"a worker that has {child.chain[0].operator}"

@@ -48,7 +48,7 @@ class ExecutionPolicy:
     loop: str = ""
     """The value is `asyncio` for an operator that runs on an asyncio loop, and empty otherwise."""
     isolation: str = "thread"
-    """The value is `process` for a process of its own, and `thread` for one that it shares with other steps."""
+    """The value is `thread` for a shared process, `pool` for one that it has to itself, and `process` for a new one."""
     engine: str = ""
     """The engine that executes the operator in place of the worker, if there is one."""
     pass_env: tuple[str, ...] = ()
@@ -78,6 +78,11 @@ class ExecutionPolicy:
     def check_combination(self) -> None:
         """Raise StepFailed if the options do not suit the kind of function."""
         body = "function" if self.is_function else "process_record"
+        if self.isolation == "pool" and self.engine:
+            raise StepFailed('has both an engine and isolation = "pool": remove one of them')
+        if self.isolation == "pool" and self.asynchronous and not self.loop:
+            advice = 'remove loop="twisted"' if self.is_function else 'give the class loop = "asyncio"'
+            raise StepFailed(f'has isolation = "pool", whose processes have no reactor: {advice}')
         if self.engine or self.isolation == "process":
             if self.asynchronous:
                 option = "an engine" if self.engine else 'isolation = "process"'
@@ -149,8 +154,8 @@ def _checked(options: Mapping[str, Any], default_timeout: float) -> ExecutionPol
     if not (_is_number(backoff) and 0 <= backoff <= MAX_PAUSE):
         raise StepFailed(f"has backoff = {shown(backoff)}: give it a number of seconds from 0 to {MAX_PAUSE:g}")
     isolation = options.get("isolation", "thread")
-    if isolation not in ("thread", "process"):
-        raise StepFailed(f'has isolation = {shown(isolation)}: give it "process", or leave it out')
+    if isolation not in ("thread", "pool", "process"):
+        raise StepFailed(f'has isolation = {shown(isolation)}: give it "process" or "pool", or leave it out')
     loop = _text(options.get("loop"))
     if loop not in ("", "asyncio"):
         raise StepFailed(f'has loop = {shown(loop)}: give it "asyncio", or leave it out')

@@ -8,7 +8,6 @@ may be serving other steps too.
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -17,6 +16,8 @@ from contextvars import ContextVar
 from functools import cache, wraps
 from multiprocessing.process import BaseProcess
 from typing import Any
+
+from dida.runner.process.table import kill_with_descendants, start_time
 
 PRUNE_AT = 256
 """The number of noted programs at which those that have ended are forgotten."""
@@ -45,50 +46,24 @@ class Programs:
             return
         if len(self._started) >= PRUNE_AT:
             self._started = dict(self._running())
-        self._started[pid] = _start_time(pid)
+        self._started[pid] = start_time(pid)
 
     def kill(self) -> None:
         """Kill those that still run, together with their descendants."""
-        doomed = [pid for pid, _ in self._running()]
-        children = _children() if doomed else {}
-        for pid in doomed:
-            doomed += children.pop(pid, ())
-            with suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
+        kill_with_descendants(pid for pid, _ in self._running())
 
     def _running(self) -> Iterator[tuple[int, str]]:
         for pid, started in list(self._started.items()):
             with suppress(ChildProcessError):
                 if hasattr(os, "waitid"):
                     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-                if _start_time(pid) == started:
+                if start_time(pid) == started:
                     yield pid, started
 
 
 def _current_task() -> object:
     asyncio = sys.modules["asyncio"]
     return asyncio._get_running_loop() and asyncio.current_task()
-
-
-def _stat(pid: int | str) -> list[bytes]:
-    """Return the fields of /proc/PID/stat from the state on, or none if there is no such file."""
-    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b")")[2].split()
-    return []
-
-
-def _start_time(pid: int) -> str:
-    return b"".join(_stat(pid)[19:20]).decode()
-
-
-def _children() -> dict[int, list[int]]:
-    """Return the children of every process. Without /proc none are known."""
-    found: dict[int, list[int]] = {}
-    with suppress(OSError):
-        for name in filter(str.isdigit, os.listdir("/proc")):
-            if fields := _stat(name):
-                found.setdefault(int(fields[1]), []).append(int(name))
-    return found
 
 
 @cache

@@ -223,12 +223,13 @@ class Deploying:
             field: {name: value for each in manifests for name, value in getattr(each, field).items()}
             for field in ("operators", "engines", "labels", "details")
         }
-        flows = tuple(dict.fromkeys(name for each in manifests for name in each.flows))
+        for field in ("flows", "pooled"):
+            merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
         if len(set(installers.values())) > 1:
             advice = "they can read one file differently, so give all workers the same"
             warnings.append(f"the requirements were installed {by_installers(installers)}: {advice}")
-        return Checked(replace(manifests[0], **merged, flows=flows, warnings=(), installer=""), warnings, installers)
+        return Checked(replace(manifests[0], **merged, warnings=(), installer=""), warnings, installers)
 
     async def _let_standbys_notice(self) -> None:
         """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""

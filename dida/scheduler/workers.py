@@ -381,6 +381,7 @@ class Workers:
                     found.get("flows", ()),
                 )
                 self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))
+                self._catalog.on_pool(worker.id, found.get("processes", 0), found.get("pooled", ()))
             else:
                 self._catalog.on_unknown(worker.id)
 
@@ -415,6 +416,7 @@ class Workers:
         del self._all[worker.id]
         self._policy.on_gone(worker.id)
         self._forget_release(worker)
+        self._catalog.on_pool(worker.id, 0, ())
         self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)

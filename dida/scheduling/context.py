@@ -88,3 +88,8 @@ class Context:
         """Return the threads of the reachable workers that have a label, or of all."""
         catalog = self.runs.catalog
         return sum(catalog.threads.get(id, 0) for id in catalog.with_label(label, self.workers.reachable))
+
+    def processes(self, label: str = "") -> int:
+        """Return the number of processes in the pools of the same workers."""
+        catalog = self.runs.catalog
+        return sum(catalog.processes.get(id, 0) for id in catalog.with_label(label, self.workers.reachable))

@@ -48,10 +48,26 @@ class Dispatcher:
         step = run.current
         if step is None or run.id in self._sending:
             return
+        if self._runs.catalog.has_pools:
+            step = placement.find_process(self._runs, run, step, self._workers.reachable, self._context.now())
+            if step is None:
+                return
         if self._workers.has(step):
             self._context.tasks.start(self._offer(run, step, self.request(run)))
         else:
             self._refused(run, step, errors.UNAVAILABLE, "its worker is gone", True)
+
+    def fill_pools(self, leading: bool) -> None:
+        """Send the steps for which processes have become free. What this leaves out goes with the next tick."""
+        pools = self._runs.pools
+        while (run := pools.next_to_start(self._workers.reachable)) and (run.parent is None or leading):
+            if run.redispatch_reason:
+                self._isolated(run, self.send)
+            else:  # a worker has reported that it has the step
+                del pools.waiting[run]
+                self._runs.note_turn(run)
+            if run in pools.waiting:
+                return
 
     def _offer(self, run: RunRecord, step: Assignment, request: Execute) -> Work[None]:
         while True:

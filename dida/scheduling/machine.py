@@ -53,6 +53,7 @@ class SchedulerMachine:
             max_backlog,
             10 * runs.keep,
             threads,
+            processes=context.processes,
             warn=lambda text: context.tasks.perform(Log("warn", text)),
         )
         self.election = Election(context, environment, failover, self)
@@ -162,6 +163,7 @@ class SchedulerMachine:
         reply = on_report(runs, report, self.context.workers.reachable, self.context.now())
         if isinstance(report, Completed):
             self.plain.on_progress(runs[id])
+            self._fill_pools()
         elif isinstance(report, Defaults):
             if runs[id].parent and self.election.ledger() and self.term:
                 self.term.children.remember(runs[id])
@@ -194,6 +196,12 @@ class SchedulerMachine:
         elif run is not None and self.term is not None:
             self.context.activity.on_end(run, self.context.now())
             self.term.on_step_ended(run)
+        if run is not None:
+            self._fill_pools()
+
+    def _fill_pools(self) -> None:
+        if self.runs.pools.waiting:
+            self.dispatcher.fill_pools(self.election.state.certain)
 
     # --- time -----------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""The memory of the machine, and the limit of a node (`--max-memory`)."""
+"""The memory and the cores of the machine, and the limit of a node (`--max-memory`)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from math import ceil
 
 from dida.errors import UserError
 
@@ -33,6 +34,15 @@ def half_of_memory() -> int:
     """Return half of the memory of the machine, or of this process's control group, in bytes."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min([machine, *limits()]) // 2
+
+
+def cores(root: str = _CGROUPS) -> int:
+    """Return the number of cores that this process may use, within a container's quota."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    with suppress(OSError, ValueError), open(os.path.join(root, "cpu.max"), encoding="ascii") as file:
+        quota, period = map(int, file.read().split())
+        return min(count, ceil(quota / period))
+    return count
 
 
 def limits(root: str = _CGROUPS, of_process: str = "/proc/self/cgroup") -> Iterator[int]:

@@ -18,8 +18,9 @@ from dida.runner.code.loading import OperatorFolder
 from dida.runner.policy import DEFAULT_TIMEOUT
 from dida.runner.printing import Streams
 from dida.runner.process.sandbox import check
+from dida.runner.process.table import resident_memory
 from dida.services import engines
-from dida.services.memory import half_of_memory, memory_size
+from dida.services.memory import MIB, cores, half_of_memory, memory_size
 from dida.services.node import (
     NodeOptions,
     NodeService,
@@ -34,12 +35,21 @@ from dida.services.stock import stock_folder
 from dida.services.traces import node_provider
 from dida.wire.app import APP, App
 from dida.wire.deployments import MAX_INSTALL_TIMEOUT
+from dida.worker.hosts.group import RunnerLimits
 from dida.worker.hosts.isolated import Bounds
 from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from dida.worker.server.own_app import AppOrigin
 
 SANDBOXES = ("none", "landlock", "bwrap")
+
+
+def runner_memory(text: str) -> int:
+    """Parse --max-runner-memory. A small number without a unit would have every runner replaced after each step."""
+    size = memory_size(text)
+    if size < MIB:
+        raise UserError(f"{text} is less than any process takes: give it a unit, as in 512M")
+    return size
 
 
 class Options(NodeOptions):
@@ -91,6 +101,27 @@ class Options(NodeOptions):
             choice(*SANDBOXES),
         ],
         ["threads", None, 32, "threads for synchronous operators", number(1, 1000, "threads")],
+        [
+            "processes",
+            None,
+            None,
+            'processes for isolation="pool" (default: one for each core)',
+            number(1, 1000, "processes"),
+        ],
+        [
+            "max-steps-per-runner",
+            None,
+            None,
+            "replace a runner or pool process after so many steps",
+            number(1, 10**9, "steps"),
+        ],
+        [
+            "max-runner-memory",
+            None,
+            None,
+            "replace a runner or pool process that has this much memory, such as 512M",
+            runner_memory,
+        ],
         [
             "known-value",
             None,
@@ -146,6 +177,8 @@ class Options(NodeOptions):
         engines.check(self.engines, bool(secrets))
         if self["operator-sandbox"] not in SANDBOXES:  # from the environment
             raise usage.UsageError(f"--operator-sandbox {self['operator-sandbox']}: expected none, landlock or bwrap")
+        if self["max-runner-memory"] and not resident_memory(os.getpid()):
+            raise usage.UsageError("--max-runner-memory needs Linux's /proc: use --max-steps-per-runner")
         self.app = self._app()
         if self["operators"] is None:
             self["operators"] = stock_folder("operators")
@@ -187,6 +220,8 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         engines=engines.connected(reactor, me, options.engines),
         tracer_provider=node_provider(me.id, reactor),
         labels=options.labels,
+        processes=int(options["processes"] or cores()),
+        limits=RunnerLimits(int(options["max-steps-per-runner"] or 0), options["max-runner-memory"] or 0),
         install_timeout=float(options["install-timeout"]),
     )
     node = WorkerNode(

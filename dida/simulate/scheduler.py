@@ -35,6 +35,9 @@ from dida.wire.runs import DONE
 RUN_DEADLINE = 60.0
 STORAGE = "storage"
 """The name of all storage nodes in a partition."""
+POOLED = (*list(PROGRAMS)[:1], *list(LIVE)[:1])
+"""The operators whose steps wait at the scheduler for one of a worker's PROCESSES."""
+PROCESSES = 1
 THREADS = 3
 REPORT_TIMEOUT = 0.5
 """Seconds for which a scheduler waits for the reports of the workers."""
@@ -90,6 +93,7 @@ class Scheduler(Process):
             self.table.policy.on_worker(id)
             self.table.catalog.on_list(id, [*PROGRAMS, *ATOMIC, *LIVE, *FLOWS], flows=FLOWS)
             self.table.catalog.threads[id] = THREADS
+            self.table.catalog.on_pool(id, PROCESSES, POOLED)
         self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()
         me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"
         context = Context(

@@ -47,6 +47,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """For whoever deploys it; they are not stored."""
     installer: str = ""
     """The program that has installed its requirements on this worker. It is not stored either."""
+    pooled: tuple[str, ...] = ()
+    """The operators with `isolation="pool"`."""
 
 
 def deploy_timeout(import_timeout: float) -> float:

@@ -120,3 +120,35 @@ def test_all_runs_end_and_no_limit_is_exceeded(seed):
     for key in "ab":
         began = [job.began for job in stored.jobs.all.values() if job.queue_key == key]
         assert began == sorted(began)
+
+
+def pooled():
+    stored = Labelled(gpu_threads=4)
+    stored.runs.catalog.on_pool("w1", 1, ["heavy"])
+    stored.ledger.environment.processes = lambda label: 1
+    return stored
+
+
+def test_steps_for_a_full_pool_stay_in_their_queue():
+    stored = pooled()
+    first, *others = (stored.submit(operators=("heavy",)) for _ in range(10))
+    plain = stored.submit(operators=("cpu",))
+    assert stored.advance() == [first, plain]
+    assert stored.waiting_for(others[0]) == "a free process of a worker"
+    urgent = stored.submit(operators=("heavy",), priority=1)
+    stored.finish(first)
+    assert stored.advance() == [urgent]
+
+
+@pytest.mark.parametrize(("seconds", "at_once"), [(0.001, 3), (1, 1)])
+def test_only_quick_pool_steps_are_committed_in_advance(seconds, at_once):
+    stored = pooled()
+    for _ in range(30):
+        stored.submit(operators=("heavy",))
+    started = stored.advance()
+    for _ in range(5):
+        stored.advance(seconds)
+        for id in started:
+            stored.finish(id)
+        started = stored.advance()
+    assert len(started) == at_once

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from dida.chains.texts import raised
 from dida.errors import UserError
-from dida.functions.definition import Definition, Target, registered
+from dida.functions.definition import Definition, Target, is_pooled, registered
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.records import is_class_name
 from dida.runner.code.labelled import Unimported, label_of_module, scan
@@ -294,7 +294,10 @@ class AppCode:
         labels = {name: label for name in self.files if (label := self._label_of(name))}
         labels |= {name: it.label for name, it in self._unimported.items()}
         files = self.files | {name: self._shown(it.path) for name, it in self._unimported.items()}
-        return Manifest(operators=files, flows=flows, engines=engines, labels=labels, hints=self.hints, app=True)
+        pooled = tuple(name for name in self.files if is_pooled(self._targets[name]))
+        return Manifest(
+            operators=files, flows=flows, pooled=pooled, engines=engines, labels=labels, hints=self.hints, app=True
+        )
 
     def _label_of(self, name: str) -> str:
         target = self._targets[name]

@@ -26,7 +26,7 @@ from attrs import define, field
 
 from dida.chains.texts import raised
 from dida.errors import DidaError, UserError
-from dida.functions.definition import Definition, Target, definition_in
+from dida.functions.definition import Definition, Target, definition_in, is_pooled
 from dida.functions.middleware import MARKS
 from dida.records import is_class_name
 from dida.runner.code import packages
@@ -271,6 +271,14 @@ class OperatorFolder:
         """Return those of the operators that name a label in their text, each with the label."""
         named = {name: self._files[file].classes[name].label for name, file in operators.items()}
         return {name: label for name, label in named.items() if label}
+
+    def pooled(self, operators: Mapping[str, str]) -> tuple[str, ...]:
+        """Return those of the operators that run in a pool, according to their text or their last import."""
+        return tuple(
+            name
+            for name, file in operators.items()
+            if self._files[file].classes[name].pooled or (name in self._found and is_pooled(self._found[name][0]))
+        )
 
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""

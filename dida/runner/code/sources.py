@@ -67,6 +67,7 @@ class Class:
     """Of a function: the lines of all definitions that have its operator name."""
     flow: bool = False
     label: str = ""
+    pooled: bool = False
 
 
 @frozen
@@ -186,6 +187,7 @@ class Outline:
                     (*lines.get(name, ()), node.lineno),
                     options["@"] == "dida.flow",
                     options.get("on", ""),
+                    options.get("isolation") == "pool",
                 )
             else:
                 continue
@@ -392,15 +394,16 @@ class _Neighbours(ast.NodeTransformer):
 def class_of(node: ast.ClassDef) -> Class:
     """Return what the definition of a class shows."""
     methods = (each.name for each in node.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
-    engine = None
+    texts = {}
     for each in node.body:
         targets = (
             each.targets if isinstance(each, ast.Assign) else [each.target] if isinstance(each, ast.AnnAssign) else []
         )
-        if any(isinstance(target, ast.Name) and target.id == "engine" for target in targets):
-            value = getattr(each, "value", None)
-            engine = value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
-    return Class("process_record" in methods, tuple(node.bases), engine)
+        value = getattr(each, "value", None)
+        text = value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
+        texts.update({target.id: text for target in targets if isinstance(target, ast.Name)})
+    is_pooled = texts.get("isolation") == "pool"
+    return Class("process_record" in methods, tuple(node.bases), texts.get("engine"), pooled=is_pooled)
 
 
 def _definitions(body: Iterable[ast.stmt]) -> Iterator[ast.ClassDef | Function]:

@@ -142,6 +142,7 @@ def _inspect(
         operators=operators,
         classes=tuple(sorted(set(folder.defined()) - set(operators))),
         flows=tuple(folder.flows(operators)),
+        pooled=folder.pooled(operators),
         engines=needed,
         labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},
         hints=folder.hints(),

@@ -28,6 +28,7 @@ from dida.runner.log_lines import LevelReader
 from dida.runner.process.crashes import slow_import
 from dida.runner.process.interpreter import python_command
 from dida.runner.process.sandbox import entrance
+from dida.runner.process.table import kill_with_descendants
 from dida.runner.threads import TimedOut, within
 from dida.wire.app import import_timeout
 from dida.worker.hosts.child import ChildProcess
@@ -81,6 +82,8 @@ class IsolatedProcess(ChildProcess):
     def kill(self, with_children: bool = True) -> None:
         """Kill the process. In a sandbox, what it has started always ends with it."""
         self.take_rest(*OUTPUT)
+        if with_children and self.pid and not self.has_exited:
+            kill_with_descendants([self.pid])
         if with_children or self._confinement.sandbox:
             self.kill_group()
         if self.transport is not None:
@@ -185,7 +188,6 @@ class IsolatedHost:
             return done
         finally:
             if not (process.is_lingering or process.has_exited):
-                connection.give_up("cancelled")
                 connection.done.addErrback(lambda killed: None)
                 process.kill()
 

@@ -18,6 +18,7 @@ from dida.runner import messages as m
 from dida.runner.printing import MAX_LOGGED
 from dida.runner.process.crashes import ending, failed_import, place_in
 from dida.runner.process.interpreter import python_command
+from dida.runner.process.table import resident_memory
 from dida.wire.deployments import Manifest
 from dida.worker.hosts.child import ChildProcess
 from dida.worker.hosts.connection import Connection
@@ -52,6 +53,7 @@ class RunnerProcess(ChildProcess):
         self.retired = False
         """True if it gets no further work, and is closed when its steps have ended."""
         self.steps: dict[int, Connection] = {}
+        self.steps_begun = 0
         self.open_turns = 0
         """The turns of flows that it has not answered, even if nobody waits for them any more."""
         self.used = self.heard = self.began = reactor.seconds()
@@ -105,10 +107,15 @@ class RunnerProcess(ChildProcess):
         now = self._reactor.seconds()
         return self._stuck or any(self._is_given_up(id) and now >= self._due[id] + STUCK_AFTER for id in self.steps)
 
+    def memory(self) -> int:
+        """Return the bytes of its resident memory, or 0 if they are not known."""
+        return resident_memory(self.pid)
+
     def begin(self, connection: Connection) -> Deferred[Any]:
         """Send an attempt to the runner, and return its `Done` or `Declined`."""
         id = self._new_id()
         self.steps[id] = connection
+        self.steps_begun += not connection.abort
         self._due[id] = self.used + connection.limit
         self.send(connection.open(id, self.send, "lines"))
         return connection.done
@@ -208,7 +215,7 @@ class RunnerProcess(ChildProcess):
         if status or self.steps or self.launch.source.app:
             self.kill_group()  # what it has started would stay for ever, or go on beside the steps that run again
         self.ended = self._why(status)
-        if self.manifest is not None and (self.busy or self._closed is None or self.dump):
+        if self.manifest is not None and (self.busy or not (self.was_closed or self.steps) or self.dump):
             _log.warn("runner {pid} has ended: {why}", pid=self.pid, why=self.ended)
         self._on_change(self)
         questions, steps = self._questions, self.steps

@@ -14,35 +14,29 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
 
-from attrs import frozen
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredLock, succeed
 from twisted.internet.defer import TimeoutError as Overdue
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import RunnerLost, StepFailed
-from dida.errors import DidaError, Unavailable, UserError
-from dida.functions.resources import CLOSE_TIMEOUT
-from dida.protocols.deadlines import Deadlines
-from dida.protocols.shortage import lack_of
+from dida.errors import DidaError, Unavailable
 from dida.runner import messages as m
-from dida.runner.code.source import CodeSource, file_variables
+from dida.runner.code.source import CodeSource
 from dida.runner.code.temporary import own_folder, remove
 from dida.runner.code.unpacked import write_files
-from dida.runner.failures import CodeLacking, lacking
+from dida.runner.failures import CodeLacking
 from dida.runner.policy import ExecutionPolicy
-from dida.runner.threads import Threads, TimedOut, within
-from dida.wire.app import import_timeout
+from dida.runner.threads import TimedOut, within
 from dida.wire.bundles import app_in
-from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
 from dida.worker.hosts.connection import Connection
 from dida.worker.hosts.environment import environment
 from dida.worker.hosts.forks import Forks
+from dida.worker.hosts.group import RunnerGroup, RunnerSettings
+from dida.worker.hosts.pool import Pool
 from dida.worker.hosts.process import RunnerProcess
-from dida.worker.server.step_log import LogOfSteps
 
 MAX_ALONE = 8
 """The most runners of one version that run a single step. Further steps wait for one of them."""
@@ -50,43 +44,19 @@ MAX_STARTING = 2
 """The most of those that import the code at a time."""
 MAX_RETIRED = 4
 """The most replaced runners of one version whose steps have not ended. Beyond that a stuck runner stays in use."""
-MIN_IMPORT_TIMEOUT = 20.0
-RETRY_IMPORT_AFTER = 5.0
-"""Seconds for which a failed import is not tried again."""
+MAX_USED_UP = 8
+"""The same for runners that have reached a limit on their steps or their memory."""
 IDLE_TIMEOUT = 30.0
 """Seconds after which an unused runner for single steps is closed."""
 BLAMELESS_AFTER = 1.5
 """A step that times out in a shared runner which has been silent for so many seconds may not be the cause."""
-TICK = 0.5
 MAX_REMEMBERED = 10_000
 """The most policies, and the most flows that have lost a runner, that are remembered."""
 
 _log = Logger()
 
 
-class NotLoaded(StepFailed):
-    """The worker's own application cannot be imported."""
-
-    def __init__(self, why: str) -> None:
-        super().__init__(f"could not be loaded: {why}")
-
-
-@frozen
-class RunnerSettings:
-    """What all runners of a worker share."""
-
-    reactor: Any
-    threads: Threads
-    """Counts the steps in the threads of all runners and of the worker itself."""
-    loading: Threads
-    log: LogOfSteps
-    timeout: float
-    """--operator-timeout, in seconds."""
-    engines: tuple[str, ...]
-    labels: tuple[str, ...] = ()
-
-
-class Runners:
+class Runners(RunnerGroup):
     """`directory` is where the application's `env-file` is; `read_files` returns the files to ship elsewhere."""
 
     def __init__(
@@ -96,24 +66,13 @@ class Runners:
         directory: str = os.curdir,
         read_files: Callable[[], dict[str, bytes]] | None = None,
     ) -> None:
-        self.source = source
-        self.manifest: Manifest | None = None
-        self.problem = ""
-        """Why the last import has failed."""
-        self.variables: dict[str, str] = {}
-        """Those of the `env-file`."""
+        super().__init__(settings, source, directory)
+        self.pool = Pool(settings, source, directory)
         self.forks = (
             Forks(settings.reactor, partial(environment, source.python), source.python) if source.python else None
         )
         """For isolated steps, if the version has an interpreter of its own."""
-        self.explain: Callable[[str], str] = str
-        """Adds what the runner cannot know to the reason for a failed import."""
-        self._settings = settings
-        self._reactor = settings.reactor
-        self._directory = directory
         self._read_files = read_files
-        self._deadlines = Deadlines(self._reactor)
-        self._all: set[RunnerProcess] = set()
         self._shared: RunnerProcess | None = None
         self._alone: dict[RunnerProcess, bool] = {}
         """With True for those that are taken."""
@@ -122,26 +81,15 @@ class Runners:
         self._turn_lock = DeferredLock()
         self._suspects: OrderedDict[str, int] = OrderedDict()
         """How often each flow has lost its runner."""
-        self._waiting: list[Deferred[None]] = []
         self._waiting_alone: OrderedDict[Deferred[None], None] = OrderedDict()
-        self._failed_at = float("-inf")
-        self._lack = ""
-        """What the worker lacked to start the last runner."""
         self._policies: dict[tuple[str, str], ExecutionPolicy] = {}
         self._files: dict[str, bytes] | None = None
         self._copy = ""
-        self._ticks = LoopingCall(self._tick)
-        self._ticks.clock = self._reactor
+        self._has_limits = bool(settings.limits.steps or settings.limits.memory)
 
     @property
     def pids(self) -> list[int]:
-        """Those of its processes."""
-        return sorted(each.pid for each in self._all)
-
-    @property
-    def import_timeout(self) -> float:
-        """The seconds that one of its processes may take to import the code."""
-        return import_timeout(self.source.app, max(self._settings.timeout + 5, MIN_IMPORT_TIMEOUT))
+        return sorted(super().pids + self.pool.pids)
 
     @property
     def loading(self) -> bool:
@@ -186,9 +134,9 @@ class Runners:
             left = budget.granted
             try:
                 if connection.policy.asynchronous or connection.abort:
-                    ending = await within(self._deadlines, runner.begin(connection), connection.seconds)
+                    ending = await within(self._deadlines, self._begin(runner, connection), connection.seconds)
                 else:
-                    begin = partial(_begin_if_usable, runner, connection)
+                    begin = partial(self._begin, runner, connection)
                     ending = await threads.run(begin, connection.limit, left, budget, remote=True)
                 if isinstance(ending, m.Done):
                     return ending
@@ -197,9 +145,17 @@ class Runners:
                 if isinstance(ending, m.Declined):
                     self._replace_blocked(runner)
             finally:
+                if self._has_limits:
+                    self._retire_if_used_up(runner)
                 if is_alone:
                     runner.retired |= connection.is_open  # the next step would not be alone
                     self._release(runner)
+
+    def _begin(self, runner: RunnerProcess, connection: Connection) -> Deferred[Any]:
+        """The runner may have been retired while the step waited for a thread. The result is then None."""
+        if self._has_limits:
+            self._retire_if_used_up(runner)
+        return runner.begin(connection) if runner.usable else succeed(None)
 
     def _too_late(self, runner: RunnerProcess, connection: Connection, late: TimedOut, left: float) -> StepFailed:
         """Return the failure of a step that has timed out. It is RunnerLost if another one may have held it up."""
@@ -344,8 +300,7 @@ class Runners:
                 self._check_import()
                 setattr(self, role, self._spawn())
                 self._check_import()
-            self._waiting.append(changed := Deferred[None]())
-            await changed
+            await self._next_change()
 
     async def _take_alone(self) -> RunnerProcess:
         """The wait is bounded by the timeouts of the steps ahead."""
@@ -377,104 +332,49 @@ class Runners:
             if not changed.called:
                 changed.callback(None)
 
-    def _has_just_failed(self) -> bool:
-        return bool(self.problem) and self._reactor.seconds() < self._failed_at + RETRY_IMPORT_AFTER
-
-    def _check_import(self) -> None:
-        if self._has_just_failed():
-            code = self.source.deployment
-            raise (
-                lacking(self._lack)
-                if self._lack
-                else CodeLacking(code, self.problem)
-                if code
-                else NotLoaded(self.problem)
-            )
-
-    def _spawn(self) -> RunnerProcess | None:
-        """Start a runner; None if that has failed."""
-        timeout, self._lack = self._settings.timeout, ""
-        launch = m.Launch(self.source, timeout, self.import_timeout, os.getpid())
-        name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
-        runner = RunnerProcess(self._reactor, launch, self._on_change, partial(self._settings.log.of_runner, name))
-        try:
-            self.variables = file_variables(self.source.app, self._directory)
-            runner.start(self.variables)
-        except UserError as problem:
-            self._on_failed(str(problem))
-            return None
-        except (OSError, MemoryError) as problem:
-            self._lack = lack_of(problem) or ""
-            self._on_failed(f"its runner cannot be started: {problem}")
-            return None
-        self._all.add(runner)
-        if not self._ticks.running:
-            self._ticks.start(TICK, now=False)
-        return runner
-
-    def _on_failed(self, why: str) -> None:
-        if (why := self.explain(why)) != self.problem:
-            what = f"deployment {self.source.deployment}" if self.source.deployment else "the application"
-            _log.warn("{what} cannot be imported: {why}", what=what, why=why)
-        self.problem, self._failed_at = why, self._reactor.seconds()
-
     def _on_change(self, runner: RunnerProcess) -> None:
-        if not runner.ended:
-            self.manifest, self.problem = runner.manifest, ""
-        else:
-            self._all.discard(runner)
+        if runner.ended:
             self._alone.pop(runner, None)
             self._shared = None if runner is self._shared else self._shared
             self._for_turns = None if runner is self._for_turns else self._for_turns
-            if runner.manifest is None and not runner.was_closed:
-                self._on_failed(runner.ended)
-            if not self._all and self._ticks.running:
-                self._ticks.stop()
-        waiting, self._waiting = self._waiting, []
-        for changed in waiting:
-            if not changed.called:
-                changed.callback(None)
+        super()._on_change(runner)
         self._wake_alone(len(self._waiting_alone) if self.problem else MAX_STARTING)
 
-    def _tick(self) -> None:
-        for runner in list(self._all):
-            unused = not (runner.busy or runner is self._shared or self._alone.get(runner))
-            if runner.is_overdue(CLOSE_TIMEOUT + 1):
-                runner.kill()
-            elif unused and (
-                runner.retired or (runner.usable and self._reactor.seconds() > runner.used + IDLE_TIMEOUT)
-            ):
-                runner.close()
-            elif runner.is_stuck():
-                self._retire(runner, "has a stuck thread or has blocked its asyncio loop")
-            elif runner is self._shared and runner.is_silent():
-                self._retire(runner, "does not answer")
+    def _review(self, runner: RunnerProcess) -> None:
+        unused = not (runner.busy or runner is self._shared or self._alone.get(runner))
+        if unused and (runner.retired or (runner.usable and self._reactor.seconds() > runner.used + IDLE_TIMEOUT)):
+            runner.close()
+        elif runner.is_stuck():
+            self._retire(runner, "has a stuck thread or has blocked its asyncio loop")
+        elif runner is self._shared and runner.is_silent():
+            self._retire(runner, "does not answer")
+        else:
+            self._retire_if_used_up(runner)
+
+    def _retire_if_used_up(self, runner: RunnerProcess) -> None:
+        """Runners that are merely used up leave room for the replacement of stuck ones."""
+        if not runner.retired and self._retired() < MAX_USED_UP and self._is_used_up(runner):
+            runner.retired = True
+            self._shared = None if runner is self._shared else self._shared
+
+    def _retired(self) -> int:
+        return sum(each.retired and each.busy for each in self._all)
 
     def _retire(self, runner: RunnerProcess, why: str) -> None:
-        if not runner.retired and sum(each.retired and each.busy for each in self._all) < MAX_RETIRED:
+        if not runner.retired and self._retired() < MAX_RETIRED + MAX_USED_UP * self._has_limits:
             _log.warn("runner {pid} {why}: it is replaced once its other steps have ended", pid=runner.pid, why=why)
             runner.retired = True
             self._shared = None if runner is self._shared else self._shared
 
     def close(self) -> None:
-        """Close all runners. Later work would start new ones."""
         self._shared = self._for_turns = None
-        for runner in self._all:
-            runner.close()
+        super().close()
+        self.pool.close()
         if self.forks is not None:
             self.forks.stop()
         if self._copy:
             remove(self._copy)
 
     def stop(self, ends: float) -> None:
-        """End the runners, which were closed, as the worker ends. Blocks at most until the time `ends`."""
-        if self._ticks.running:
-            self._ticks.stop()
-        for runner in self._all:
-            runner.wait_for_end(ends - self._reactor.seconds())
-            runner.kill()
-
-
-def _begin_if_usable(runner: RunnerProcess, connection: Connection) -> Deferred[Any]:
-    """The runner may have been retired while the step waited for a thread. The result is then None."""
-    return runner.begin(connection) if runner.usable else succeed(None)
+        super().stop(ends)
+        self.pool.stop(ends)

@@ -35,7 +35,8 @@ from dida.wire.app import APP_FILE, import_timeout
 from dida.wire.bundles import app_in, unpack, version_of
 from dida.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
 from dida.wire.messages import Ok, expect_ok
-from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners, RunnerSettings
+from dida.worker.hosts.group import RunnerSettings
+from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners
 
 MAX_IDLE = 5
 """The most versions that are kept beside the current one while no step uses them."""

@@ -23,7 +23,7 @@ from dida.protocols.tracing import step_traceparent
 from dida.runner import messages as m
 from dida.runner.code.environments import INSTALL_TIMEOUT
 from dida.runner.code.loading import OperatorFolder
-from dida.runner.code.source import CodeSource
+from dida.runner.code.source import CodeSource, search_path
 from dida.runner.engine.bundles import EngineBundle
 from dida.runner.finding import check_origin
 from dida.runner.loader import Loader
@@ -31,9 +31,12 @@ from dida.runner.policy import ExecutionPolicy, engine_option
 from dida.runner.printing import Printed
 from dida.runner.threads import Threads, TimedOut
 from dida.worker.hosts.connection import Connection, Host
+from dida.worker.hosts.group import RunnerLimits, RunnerSettings
 from dida.worker.hosts.isolated import Bounds, IsolatedHost
 from dida.worker.hosts.local import LocalHost
-from dida.worker.hosts.shared import Runners, RunnerSettings
+from dida.worker.hosts.pool import Pool
+from dida.worker.hosts.shared import Runners
+from dida.worker.hosts.slots import Slots
 from dida.worker.server.buffered_storage import BufferedStorage
 from dida.worker.server.listing import OperatorNames, names_in_folder
 from dida.worker.server.run_storage import LiveCalls, RunStorage
@@ -67,6 +70,8 @@ class Operators:
         tracer_provider: Any = None,
         install_timeout: float = INSTALL_TIMEOUT,
         labels: Sequence[str] = (),
+        processes: int = 1,
+        limits: RunnerLimits | None = None,
     ) -> None:
         """`known_values` limits what travels with a run, and `bounds` what isolated processes may take."""
         self.engines = engines
@@ -91,6 +96,20 @@ class Operators:
         self._reactor = reactor
         self._tracer_provider = tracer_provider
         self.isolated = IsolatedHost(reactor, threads, bounds or Bounds())
+        self.processes = Slots(reactor, processes)
+        self.runner_settings = RunnerSettings(
+            reactor,
+            self.threads,
+            self.loader.threads,
+            self.log,
+            timeout,
+            tuple(self.engine_names),
+            self.labels,
+            self.processes,
+            limits or RunnerLimits(),
+        )
+        self.pool = Pool(self.runner_settings, CodeSource(folder.path, search_path=search_path(None)), folder.path)
+        """The pool for the worker's own folder."""
         self._connections: set[Connection] = set()
         self._bundles: WeakKeyDictionary[Runners, EngineBundle] = WeakKeyDictionary()
 
@@ -98,14 +117,6 @@ class Operators:
     def engine_names(self) -> list[str]:
         """The engines that this worker has."""
         return list(self.engines.names) if self.engines is not None else []
-
-    @property
-    def runner_settings(self) -> RunnerSettings:
-        """What runners share with this process."""
-        engines = tuple(self.engine_names)
-        return RunnerSettings(
-            self._reactor, self.threads, self.loader.threads, self.log, self.timeout, engines, self.labels
-        )
 
     def start(self) -> None:
         """Connect to the engines."""
@@ -169,6 +180,8 @@ class Operators:
             host = partial(self._on_engine, runners)
         elif policy.isolation == "process":
             host = partial(self._run_isolated, runners)
+        elif policy.isolation == "pool":
+            host = (runners or self).pool.execute
         if buffer is not None and not policy.may_run_ahead:
             raise StepFailed("is no longer an atomic inline step")
         label = policy.label or (runners.manifest.labels.get(name, "") if runners and runners.manifest else "")

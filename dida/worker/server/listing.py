@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from attrs import field, frozen
@@ -33,6 +33,8 @@ class OperatorNames:
     """True if an application is being imported, so that these are the names from before."""
     labels: dict[str, str] = field(factory=dict)
     """The label of each operator that needs one, whether or not this worker has it."""
+    pooled: Sequence[str] = ()
+    """The operators with `isolation="pool"`."""
 
 
 def names_in_folder(
@@ -46,7 +48,14 @@ def names_in_folder(
     able = {name: file for name, file in operators.items() if name not in unable}
     details = folder.details(able) if detail else {}
     return OperatorNames(
-        able, others, folder.broken() | unable, folder.hints(), details, folder.flows(able), labels=needed
+        able,
+        others,
+        folder.broken() | unable,
+        folder.hints(),
+        details,
+        folder.flows(able),
+        labels=needed,
+        pooled=folder.pooled(able),
     )
 
 
@@ -55,7 +64,14 @@ def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collect
     unable = _without_engine(found.engines, engines) | _without_label(found.labels, labels)
     able = {name: file for name, file in found.operators.items() if name not in unable}
     return OperatorNames(
-        able, [], unable, found.hints, {}, [it for it in found.flows if it in able], labels=found.labels
+        able,
+        [],
+        unable,
+        found.hints,
+        {},
+        [it for it in found.flows if it in able],
+        labels=found.labels,
+        pooled=found.pooled,
     )
 
 

@@ -340,6 +340,8 @@ class WorkerNode(NodeCommands):
             "loading": names.loading,
             "on": names.labels,
             "labels": self.operators.labels,
+            "pooled": names.pooled,
+            "processes": request.semantics and self.operators.processes.size,
         }
         edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
@@ -392,7 +394,7 @@ class WorkerNode(NodeCommands):
             draining=self.departure.begun,
             schedulers=self.registration.states,
             active=self.steps.in_hand,
-            waiting=self.operators.threads.waiting,
+            waiting=self.operators.threads.waiting + self.operators.processes.waiting,
             stuck_threads=self.operators.threads.stuck,
             **({"runners": runners} if runners else {}),
             **({"labels": self.operators.labels} if self.operators.labels else {}),

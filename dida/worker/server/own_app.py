@@ -23,7 +23,8 @@ from dida.runner.code.watch import Watch
 from dida.runner.failures import lacking
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest
-from dida.worker.hosts.shared import IDLE_TIMEOUT, NotLoaded, Runners, RunnerSettings
+from dida.worker.hosts.group import NotLoaded, RunnerSettings
+from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners
 from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
 from dida.worker.server.listing import OperatorNames, names_in_manifest
 

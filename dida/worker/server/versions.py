@@ -16,7 +16,8 @@ from dida.runner.turns import Turns
 from dida.wire.flows import Turn
 from dida.wire.messages import No, Ok, Reply
 from dida.wire.runs import ListOperators
-from dida.worker.hosts.shared import NotLoaded, Runners
+from dida.worker.hosts.group import NotLoaded, RunnerGroup
+from dida.worker.hosts.shared import Runners
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.execution import Operators
 from dida.worker.server.listing import OperatorNames
@@ -38,9 +39,9 @@ class Versions:
         self._turns = Turns(reactor, operators.loader)
 
     @property
-    def all_runners(self) -> list[Runners]:
+    def all_runners(self) -> list[RunnerGroup]:
         """Those of every version."""
-        return [*self.bundles.all_runners, *(self.app.all_runners if self.app else ())]
+        return [*self.bundles.all_runners, *(self.app.all_runners if self.app else ()), self._operators.pool]
 
     def start(self) -> None:
         """Begin to import the application."""

@@ -1,0 +1,203 @@
+"""Starts, watches and ends the runners of one kind for one version of users' code."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from attrs import frozen
+from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from dida.chains.worker.effects import StepFailed
+from dida.errors import UserError
+from dida.functions.resources import CLOSE_TIMEOUT
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.shortage import lack_of
+from dida.runner import messages as m
+from dida.runner.code.source import CodeSource, file_variables
+from dida.runner.failures import CodeLacking, lacking
+from dida.runner.threads import Threads
+from dida.wire.app import import_timeout
+from dida.wire.deployments import Manifest
+from dida.worker.hosts.process import RunnerProcess
+from dida.worker.hosts.slots import Slots
+from dida.worker.server.step_log import LogOfSteps
+
+MIN_IMPORT_TIMEOUT = 20.0
+RETRY_IMPORT_AFTER = 5.0
+"""Seconds for which a failed import is not tried again."""
+TICK = 0.5
+"""The seconds between two looks at the runners."""
+
+_log = Logger()
+
+
+class NotLoaded(StepFailed):
+    """The worker's own application cannot be imported."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"could not be loaded: {why}")
+
+
+@frozen
+class RunnerLimits:
+    """A runner that reaches one of these is replaced. With 0 there is no limit."""
+
+    steps: int = 0
+    memory: int = 0
+    """The bytes of resident memory."""
+
+
+@frozen
+class RunnerSettings:
+    """What all runners of a worker share."""
+
+    reactor: Any
+    threads: Threads
+    """Counts the steps in the threads of all runners and of the worker itself."""
+    loading: Threads
+    log: LogOfSteps
+    timeout: float
+    """--operator-timeout, in seconds."""
+    engines: tuple[str, ...]
+    labels: tuple[str, ...]
+    processes: Slots
+    """Counts the steps in the pools of all versions."""
+    limits: RunnerLimits
+
+
+class RunnerGroup:
+    """`directory` is where the application's `env-file` is. A subclass decides which runner gets which work."""
+
+    kind = RunnerProcess
+
+    def __init__(self, settings: RunnerSettings, source: CodeSource, directory: str) -> None:
+        self.source = source
+        self.manifest: Manifest | None = None
+        self.problem = ""
+        """Why the last import has failed."""
+        self.variables: dict[str, str] = {}
+        """The variables of the `env-file`."""
+        self.explain: Callable[[str], str] = str
+        """Adds what the runner cannot know to the reason for a failed import."""
+        self._settings = settings
+        self._reactor = settings.reactor
+        self._directory = directory
+        self._deadlines = Deadlines(self._reactor)
+        self._all: list[RunnerProcess] = []
+        self._waiting: list[Deferred[None]] = []
+        self._failed_at = float("-inf")
+        self._lack = ""
+        """What the worker lacked to start the last runner."""
+        self._ticks = LoopingCall(self._tick)
+        self._ticks.clock = self._reactor
+
+    @property
+    def pids(self) -> list[int]:
+        """The ids of its processes."""
+        return sorted(each.pid for each in self._all)
+
+    @property
+    def import_timeout(self) -> float:
+        """The seconds that one of its processes may take to import the code."""
+        return import_timeout(self.source.app, max(self._settings.timeout + 5, MIN_IMPORT_TIMEOUT))
+
+    def close(self) -> None:
+        """Close all runners. Later work would start new ones."""
+        for runner in self._all:
+            runner.close()
+
+    def stop(self, ends: float) -> None:
+        """End the runners, which were closed, as the worker ends. Blocks at most until the time `ends`."""
+        if self._ticks.running:
+            self._ticks.stop()
+        for runner in self._all:
+            runner.wait_for_end(ends - self._reactor.seconds())
+            runner.kill()
+
+    def _has_just_failed(self) -> bool:
+        return bool(self.problem) and self._reactor.seconds() < self._failed_at + RETRY_IMPORT_AFTER
+
+    def _check_import(self) -> None:
+        """Raise StepFailed if a runner has just failed to start."""
+        if not self._has_just_failed():
+            return
+        if self._lack:
+            raise lacking(self._lack)
+        if self.source.deployment:
+            raise CodeLacking(self.source.deployment, self.problem)
+        raise NotLoaded(self.problem)
+
+    def _spawn(self) -> RunnerProcess | None:
+        """Start a runner; None if that has failed."""
+        timeout, self._lack = self._settings.timeout, ""
+        launch = m.Launch(self.source, timeout, self.import_timeout, os.getpid())
+        name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
+        runner = self.kind(self._reactor, launch, self._on_change, partial(self._settings.log.of_runner, name))
+        self._all.append(runner)  # it may end before `start` returns
+        try:
+            self.variables = file_variables(self.source.app, self._directory)
+            runner.start(self.variables)
+        except UserError as problem:
+            self._all.remove(runner)
+            self._on_failed(str(problem))
+            return None
+        except (OSError, MemoryError) as problem:
+            self._all.remove(runner)
+            self._lack = lack_of(problem) or ""
+            self._on_failed(f"its runner cannot be started: {problem}")
+            return None
+        if not self._ticks.running:
+            self._ticks.start(TICK, now=False)
+        return runner
+
+    def _on_failed(self, why: str) -> None:
+        if (why := self.explain(why)) != self.problem:
+            what = f"deployment {self.source.deployment}" if self.source.deployment else "the application"
+            _log.warn("{what} cannot be imported: {why}", what=what, why=why)
+        self.problem, self._failed_at = why, self._reactor.seconds()
+
+    def _next_change(self) -> Deferred[None]:
+        """Return a Deferred that fires when a runner has loaded the code or has ended."""
+        self._waiting.append(Deferred())
+        return self._waiting[-1]
+
+    def _on_change(self, runner: RunnerProcess) -> None:
+        if not runner.ended:
+            self.manifest = runner.manifest
+            self.problem = ""
+        else:
+            self._all.remove(runner)
+            if runner.manifest is None and not runner.was_closed:
+                self._on_failed(runner.ended)
+            if not self._all and self._ticks.running:
+                self._ticks.stop()
+        waiting, self._waiting = self._waiting, []
+        for changed in waiting:
+            if not changed.called:
+                changed.callback(None)
+
+    def _tick(self) -> None:
+        for runner in list(self._all):
+            if runner.is_overdue(CLOSE_TIMEOUT + 1):
+                runner.kill()
+            else:
+                self._review(runner)
+
+    def _review(self, runner: RunnerProcess) -> None:
+        """Decide whether a runner is still wanted. This is called at every tick."""
+
+    def _is_used_up(self, runner: RunnerProcess) -> bool:
+        """Return True if a runner has reached a limit. Each gets at least one step, however large its import is."""
+        limits = self._settings.limits
+        if 0 < limits.steps <= runner.steps_begun:
+            return True
+        memory = runner.memory() if limits.memory and runner.steps_begun else 0
+        if not 0 < limits.memory <= memory:
+            return False
+        _log.info("runner {pid} has reached --max-runner-memory with {mib} MiB", pid=runner.pid, mib=memory >> 20)
+        return True

@@ -1,0 +1,84 @@
+"""The host for `isolation="pool"`: runners that each take one step at a time, and are kept for the next one."""
+
+from __future__ import annotations
+
+from dida.chains.worker.budget import Budget
+from dida.chains.worker.effects import StepFailed
+from dida.runner import messages as m
+from dida.runner.code.source import CodeSource
+from dida.runner.process.table import kill_with_descendants
+from dida.runner.threads import TimedOut, within
+from dida.worker.hosts.connection import Connection
+from dida.worker.hosts.group import RunnerGroup, RunnerSettings
+from dida.worker.hosts.process import RunnerProcess
+
+
+class PoolProcess(RunnerProcess):
+    """It has only one step, so its end is that step's own failure."""
+
+    module = "dida.runner.single"
+    loss = StepFailed
+
+    def kill(self) -> None:
+        if self.steps and not self.has_exited:
+            kill_with_descendants([self.pid])
+        super().kill()
+
+
+class Pool(RunnerGroup):
+    """The pool of one version of the code. Its processes start on demand, and all versions share the worker's slots."""
+
+    kind = PoolProcess
+
+    def __init__(self, settings: RunnerSettings, source: CodeSource, directory: str) -> None:
+        super().__init__(settings, source, directory)
+        self._wanted = 0
+        """The number of steps that have a slot, and are waiting for a process to import the code."""
+
+    async def execute(self, connection: Connection) -> m.Done:
+        """See `dida.worker.hosts.connection.Host`."""
+        slots = self._settings.processes
+        left = connection.budget.granted
+        if not await slots.take(connection.budget):
+            raise connection.found_none_free("process", left, slots.size, "--processes")
+        try:
+            process = self._idle() or await self._wait_for_process(connection.budget)
+            if connection.seconds <= 0:
+                raise connection.found_none_free("process", left, slots.size, "--processes")
+            return await self._execute_in(process, connection)
+        finally:
+            slots.release()
+
+    async def _execute_in(self, process: RunnerProcess, connection: Connection) -> m.Done:
+        try:
+            done: m.Done | TimedOut = await within(self._deadlines, process.begin(connection), connection.seconds)
+            if isinstance(done, TimedOut):
+                raise connection.timed_out()
+            return done
+        finally:
+            if connection.is_open:
+                process.kill()
+            elif process.usable and self._is_used_up(process):
+                process.close()
+
+    def _idle(self) -> RunnerProcess | None:
+        for process in self._all:
+            if not process.steps and process.usable:
+                return process
+        return None
+
+    async def _wait_for_process(self, budget: Budget) -> RunnerProcess:
+        """The wait counts as that for a thread, and is bounded by the import's timeout. Raises StepFailed."""
+        budget.set_queued(True, self._reactor.seconds())
+        self._wanted += 1
+        try:
+            while (process := self._idle()) is None:
+                if self._wanted > sum(each.manifest is None and not each.retired for each in self._all):
+                    self._check_import()
+                    self._spawn()
+                    self._check_import()
+                await self._next_change()
+            return process
+        finally:
+            self._wanted -= 1
+            budget.set_queued(False, self._reactor.seconds())
