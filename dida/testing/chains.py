@@ -29,11 +29,11 @@ from dida.functions.encoding import encode
 from dida.functions.large import loaded
 from dida.functions.live import RecordOnce
 from dida.runner import policy
-from dida.runner.code.loading import OperatorFolder
 from dida.runner.code.packages import PREFIX
 from dida.runner.failures import UnawaitedCalls
 from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
+from dida.testing.folders import find_in_folder, hooks_of_folder
 from dida.testing.live import MemoryLive
 from dida.testing.memory import MemoryStorage, driven
 from dida.testing.worker import Crash, LocalWorkers, Meanwhile, Surroundings
@@ -180,7 +180,7 @@ def _error_of(workers: LocalWorkers, report: Failed) -> BaseException:
 def operator_for(target: Target, folder: str) -> policy.Operator:
     """Return a class or a function with its policy, and with the hooks of the project's application."""
     app = app_for(folder)
-    return policy.operator_of(target, policy.DEFAULT_TIMEOUT, app.hooks(target) if app else policy.Hooks())
+    return policy.operator_of(target, policy.DEFAULT_TIMEOUT, app.hooks(target) if app else hooks_of_folder(folder))
 
 
 def target_of(operator: Operator, folder: str) -> Target:
@@ -198,4 +198,4 @@ def target_of(operator: Operator, folder: str) -> Target:
         file = str(getattr(module, "__dict__", {}).get("__file__"))
         if file.startswith(within) and not name.startswith(PREFIX) and (definition := definition_in(module, operator)):
             return definition.checked()
-    return OperatorFolder(folder).find(operator)
+    return find_in_folder(folder, operator)
