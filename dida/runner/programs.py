@@ -15,12 +15,16 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, wraps
 from multiprocessing.process import BaseProcess
+from threading import Timer
 from typing import Any
 
+from dida.protocols.clock import monotonic
 from dida.runner.process.table import kill_with_descendants, start_time
 
 PRUNE_AT = 256
 """The number of noted programs at which those that have ended are forgotten."""
+GRACE = 2.0
+"""The seconds for which a step that was given up can still run programs, for instance to clean up."""
 POOLS = ("billiard", "concurrent", "joblib", "loky", "multiprocessing")
 """The packages that start processes on demand and keep them for later callers."""
 
@@ -35,6 +39,7 @@ class Programs:
         """The asyncio task of an `async def` step."""
         self._started: dict[int, str] = {}
         """The start time of each process, by which it is told from a later one with the same id."""
+        self._killed_at: float | None = None
 
     def enter(self) -> None:
         """Note the programs that are started in the current context from now on."""
@@ -47,9 +52,15 @@ class Programs:
         if len(self._started) >= PRUNE_AT:
             self._started = dict(self._running())
         self._started[pid] = start_time(pid)
+        if self._killed_at is not None:
+            timer = Timer(self._killed_at + GRACE - monotonic(), self.kill)
+            timer.daemon = True
+            with suppress(RuntimeError):  # there are no more threads
+                timer.start()
 
     def kill(self) -> None:
-        """Kill those that still run, together with their descendants."""
+        """Kill those that still run, together with their descendants. Later ones follow after GRACE."""
+        self._killed_at = self._killed_at or monotonic()
         kill_with_descendants(pid for pid, _ in self._running())
 
     def _running(self) -> Iterator[tuple[int, str]]:
@@ -76,6 +87,8 @@ def watch_programs() -> None:
     for name in ("fork", "posix_spawn", "posix_spawnp"):
         setattr(os, name, _noting(getattr(os, name), lambda arguments, result: result))
     os.system = _noting_system(os.system)
+    for wrapper in (os.fork, os.posix_spawn, os.posix_spawnp, os.system):
+        wrapper.__module__ = "os"  # pickle looks a function up there
 
 
 def _noting(start: Callable[..., Any], pid_of: Callable[[tuple[Any, ...], Any], int]) -> Any:
@@ -98,6 +111,8 @@ def _noting_system(system: Callable[[Any], int]) -> Any:
     def noting(command: Any) -> int:
         if current.get() is None:
             return system(command)
-        return os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", command], os.environ), 0)[1]
+        # With a `cwd`, it inherits the C library's environment, which has what `os.putenv` has set.
+        code = subprocess.call(os.fspath(command), shell=True, close_fds=False, cwd=os.curdir)  # noqa: S602
+        return -code if code < 0 else code << 8
 
     return noting

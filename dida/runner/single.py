@@ -181,7 +181,10 @@ def main() -> None:
     os.register_at_fork(after_in_child=_heed_requests_to_stop)
     runner, code = _start(None, m.CRASH_DUMP)
     gc.freeze()
+    has_own_timer = any(signal.getitimer(signal.ITIMER_REAL))
     while (done := runner.execute_next(code)) is not None:
+        if not has_own_timer:
+            signal.alarm(0)  # one that the step has left would hit the next step
         runner.finish(done)
         del done  # an idle process must not hold a large output
     _leave(runner)

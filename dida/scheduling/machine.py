@@ -184,6 +184,7 @@ class SchedulerMachine:
         retrying = [(run, run.retried) for id, *_ in report.retries if (run := self.runs.get(id))]
         reply = on_report(self.runs, report, self.context.workers.reachable, self.context.now())
         for run in (run for run, before in retrying if run.retried != before):
+            self.runs.pools.release(run)
             if run.parent and self.term:
                 self.term.children.remember(run)
                 self.election.wake()

@@ -14,6 +14,7 @@ import dida
 SET_UP_IN, BALLAST = [], []
 
 def setup():
+    assert not os.path.exists("no-more-connections")
     SET_UP_IN.append(os.getpid())
 
 @dida.resource
@@ -51,6 +52,14 @@ def blocks_a_thread(ctx, file: str) -> int:
 @dida.operator(isolation="pool", timeout=0.3)
 def spins() -> None:
     sum(itertools.count())
+
+@dida.operator(isolation="pool")
+def sets_alarm() -> int:
+    return signal.alarm(100)
+
+@dida.operator(isolation="pool", retries=1, backoff=100)
+def backs_off() -> None:
+    raise OSError
 
 @dida.operator(isolation="pool")
 def crashes() -> None:
@@ -129,3 +138,26 @@ def test_a_runner_that_is_used_up_finishes_its_steps(limited, tmp_path):
     (tmp_path / "go").touch()
     assert run.value(30) == pid
     until("it has ended", lambda: not is_alive(pid))
+
+
+def test_an_alarm_does_not_outlive_its_step(two_workers):
+    assert {two_workers.call("sets_alarm") for _ in range(3)} == {0}
+
+
+def test_a_step_holds_no_process_during_its_backoff(two_workers):
+    waiting = [two_workers.submit("backs_off") for _ in range(2)]
+    assert two_workers.submit("pooled").value(30)
+    for run in waiting:
+        run.cancel()
+
+
+def test_a_process_that_cannot_start_fails_no_step_while_another_works(tmp_path):
+    with System(write(tmp_path, FILES)) as system:
+        worker = system.worker("--processes", 2, more=SECRET)
+        with system.connect() as client:
+            _, pid = start_blocking(client, tmp_path / "go")
+            (tmp_path / "no-more-connections").touch()
+            run = client.submit("pooled")
+            until("the import has failed", lambda: "cannot be imported" in worker.output)
+            (tmp_path / "go").touch()
+            assert run.value(30)[0] == pid

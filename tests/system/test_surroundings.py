@@ -7,7 +7,7 @@ from tests.support.apps import System, write
 from tools.harness.nodes import until
 
 TASKS = """
-import asyncio, atexit, contextlib, io, multiprocessing, os, time
+import asyncio, atexit, contextlib, ctypes, io, multiprocessing, os, time
 from pathlib import Path
 import dida
 
@@ -46,6 +46,10 @@ async def late_async() -> None:
 @dida.operator(timeout=0.5)
 def hangs() -> None:
     time.sleep(100)
+
+@dida.operator(timeout=0.5)
+def holds_gil() -> None:
+    ctypes.PyDLL(None).sleep(100)
 
 @dida.operator(timeout=0.5, isolation="pool")
 def hangs_in_pool() -> None:
@@ -148,6 +152,7 @@ def test_exit_handlers_run_after_the_outcome_is_sent(client, tmp_path):
         ("late", "middleware TimeoutError"),
         ("late_async", "middleware TimeoutError"),
         ("hangs", "abort TimeoutError"),
+        ("holds_gil", "abort TimeoutError"),
         ("hangs_in_pool", "abort TimeoutError"),
         ("dies_in_pool", "abort ChildProcessError"),
         ("dies_isolated", "abort ChildProcessError"),

@@ -86,6 +86,7 @@ class Connection:
         self._send = send
         self._transport = transport
         self.is_open = True
+        self.is_heard = False
         self.done = Deferred()
         request = self.request
         if self.policy.asynchronous:

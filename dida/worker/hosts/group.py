@@ -176,6 +176,9 @@ class RunnerGroup:
                 self._on_failed(runner.ended)
             if not self._all and self._ticks.running:
                 self._ticks.stop()
+        self._announce_change()
+
+    def _announce_change(self) -> None:
         waiting, self._waiting = self._waiting, []
         for changed in waiting:
             if not changed.called:
@@ -192,12 +195,16 @@ class RunnerGroup:
         """Decide whether a runner is still wanted. This is called at every tick."""
 
     def _is_used_up(self, runner: RunnerProcess) -> bool:
-        """Return True if a runner has reached a limit. Each gets at least one step, however large its import is."""
+        """Return True if a runner has reached a limit. Each gets some work, however large its import is."""
         limits = self._settings.limits
         if 0 < limits.steps <= runner.steps_begun:
             return True
-        memory = runner.memory() if limits.memory and runner.steps_begun else 0
+        memory = runner.memory() if limits.memory and (runner.steps_begun or runner.has_flows) else 0
         if not 0 < limits.memory <= memory:
             return False
-        _log.info("runner {pid} has reached --max-runner-memory with {mib} MiB", pid=runner.pid, mib=memory >> 20)
+        text = "runner {pid} has reached --max-runner-memory with {mib} MiB"
+        if runner.steps_begun > 1:
+            _log.info(text, pid=runner.pid, mib=memory >> 20)
+        else:
+            _log.warn(f"{text} right away: raise the limit if this keeps happening", pid=runner.pid, mib=memory >> 20)
         return True

@@ -47,6 +47,7 @@ class Pool(RunnerGroup):
                 raise connection.found_none_free("process", left, slots.size, "--processes")
             return await self._execute_in(process, connection)
         finally:
+            self._announce_change()
             slots.release()
 
     async def _execute_in(self, process: RunnerProcess, connection: Connection) -> m.Done:
@@ -58,8 +59,14 @@ class Pool(RunnerGroup):
         finally:
             if connection.is_open:
                 process.kill()
-            elif process.usable and self._is_used_up(process):
-                process.close()
+            else:
+                self._review(process)
+
+    def _review(self, runner: RunnerProcess) -> None:
+        if runner.usable and not runner.steps and self._is_used_up(runner):
+            runner.close()
+        if self._wanted and self.problem and not self._has_just_failed():
+            self._announce_change()  # it is time to try another import
 
     def _idle(self) -> RunnerProcess | None:
         for process in self._all:
@@ -68,15 +75,16 @@ class Pool(RunnerGroup):
         return None
 
     async def _wait_for_process(self, budget: Budget) -> RunnerProcess:
-        """The wait counts as that for a thread, and is bounded by the import's timeout. Raises StepFailed."""
+        """The wait counts as that for a thread, and ends with an import or with another step. Raises StepFailed."""
         budget.set_queued(True, self._reactor.seconds())
         self._wanted += 1
         try:
             while (process := self._idle()) is None:
                 if self._wanted > sum(each.manifest is None and not each.retired for each in self._all):
-                    self._check_import()
-                    self._spawn()
-                    self._check_import()
+                    if not self._has_just_failed():
+                        self._spawn()
+                    if not any(each.usable for each in self._all):  # otherwise the pool makes do with those
+                        self._check_import()
                 await self._next_change()
             return process
         finally:

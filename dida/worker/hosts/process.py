@@ -54,6 +54,8 @@ class RunnerProcess(ChildProcess):
         """True if it gets no further work, and is closed when its steps have ended."""
         self.steps: dict[int, Connection] = {}
         self.steps_begun = 0
+        self.has_flows = False
+        """True once it has taken a turn of a flow."""
         self.open_turns = 0
         """The turns of flows that it has not answered, even if nobody waits for them any more."""
         self.used = self.heard = self.began = reactor.seconds()

@@ -127,6 +127,8 @@ class Runners(RunnerGroup):
         """See `dida.worker.hosts.connection.Host`."""
         budget, threads = connection.budget, self._settings.threads
         is_alone = bool(budget.runners_lost)
+        if connection.abort and self._shared is not None and self._shared.is_silent(BLAMELESS_AFTER):
+            self._retire(self._shared, "does not answer")  # the aborted step may be holding the GIL
         while True:
             runner = self._shared
             if runner is None or not runner.usable or is_alone:
@@ -221,6 +223,7 @@ class Runners(RunnerGroup):
                 return {"problem": why}
             raise Unavailable(f"its last turn {why}") from None
         runner.open_turns -= 1
+        runner.has_flows = True
         if isinstance(answer, m.Refused):
             raise Unavailable(answer.why)
         members: dict[str, Any] | None = answer.members
