@@ -77,6 +77,7 @@ class Attempt:
         self._storage: StorageCalls | None = None
         self._interruption: m.Interruption | None = None
         self._is_done = False
+        self._has_references = PREFIX in start.input or PREFIX in start.previous_output
         self._pid = os.getpid()
         self._due = inf
         self._gathering = RLock()
@@ -117,21 +118,22 @@ class Attempt:
 
     def receive(self, message: m.Message) -> None:
         """Take a message from the worker. Any thread may call this."""
+        storage = self._storage
         if isinstance(message, m.End):
             self._end(message)
         elif isinstance(message, m.StopSoon):
             self._link.ended = True
-        elif self._storage is None:
+        elif storage is None:
             return
         elif isinstance(message, m.Result):
-            self._storage.on_result(message)
+            storage.on_result(message)
         else:
-            self._storage.after_effects(partial(self._channel.send, m.Settled(message.id)))
+            storage.after_effects(partial(self._channel.send, m.Settled(message.id)))
 
     # --- the call ---------------------------------------------------------------------------------
 
     def _run(self, operator: Operator) -> m.Done:
-        storage = self.new_storage(BlockingCalls)
+        storage = BlockingCalls(self.start, self._send)
         try:
             self._enter(operator, storage)
             if middleware := operator.hooks.middleware:
@@ -152,7 +154,8 @@ class Attempt:
         self._link.enter(operator.name)
         self.programs.enter()
         current_store.set(partial(store_at, self._link.blobs))
-        tracing.activate(self.start.meta.traceparent)
+        if self.start.meta.traceparent:
+            tracing.activate(self.start.meta.traceparent)
 
     def _context(self, kind: Callable[..., Any], storage: StorageCalls) -> Any:
         return kind(self.start.meta.run, self.start.meta.position, self.start.input, storage, self._link)
@@ -169,28 +172,25 @@ class Attempt:
             self._check_raise(problem)
             raise
         self._check_return(storage, None)
-        return self._stored(operator, output)
+        return output_of(output) if is_small(self._link, output) else self._stored(operator, output)
 
     async def _step_async(self, operator: Operator, storage: StorageCalls) -> str:
         """Do the same as `_step`, and keep the blob store off the event loop."""
-
-        async def store(output: object) -> str:
-            if is_small(self._link, output):
-                return output_of(output)
-            return await in_thread(partial(self._stored, operator, output))
-
         try:
             texts = await in_thread(partial(self._texts, operator)) if self._has_references else self._texts(operator)
             output = await self._call_operator(operator, storage, *texts)
         except Stop as end:
             self._check_return(storage, end)
-            end.output = await store(end.output)
+            if not is_small(self._link, end.output):
+                end.output = await in_thread(partial(self._stored, operator, end.output))
             raise
         except BaseException as problem:
             self._check_raise(problem)
             raise
         self._check_return(storage, None)
-        return await store(output)
+        if is_small(self._link, output):
+            return output_of(output)
+        return await in_thread(partial(self._stored, operator, output))
 
     def _call_operator(self, operator: Operator, storage: StorageCalls, input: str, previous_output: str) -> Any:
         """Return what the operator returns, which is a coroutine for an `async def`."""
@@ -204,10 +204,6 @@ class Attempt:
         kind = AsyncFunctionCall if operator.policy.asynchronous else FunctionCall
         call = kind(target, storage, self._link, meta.run, meta.position, input)
         return call.execute(previous_output if meta.position else input)
-
-    @property
-    def _has_references(self) -> bool:
-        return PREFIX in self.start.input or PREFIX in self.start.previous_output
 
     def _texts(self, operator: Operator) -> tuple[str, str]:
         """Return the run's input and the previous output, with the large values that the operator needs. It blocks."""
@@ -269,8 +265,8 @@ class Attempt:
         self._link.aborted = end.aborted
         if self._interruption is None:
             self._interruption = end.why
-            if self._storage is not None:
-                self._storage.interrupt()
+            if (storage := self._storage) is not None:
+                storage.interrupt()
             self.programs.kill()
 
     def _raised(self, operator: Operator, problem: BaseException) -> m.Done:
@@ -288,7 +284,12 @@ class Attempt:
         if self._storage is not None:
             self._storage.close()
         self._printed.on_attempt_end()
-        self._flush()
+        if self._items or self._progress:
+            self._flush()
+        # Without reference cycles, the attempt's values are freed at once, and the garbage collector has no work.
+        self._link.emit = _refuse_item
+        self._link.on_progress = _ignore_progress
+        self._storage = self.programs.main_task = None
         return m.Done(self.start.id, outcome, stop, self._link.warnings)
 
     # --- items and progress, which gather for a moment --------------------------------------------
@@ -299,7 +300,7 @@ class Attempt:
 
     def _emit(self, value: str, once: tuple[str, ...]) -> None:
         if self._is_done:
-            raise Unavailable("the step has ended: its stream is closed")
+            _refuse_item(value, once)
         with self._gathering:
             self._items.append((value, once))
             self._gathered += len(value) + sum(map(len, once)) + 10
@@ -326,3 +327,11 @@ class Attempt:
             if self._progress is not None:
                 self._channel.send(self._progress)
                 self._progress = None
+
+
+def _refuse_item(value: str, once: tuple[str, ...]) -> None:
+    raise Unavailable("the step has ended: its stream is closed")
+
+
+def _ignore_progress(done: float, total: float | None) -> None:
+    """Nobody watches a step that has ended."""

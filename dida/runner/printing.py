@@ -38,12 +38,15 @@ def current_printed() -> Printed | None:
 class Printed:
     """What one step has printed."""
 
+    has_redirected = False
+    """True once the step has assigned to `sys.stdout` or `sys.stderr`."""
+
     def __init__(
         self, log: Callable[[str], None] = lambda line: None, on_line: Callable[[str, str], object] | None = None
     ) -> None:
         """`on_line` gets the level and the text of each line, beyond MAX_PRINTED too."""
         self.on_line = on_line or (lambda level, text: None)
-        self._lines = on_line and LineCutter(on_line)
+        self._lines: LineCutter | None = None
         self._log = log
         self._kept = bytearray()
         self._logged = 0
@@ -52,8 +55,9 @@ class Printed:
 
     def write(self, data: bytes, level: str = STDOUT) -> None:
         """Take a piece of output."""
-        if self._lines:
-            self._lines.write(data, level)
+        if self._lines is None:
+            self._lines = LineCutter(self.on_line)
+        self._lines.write(data, level)
         self.keep(data)
 
     def keep(self, data: bytes) -> None:
@@ -86,7 +90,8 @@ class Printed:
 
     def on_attempt_end(self) -> None:
         """Finish one attempt's part of the output."""
-        forget_redirections(self)
+        if self.has_redirected:
+            forget_redirections(self)
 
     def _log_until(self, end: int) -> None:
         begin, self._logged = self._logged, end

@@ -44,13 +44,15 @@ class Switch:
             self._chosen.pop(owner, None)
         else:
             self._chosen[owner] = stream
+            if not isinstance(owner, Thread):
+                owner.has_redirected = True
 
     def forget(self, step: object) -> None:
         """Undo the choice of a step that has ended."""
         if self._chosen:
             self._chosen.pop(step, None)
 
-    def _owner(self) -> object:
+    def _owner(self) -> Any:
         if is_importing.get():
             return None
         return self._current_step() or (None if current_thread() is main_thread() else current_thread())

@@ -38,7 +38,7 @@ class StorageCalls:
         self._id = start.id
         self._send = send
         self._is_direct = start.transport == "objects"
-        self._is_bounded = start.transport == "bounded lines"
+        self._one_at_a_time = RLock() if start.transport == "bounded lines" else None
         self._numbers = count()
         self._waiting: dict[int, Callable[[m.Result], object]] = {}
         self._late_calls = 0
@@ -72,7 +72,7 @@ class StorageCalls:
         if self.is_closed:
             self._late_calls += 1
             raise Unavailable(ENDED)
-        longest = MAX_LINE if self._is_bounded else m.MAX_LINE // 2  # the worker applies its own --max-line
+        longest = MAX_LINE if self._one_at_a_time else m.MAX_LINE // 2  # the worker applies its own --max-line
         sent = request if self._is_direct else encode_call(request, longest)
         number = next(self._numbers)
         self._waiting[number] = take
@@ -98,12 +98,8 @@ class StorageCalls:
 class BlockingCalls(StorageCalls, Storage):
     """The storage of a `def` step. Any of its threads may use it."""
 
-    def __init__(self, start: m.Start, send: Callable[[m.Message], None]) -> None:
-        super().__init__(start, send)
-        self._one_at_a_time = RLock()
-
     def call(self, request: Request) -> Any:
-        if not self._is_bounded:
+        if self._one_at_a_time is None:
             return self._call(request)
         with self._one_at_a_time:  # the worker would fail a step whose threads have too many calls in flight
             return self._call(request)

@@ -87,7 +87,8 @@ class Connection:
         self._transport = transport
         self.is_open = True
         self.is_heard = False
-        self.done = Deferred()
+        if self.done.called:  # another runner has declined it
+            self.done = Deferred()
         request = self.request
         if self.policy.asynchronous:
             self.storage.after_effects = self._after_effects
@@ -111,8 +112,8 @@ class Connection:
 
     def receive(self, message: m.Message) -> None:
         """Take a message from the attempt."""
-        if isinstance(message, m.Done | m.Declined):
-            self.is_heard = isinstance(message, m.Declined) or isinstance(message.outcome, m.Failed)
+        if type(message) is m.Done:
+            self.is_heard = type(message.outcome) is m.Failed
             self._close(message)
         elif isinstance(message, m.Call):
             self._on_call(message)
@@ -126,11 +127,19 @@ class Connection:
                 live.emit(value, once)
         elif isinstance(message, m.Progress) and not self.interruption:
             self.budget.progress = message.done, message.total
+        elif isinstance(message, m.Declined):
+            self.is_heard = True
+            self._close(message)
         elif isinstance(message, m.Abandon) and message.number in self._calls:
             self._calls[message.number].cancel()
         elif isinstance(message, m.Settled) and (then := self._settled) is not None:
             self._settled = None
             then()
+
+    def close(self) -> None:
+        """End the exchange of messages. A host calls this if it has got the `Done` by itself."""
+        self.is_open = False
+        self._send = _drop
 
     def lose(self, problem: StepFailed) -> None:
         """End the attempt, because its process has ended or has broken the rules."""
@@ -188,9 +197,11 @@ class Connection:
                 self.policy.check_combination()
                 done = await host(self)
             finally:
-                self.give_up("cancelled")
+                if self.is_open:
+                    self.give_up("cancelled")
                 self.budget.queued = False
                 storage.close(ENDED)
+                storage.after_effects = self._settled = None  # they would be reference cycles
             output = self._output(done)
             self._check_storage()
             mark = _mark_of(history, output)
@@ -292,8 +303,7 @@ class Connection:
 
     def _close(self, ending: m.Message | Failure) -> None:
         if self.is_open:
-            self.is_open = False
-            self._send = _drop
+            self.close()
             if self.on_close is not None:
                 self.on_close()
             self.done.callback(ending)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from threading import get_ident
 from typing import Any
@@ -128,40 +128,52 @@ class LocalHost:
         operator = self._operators[name] = operator_in(folder, name, target, self._loader.timeout)
         return operator
 
-    async def execute(self, operator: Operator, connection: Connection) -> m.Done:
+    def execute(self, operator: Operator, connection: Connection) -> Awaitable[m.Done]:
         """See `dida.worker.hosts.connection.Host`."""
         start = connection.open(0, lambda message: attempt.receive(message), "objects")
         channel = _DirectChannel(self._reactor, connection)
         attempt: Attempt = Attempt(start, channel, connection.printed, imports.copy())
         if start.meta.traceparent:
             attempt.variables.run(tracing.activate, start.meta.traceparent, lambda: self._tracer_provider)
-        self.resources.enter(attempt)
-        try:
-            if not operator.policy.asynchronous:
-                return await self._in_thread(attempt, operator, connection)
-            if operator.policy.loop:
-                return await self._on_loop(attempt, operator, connection, channel)
-            connection.storage.after_effects = None  # a result has had all its effects when it has been delivered
-            connection.storage.begin(partial(run_on_reactor, attempt, operator)).addCallback(connection.receive)
-            return await self._done(connection)
-        finally:
-            self.resources.leave(attempt)
+        if operator.policy.asynchronous:
+            return self._on_event_loop(attempt, operator, connection, channel)
+        return self._in_thread(attempt, operator, connection)
 
     async def _in_thread(self, attempt: Attempt, operator: Operator, connection: Connection) -> m.Done:
         budget, threads = connection.budget, self._threads
         left = budget.granted
+        self.resources.enter(attempt)
         try:
             done: m.Done | TimedOut = await threads.run(partial(attempt.run, operator), connection.limit, left, budget)
         except Lacking as problem:
             raise lacking(problem.what) from None
+        finally:
+            self.resources.leave(attempt)
         if not isinstance(done, TimedOut):
-            connection.receive(done)
+            connection.close()
             return done
         if done.begun:
             raise connection.timed_out("; its thread can't be stopped and keeps running")
         raise connection.found_none_free("thread", left, threads.size, "--threads")
 
-    async def _on_loop(
+    async def _on_event_loop(
+        self, attempt: Attempt, operator: Operator, connection: Connection, channel: m.Channel
+    ) -> m.Done:
+        self.resources.enter(attempt)
+        try:
+            if operator.policy.loop:
+                return await self._on_asyncio(attempt, operator, connection, channel)
+            connection.storage.after_effects = None  # a result has had all its effects when it has been delivered
+            work = connection.storage.begin(partial(run_on_reactor, attempt, operator))
+            if work.called:
+                connection.close()
+                return await work
+            work.addCallback(connection.receive)
+            return await self._done(connection)
+        finally:
+            self.resources.leave(attempt)
+
+    async def _on_asyncio(
         self, attempt: Attempt, operator: Operator, connection: Connection, channel: m.Channel
     ) -> m.Done:
         loop = self.loops.current()

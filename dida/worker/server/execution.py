@@ -171,7 +171,8 @@ class Operators:
         else:
             local, folder = self.local, self.folder
             operator = local.known(folder, name, self.moment()) or await local.find(folder, name, budget)
-            check_origin(folder, name, file)
+            if file:
+                check_origin(folder, name, file)
             policy = operator.policy
             host = partial(local.execute, operator)
             if request.apart and not policy.asynchronous and policy.isolation == "thread":
