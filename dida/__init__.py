@@ -39,6 +39,7 @@ _PUBLIC = {
         "functions.state": "State AsyncState",
         "functions.needs": "Needs",
         "functions.live": "Wait",
+        "functions.retry": "Retry",
         "blobs.handle": "Blob",
     },
     "flows": {
@@ -99,6 +100,7 @@ if TYPE_CHECKING:
     from dida.functions.middleware import on_abort as on_abort
     from dida.functions.needs import Needs as Needs
     from dida.functions.resources import resource as resource
+    from dida.functions.retry import Retry as Retry
     from dida.functions.state import AsyncState as AsyncState
     from dida.functions.state import State as State
     from dida.functions.storage import AsyncStorage as AsyncStorage

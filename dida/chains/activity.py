@@ -66,7 +66,7 @@ class Activity:
         phase = run.phase
         for step in run.steps:
             self.on_step(step.operator, run.code, step.ms, False, now)
-        if phase == FAILED and run.failed_at is not None and not run.awaited:
+        if phase == FAILED and run.failed_at is not None and not (run.awaited or run.postponement):
             self.on_step(
                 run.chain[run.failed_at].operator, run.code, min(run.ms, 1000 * (now - run.progress)), True, now
             )

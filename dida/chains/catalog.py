@@ -56,6 +56,10 @@ class Catalog:
         """The location of the blob store (`dida.blobs.store`); empty if there is none."""
         self.without_blobs: set[str] = set()
         """The workers that are too old for it."""
+        self.outdated_workers: set[str] = set()
+        """The workers that are older than ledger format 4."""
+        self.has_outdated_scheduler = False
+        """True if another scheduler is known to be that old."""
         self.engines: dict[str, Collection[str]] = {}
         """Of the workers that can execute deployed code."""
         self.labels: dict[str, Collection[str]] = {}

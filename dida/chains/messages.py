@@ -19,6 +19,7 @@ from dida.wire.history import HISTORY
 from dida.wire.live import LIVE, Emit, Once
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
+from dida.wire.options import MAX_DELAY
 from dida.wire.runs import (
     CallInfo,
     Cancel,
@@ -42,6 +43,7 @@ TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_VERB)
 """Errors that another worker, or the same one later, may not repeat."""
 
 Milliseconds = Annotated[float, msgspec.Meta(ge=0)]
+Delay = Annotated[float, msgspec.Meta(ge=0, le=MAX_DELAY)]
 Round = Annotated[int, msgspec.Meta(ge=0, le=1000)]
 LifeName = Annotated[str, msgspec.Meta(max_length=64)]
 Reason = Annotated[str, msgspec.Meta(max_length=4000)]
@@ -74,6 +76,21 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """True if its leader knows `emit`, `once` and steps that wait."""
     caller: str = ""
     """The flow that has called its run."""
+    admitted: Counter | None = None
+    """After a wait in the ledger, the number of the epoch whose first attempt the queue's rate has already allowed."""
+    runners_lost: Counter = 0
+    """How often the step had lost its runner before that wait."""
+
+
+class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """A worker's request that a durable step wait in the ledger for its next attempt."""
+
+    seconds: Delay
+    error: Reason
+    """How the last attempt has ended."""
+    failures: Counter = 0
+    """The number of attempts that count against the step's retries."""
+    runners_lost: Counter = 0
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -136,6 +153,8 @@ class Execute(Request, frozen=True, kw_only=True):
     """The location of the blob store; empty: there is none."""
     blobs_paused: bool = False
     """True while an older worker is there, so that no new value may go to the store."""
+    upgraded: bool = False
+    """True unless a scheduler or a worker is known to lack ledger format 4. Older nodes leave the member out."""
 
     def __post_init__(self) -> None:
         length = self.next + 1 - self.base if self.base else self.size
@@ -346,6 +365,8 @@ class Failed(Request, frozen=True, kw_only=True):
     """True if all storage calls of the step were answered, so that `mark` counts all its updates."""
     awaited: dict[str, Version | None] = {}
     """The versions that an atomic step had read when it raised `Wait`. It has then not failed."""
+    postponement: Postponement | None = None
+    """If this is given, only the attempt has ended, and the step is to get another one later."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

@@ -265,5 +265,6 @@ def next_request(
         failures=failures,
         blobs=runs.catalog.blobs,
         blobs_paused=bool(runs.catalog.without_blobs),
+        upgraded=not (runs.catalog.outdated_workers or runs.catalog.has_outdated_scheduler),
         tags=dict(run.tags),
     )

@@ -67,6 +67,9 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
         before = it.chain[-1].mark.updates if it.chain else 0
         run.failed_attempt, run.unresumable, run.awaited = it.attempt, it.unresumable, it.awaited
         run.error, run.untouched = it.error, epoch == FIRST and it.settled and it.mark.updates == before
+        if it.postponement is not None:
+            run.postponement = it.postponement
+            run.next_attempt_at = now - it.ago + it.postponement.seconds
     return run
 
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from attrs import define, field
 
-from dida.chains.messages import Completed, Execute, Parent
+from dida.chains.messages import Completed, Execute, Parent, Postponement
 from dida.chains.records import Assignment, KnownValue, Step, steps
 from dida.timestamps import Timestamp
 from dida.versions import Version
@@ -145,6 +145,10 @@ class RunRecord:
     """The execution that has reported its success. Verifying that raises `epoch`."""
     awaited: dict[str, Version | None] = field(factory=dict)
     """What its atomic step had read, if that has raised `Wait`."""
+    postponement: Postponement | None = None
+    """The wait that the step's worker has left to the ledger, if the step is to get another attempt."""
+    next_attempt_at: float = 0.0
+    """The time at which that wait is over."""
     cancelled: bool = False
     unresumable: bool = False
     """True if its step has failed because it cannot go on from its journal."""

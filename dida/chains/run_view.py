@@ -95,6 +95,8 @@ class RunView(Struct, frozen=True):
     tags: Mapping[str, str] = {}
     retry_problem: str = ""
     """Why even a fresh retry of a failed durable run would be refused now."""
+    last_error: str = ""
+    """How the last attempt has ended, while a durable step waits in the ledger for its next one."""
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The accesses that leave a record as it is."""
 
@@ -153,6 +155,7 @@ def _step(step: Step) -> dict[str, object]:
 def _optional(run: RunView) -> Mapping[str, object]:
     """Return the members that only some runs have."""
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
+    names["last_error"] = run.last_error
     if run.state == GOING_ON and (it := run.execution) and it.retried and it.retried[0] not in it.confirmed:
         names["last_error"] = it.retried[2]
     members = {member: value for member, value in {**names, "tags": run.tags}.items() if value}

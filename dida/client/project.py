@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -82,7 +83,7 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
         if isinstance(cluster := settings.get("cluster"), dict):
             settings["cluster"] = known_settings(cluster, Cluster.__struct_encode_fields__, f"{path} [cluster]")
         for name in NODE_TABLES & settings.keys():  # a cluster stores and sends them as JSON
-            settings[name] = with_floats(settings[name], but="")
+            settings[name] = _spell_infinity(with_floats(settings[name], but=""))
         return msgspec.convert({**defaults, **settings}, kind)
     except FileNotFoundError:
         return msgspec.convert(defaults, kind)
@@ -93,6 +94,13 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
     except msgspec.ValidationError as problem:
         what, _, name = str(problem).replace("`", "").replace(" | null", "").partition(" - at $.")
         raise UserError(f"{path}: invalid {name}: {what.lower().replace('object', 'table')}") from None
+
+
+def _spell_infinity(options: Any) -> Any:
+    """Return a table of node options with `inf` as the text that a flag takes, because JSON has no such number."""
+    if not isinstance(options, dict):
+        return options
+    return {name: "inf" if value == inf else value for name, value in options.items()}
 
 
 def known_settings(table: Mapping[str, Any], names: Collection[str], where: str) -> dict[str, Any]:

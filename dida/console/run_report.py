@@ -41,6 +41,7 @@ class Outcome:
     schedule: str = ""
     unique: str = ""
     waiting_for: str = ""
+    last_error: str = ""
     parent: str = ""
     reason: str = ""
     flow: bool = False
@@ -86,6 +87,8 @@ def run_report(
         lines += _paragraph("reason", outcome.reason, width)
     if outcome.waiting_for:
         lines += _paragraph("waiting", f"for {outcome.waiting_for}", width)
+    if outcome.last_error:
+        lines += _paragraph("retrying", f"the last attempt {outcome.last_error}", width)
     for name, value in (published or {}).items():
         lines += _paragraph("published", f"{name} = {json_text(value)}", width)
     if ended:

@@ -70,7 +70,7 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param atomic: run the step as one transaction over ``ctx.state``. The body may run several times.
     :param inline: when a flow calls it, run it beside that flow and keep no run for it, which is faster. Unless it is
         ``atomic``, it has no ``ctx.state`` or ``ctx.storage``.
-    :param timeout: seconds for one attempt; by default the worker's ``--operator-timeout``.
+    :param timeout: seconds for one attempt, or ``math.inf``; by default the worker's ``--operator-timeout``.
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
     :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.

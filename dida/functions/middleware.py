@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from dida.functions.context import AsyncContext, BaseContext, Context
 from dida.functions.definition import Stop, register
 from dida.functions.live import Wait
+from dida.functions.retry import requested_wait
 
 M = TypeVar("M", bound=Callable[..., Iterator[Any] | AsyncIterator[Any]])
 A = TypeVar("A", bound=Callable[[Context, Exception], object])
@@ -120,7 +121,7 @@ class _Result:
             yield
         except BaseException as problem:
             self._raised = problem
-            if not isinstance(problem, Stop | Wait):  # neither is an error
+            if not isinstance(problem, Stop | Wait) and requested_wait(problem) is None:  # these are not errors
                 raise
 
     def __enter__(self) -> _Result:

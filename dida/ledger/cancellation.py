@@ -10,7 +10,7 @@ from dida.ledger.effects import Interrupt
 from dida.ledger.flows import Flows
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.queues import Backlog
-from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, ENDED, PARKED, QUEUED, Job
+from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, ENDED, PARKED, QUEUED, WAITING, Job
 from dida.wire.flows import Event
 
 MAX_PURGED = 50_000
@@ -62,7 +62,7 @@ class Cancellation:
         flows = self._flows
         if (
             job.phase == QUEUED
-            or job.awaited
+            or (job.phase == WAITING and not job.flow)
             or (job.flow and (job.phase == PARKED or not flows.histories[job.id].commands))
         ):
             self._jobs.end(job, CANCELLED)

@@ -11,14 +11,15 @@ from collections.abc import Iterator, Sequence
 from dida.chains import endings, placement
 from dida.chains.catalog import Places
 from dida.chains.journal import outcome_of
-from dida.chains.messages import Parent
+from dida.chains.messages import Parent, Postponement
 from dida.chains.records import Assignment, Step
 from dida.chains.run_record import FOREVER, RunRecord
 from dida.chains.runs import Runs
 from dida.errors import DidaError
 from dida.ledger.effects import Launch
 from dida.ledger.ledger import Ledger
-from dida.ledger.rows import DONE, RUNNING, Failure, Job
+from dida.ledger.rows import DONE, RUNNING, Failure, Job, Postponed
+from dida.replication.executed import DURABLE_TTL
 from dida.wire.flows import Turned
 from dida.wire.grammar import structure
 from dida.wire.live import NEEDS_UPGRADE
@@ -27,6 +28,7 @@ from dida.wire.messages import FIRST, Epoch, Fenced
 UNKNOWN_CALL = 3.0
 """Seconds after which a flow's call fails if no worker has ever listed its operator."""
 FRESH_HINT = ": dida retry --fresh runs the step from the start, and repeats its changes"
+JOURNAL_EXPIRES = ", but a step that has changed records cannot wait for seven days or more: use flow.sleep"
 
 
 class Children:
@@ -41,6 +43,8 @@ class Children:
         job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
         left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.environment.wall()
         holder, turn = (ledger.table.is_held(job) and ledger.turns.following(job)) or ("", None)
+        wait = ledger.jobs.postponed.latest(job)
+        first_epoch = job.epoch + 1 if job.epoch else FIRST.number
         run = RunRecord(
             id=launch.child,
             input=job.input,
@@ -58,7 +62,7 @@ class Children:
             code=job.code or "",
             call=job.call,
             defaults={0: job.defaults} if job.defaults else {},
-            retried=(0, job.attempts[0], "") if job.attempts[0] else None,
+            retried=(0, job.attempts[0], wait.error if wait else "") if job.attempts[0] else None,
             failures=job.attempts[1],
             epoch=Epoch(job.epoch) if job.epoch else FIRST,
             sealed=not (launch.inherited or job.epoch),
@@ -75,6 +79,8 @@ class Children:
                 turn=turn,
                 live=True,
                 caller=job.parent,
+                admitted=first_epoch if wait and not launch.inherited else None,
+                runners_lost=wait.runners_lost if wait else 0,
             ),
         )
         self._runs.add_waiting(run)
@@ -152,6 +158,14 @@ class Children:
             return run.state == DONE
         return not self._ledger.jobs.attempts.is_overtaken(job, run.ended_in, run.steps[0].attempt)
 
+    def is_held_back(self, run: RunRecord) -> bool:
+        """Return True while an ended child must wait in memory, since another scheduler may not understand its row."""
+        environment = self._ledger.environment
+        if run.postponement is None or environment.may_postpone:
+            return False
+        job = self.job_of(run)
+        return job is not None and not job.cancelling and environment.now() < run.next_attempt_at
+
     def on_done(self, run: RunRecord) -> None:
         """Record a child's success."""
         if job := self.job_of(run):
@@ -170,6 +184,7 @@ class Children:
         for shard in shards or ():
             ledger.depend(shard.after)
         updates = [update for shard in shards or () for update in shard.updates if update.journal.verb != "n"]
+        outlasts_journal = bool(updates and run.postponement and run.postponement.seconds >= DURABLE_TTL)
         if committed := next(filter(None, map(outcome_of, updates)), None):
             ledger.jobs.on_step(job, Step(at.operator, at.worker, committed[0], run.ms), committed[1], True)
         elif run.state == DONE and (job.cancelling or shards is None):  # it cannot run again
@@ -183,13 +198,23 @@ class Children:
             ledger.table.effects.append(Launch(job, job.child))
         elif run.awaited and not (job.cancelling or updates) and ledger.environment.upgraded:
             ledger.jobs.on_wait(job, run.awaited)
+        elif run.postponement and shards is not None and not (job.cancelling or outlasts_journal):
+            self._postpone(job, run, run.postponement, epoch, len(updates))
         else:
             reason = run.reason + (FRESH_HINT if job.updates and run.unresumable else "")
             reason += (
                 f": {NEEDS_UPGRADE.format('dida.Wait')}" if run.awaited and not ledger.environment.upgraded else ""
             )
+            reason += JOURNAL_EXPIRES if outlasts_journal else ""
             failure = Failure(reason, at.worker, run.printed.get(0, ""), run.traceback, run.error, run.failed_attempt)
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))
+
+    def _postpone(self, job: Job, run: RunRecord, asked: Postponement, epoch: Epoch, updates: int) -> None:
+        ledger = self._ledger
+        until = ledger.environment.wall() + (run.next_attempt_at - ledger.environment.now())
+        job.attempts = run.failed_attempt + 1, asked.failures
+        ledger.depend(run.after)
+        ledger.jobs.on_postponed(job, Postponed(job.id, until, asked.error, asked.runners_lost), epoch.number, updates)
 
 
 def _turned(run: RunRecord) -> Turned | None:

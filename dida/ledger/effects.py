@@ -30,6 +30,8 @@ class LedgerEnvironment:
     """The same as `room`, of the workers that have a label."""
     upgraded: bool = False
     """True while all other schedulers understand the rows that came after release 0.2."""
+    may_postpone: bool = False
+    """True while they all understand format 4, in which a step can wait for its next attempt."""
     shared_commits: bool = False
     """True while all storage nodes accept users' keys in a ledger commit."""
     splittable: bool = False

@@ -22,6 +22,7 @@ from dida.ledger.families import Families
 from dida.ledger.flows import Flows
 from dida.ledger.history import digest
 from dida.ledger.labels import LabelledSteps
+from dida.ledger.postponed import PostponedSteps
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.retention import KEY_AGE, MAX_AGE, Retention
 from dida.ledger.rows import (
@@ -40,6 +41,7 @@ from dida.ledger.rows import (
     Job,
     Key,
     Marker,
+    Postponed,
     Queue,
 )
 from dida.ledger.streams import Streams
@@ -87,13 +89,14 @@ class Jobs:
         queues = {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}
         self.backlogs = {name: Backlog(queue, environment.now()) for name, queue in queues.items()}
         self.timers = SortedSet()
-        """A delayed run has the entry (time, run), and a flow's timer has the entry (time, run, command)."""
+        """A delayed or postponed run has the entry (time, run), and a flow's timer has (time, run, command)."""
         self.families = Families(self.all)
         self.streams = Streams(table, self.families)
         self.answers = Answers(table)
         self.attempts = Attempts(self)
         self.unique = UniqueRuns(self)
         self.waiters = Waiters(self)
+        self.postponed = PostponedSteps(self)
         self.compensations = Compensations(self)
         self.flows = Flows(self)
         self.cancellation = Cancellation(self, self.flows, self.compensations)
@@ -160,7 +163,10 @@ class Jobs:
         self.by_start.add(job)
         self.scheduled[job.schedule] += 1
         backlog = self.backlogs[job.queue]
-        if job.phase != QUEUED:
+        if self.postponed.pending(job):
+            backlog.hold(job)
+            self.postponed.wait(job)
+        elif job.phase != QUEUED:
             backlog.hold(job)
             self.launch(job, inherited)
         elif job.began:
@@ -207,6 +213,7 @@ class Jobs:
             if command:
                 self.flows.on_timer(self.all[id], time, *command)
             else:
+                self.all[id].phase = QUEUED
                 self.backlogs[self.all[id].queue].offer(self.all[id])
         seen, self._labels_seen = self._labels_seen, (self.code, self.environment.catalog.label_changes)
         for backlog in self.backlogs.values():
@@ -262,6 +269,7 @@ class Jobs:
             self.waiters.add(job)
             return
         if job.flow or (not inherited and self.environment.catalog.is_flow(job.operator, job.code or "")):
+            self.postponed.forget(job)
             self.flows.launch(job)
             return
         self.labels.on_launch(job)
@@ -291,6 +299,7 @@ class Jobs:
         job.defaults, job.attempts = "", (0, 0)
         self.attempts.forget(job)
         self.waiters.remove(job)
+        self.postponed.forget(job)
         self.labels.on_end(job)
         if stop or len(job.steps) == len(job.operators):
             self.end(job, DONE)
@@ -307,16 +316,32 @@ class Jobs:
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
         """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""
-        job.epoch, job.updates = epoch, max(job.updates, updates)
-        if not job.updates:  # nothing for a retry to resume
-            self.abandon_journal(job)
+        self._keep_journal(job, epoch, updates)
         job.failure = failure
         self.end(job, CANCELLED if job.cancelling else FAILED)
+
+    def on_postponed(self, job: Job, wait: Postponed, epoch: int, updates: int) -> None:
+        """Record that the job's current step gets another attempt later. The rest is as for `on_failure`."""
+        self._keep_journal(job, epoch, updates)
+        self.waiters.remove(job)
+        if self.environment.may_postpone:
+            self.postponed.add(job, wait)
+        else:  # the leader has waited in its memory (`Children.is_held_back`)
+            self.postponed.forget(job)
+            self.table.put(job)
+            self.launch(job)
+
+    def _keep_journal(self, job: Job, epoch: int, updates: int) -> None:
+        job.epoch = epoch
+        job.updates = max(job.updates, updates)
+        if not job.updates:  # nothing for a retry to resume
+            self.abandon_journal(job)
 
     def on_wait(self, job: Job, versions: dict[str, Version | None]) -> None:
         """Record that the job's atomic step has changed nothing, and waits until one of those versions is replaced."""
         self.abandon_journal(job)
         self.labels.on_end(job)
+        self.postponed.forget(job)
         job.awaited, job.attempts = versions, (0, 0)
         self.enter(job, WAITING)
         self.waiters.add(job)
@@ -329,6 +354,7 @@ class Jobs:
     def end(self, job: Job, phase: str) -> None:
         """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
         self.waiters.remove(job)
+        self.postponed.forget(job)
         if job.flow:
             self.flows.suspend(job)
         if phase == DONE:

@@ -67,6 +67,8 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     """Further seconds that standbys must wait while the leader indexes its rows."""
     upgraded: bool = False
     """True if all schedulers were known to be newer than release 0.2, so that a successor need not wait to find out."""
+    may_postpone: bool = False
+    """True if they were all known to understand format 4."""
 
 
 class Sleep(Struct, frozen=True):
@@ -150,7 +152,9 @@ class Leadership:
         old = self.leader or Leader("", "", 0, ())
         urls = (*(url for url in old.urls if url != self._url), self._url)[-MAX_URLS:]
         term = max(old.term + 1, int(self._environment.wall() * 1000))
-        self.leader = Leader(self._url, self._life, term, urls, staged=old.staged, upgraded=old.upgraded)
+        self.leader = Leader(
+            self._url, self._life, term, urls, staged=old.staged, upgraded=old.upgraded, may_postpone=old.may_postpone
+        )
         merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
         yield RoleChanged()
         yield from self._commit({})
@@ -237,6 +241,7 @@ class Leadership:
         """Commit the writes, and return the steps that were committed with them."""
         assert self.leader is not None
         changes["upgraded"] = self._environment.upgraded if self.ledger else self.leader.upgraded
+        changes["may_postpone"] = self._environment.may_postpone if self.ledger else self.leader.may_postpone
         attempts: list[tuple[Leader, Sequence[Proposal]]] = []
         sent = self._environment.now()
         while True:

@@ -277,9 +277,13 @@ class Ledger:
         del self.jobs.backlogs[name]
         self.table.remove(backlog.settings)
 
+    def _ready_since(self, job: Job) -> float:
+        wait = self.jobs.postponed.pending(job)
+        return wait.until if wait else max(job.start, job.not_before)
+
     def _shown(self, backlog: Backlog) -> dict[str, Any]:
         queue, now = backlog.settings, self.environment.wall()
-        oldest = next((max(job.start, job.not_before) for job, ready in backlog.queued.items() if ready), now)
+        oldest = next((self._ready_since(job) for job, ready in backlog.queued.items() if ready), now)
         for job in backlog.returning:
             oldest = min(oldest, job.steps[-1].start + job.steps[-1].ms / 1000 if job.steps else now)
         return {

@@ -250,6 +250,16 @@ class LatestAttempt(Row, eq=False):
     """The number of its items that are stored or dropped."""
 
 
+class Postponed(Row, eq=False):
+    """The latest wait of a run's current step for another attempt. It has the id of the run, and needs format 4."""
+
+    until: float
+    error: str
+    """How the attempt before the wait has ended."""
+    runners_lost: int = 0
+    """How often the step has lost its runner."""
+
+
 class OnceRecord(Row, eq=False):
     """A result of `once` in a run's current step. Its id is RUN/NAME."""
 
@@ -358,6 +368,7 @@ TAGS: dict[type[Row], str] = {
     Chunk: "Chunk",
     LatestAttempt: "LatestAttempt",
     OnceRecord: "OnceRecord",
+    Postponed: "Postponed",
     Published: "Published",
     RequestReply: "RequestReply",
     Key: "Key",

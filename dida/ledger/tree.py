@@ -61,6 +61,8 @@ def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
             name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
         elif child and child.awaited:
             name += f" (which waits for {awaited_change(child)})"
+        elif child and (attempt := awaited_attempt(jobs, child)):
+            name += f" (which waits for {attempt})"
         elif child and (label := jobs.labels.label_of(child)) and not jobs.environment.labelled_threads(label):
             name += f" (which needs a worker with the label {label})"
         return name
@@ -72,6 +74,12 @@ def awaited_change(job: Job) -> str:
     """Return in words what a step that has raised `Wait` is waiting for."""
     keys = ", ".join(repr(key[:100]) for key in islice(job.awaited, MAX_NAMED))
     return f"a change of {keys}" + f" or {len(job.awaited) - MAX_NAMED} more" * (len(job.awaited) > MAX_NAMED)
+
+
+def awaited_attempt(jobs: Jobs, job: Job) -> str:
+    """Return in words what a postponed step is waiting for, or nothing if the run has no such step."""
+    wait = jobs.postponed.pending(job)
+    return f"attempt {job.attempts[0]}, until {calendar.shown(wait.until)}" if wait and job.phase == WAITING else ""
 
 
 def awaited_signals(history: History) -> list[dict[str, object]]:
@@ -153,6 +161,7 @@ def _shown(jobs: Jobs, it: RecordedCommand | Marker, end: _End, phase: str) -> d
         shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
     if child := jobs.all.get(shown.get("run", "")):
         shown.update(start=child.start, began=child.began, end=child.ended, flow=child.id in jobs.flows.histories)
+        shown["waiting_for"] = awaited_attempt(jobs, child)
         if child.failure and "reason" not in shown:
             shown["reason"] = child.failure.reason[:200]
     return {name: value for name, value in shown.items() if value or name == "name"}

@@ -16,7 +16,7 @@ from dida.errors import DidaError, Unavailable
 from dida.ledger import calendar
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, WAITING, Job
-from dida.ledger.tree import awaited_change, awaited_signals, waiting_for
+from dida.ledger.tree import awaited_attempt, awaited_change, awaited_signals, waiting_for
 from dida.wire.durable import Tree
 from dida.wire.messages import Ok
 from dida.wire.runs import GOING_ON, PHASES, ListRuns
@@ -69,6 +69,7 @@ class Views:
             chain[position] = replace(
                 at, position=position, worker=failure.worker if failure and not child else at.worker
             )
+        wait = jobs.postponed.pending(job)
         run = RunView(
             id=job.id,
             start=job.start,
@@ -85,6 +86,7 @@ class Views:
             current=chain[position] if position < len(chain) and phase not in ENDED else None,
             began=job.began,
             tags=job.option("tags"),
+            last_error=wait.error if wait else "",
             durable=Durable(
                 phase=phase,
                 queue=job.queue,
@@ -147,8 +149,8 @@ class Views:
             if not backlog.queued[job]:
                 return f"its delay, until {calendar.shown(job.not_before)}"
             return backlog.obstacle(job, self._ledger.environment.room(), self._ledger.jobs.labels)
-        if job.awaited:
-            return awaited_change(job)
+        if job.phase == WAITING and not job.flow:
+            return awaited_change(job) if job.awaited else awaited_attempt(self._ledger.jobs, job)
         if job.phase == COMPENSATING or (job.flow and job.phase not in ENDED):
             return waiting_for(self._ledger.jobs, job)
         if child is not None and child.redispatch_reason == NO_FREE_PROCESS:

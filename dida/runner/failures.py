@@ -12,6 +12,7 @@ import traceback
 from dida.chains.texts import NotAnOutput, raised
 from dida.chains.worker.effects import StepFailed
 from dida.functions.definition import is_final
+from dida.functions.retry import requested_wait
 from dida.protocols.shortage import Lacking
 from dida.runner.messages import Failed
 from dida.runner.policy import ExecutionPolicy, Operator
@@ -47,6 +48,9 @@ def lacking(what: str) -> StepFailed:
 
 def failure_of(problem: BaseException, operator: Operator) -> Failed:
     """Return the failure of an attempt that has ended with an exception."""
+    wait = requested_wait(problem)
+    if wait is not None:
+        return Failed(f"raised dida.Retry to wait {wait:.10g} s", retry_after=wait)
     if isinstance(problem, NotAnOutput | UnawaitedCalls):
         return Failed(str(problem))
     if isinstance(problem, Lacking):

@@ -15,6 +15,7 @@ from dida.runner.code.source import Code
 from dida.runner.failures import lacking
 from dida.runner.finding import find_target
 from dida.runner.imports import imports
+from dida.runner.policy import finite
 from dida.runner.threads import Threads, TimedOut
 
 STUCK_IMPORTS = 50
@@ -30,11 +31,11 @@ class Loader:
 
     def run(self, load: Callable[[], object]) -> Deferred[Any]:
         """Return the result of a function that may import users' code, or TimedOut."""
-        return self.threads.run(partial(imports.run, load), self.timeout, self.timeout)
+        return self.threads.run(partial(imports.run, load), finite(self.timeout), finite(self.timeout))
 
     async def find(self, name: str, left: float, code: Code, deployment: str = "") -> Target:
         """Return the class or the function of that name, within `left` seconds. Raises StepFailed."""
-        limit = min(left, self.timeout)
+        limit = min(left, finite(self.timeout))
         try:
             found: Target | TimedOut = await self.threads.run(
                 partial(find_target, code, name, deployment), limit, limit

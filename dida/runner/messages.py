@@ -12,6 +12,7 @@ from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 
+from dida.chains.messages import Delay
 from dida.chains.records import StepMeta
 from dida.functions.link import LinkArguments
 from dida.runner.code.source import CodeSource
@@ -181,6 +182,7 @@ class Failed(Struct, array_like=True, gc=False):
     trace: str = ""
     timed_out: bool = False
     """True if the step has ended after its timeout. The worker then gives its own reason."""
+    retry_after: Delay | None = None
 
 
 class Done(Message):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from math import inf
 from typing import Any
 
 from attrs import evolve, frozen
@@ -22,6 +23,9 @@ from dida.interfaces import ENGINES
 
 MAX_RETRIES = 1000
 MAX_TIMEOUT = 86_400
+"""The longest finite timeout, in seconds."""
+NO_TIMEOUT = 100 * 365 * 86_400.0
+"""What a timeout of `inf` becomes: a hundred years, which timers can count and JSON can carry."""
 DEFAULT_TIMEOUT = 30.0
 """The default of --operator-timeout, in seconds."""
 FUNCTION_BACKOFF = 0.1
@@ -36,7 +40,7 @@ class ExecutionPolicy:
     """How an operator wants to be executed."""
 
     timeout: float
-    """The seconds that one attempt may take."""
+    """The seconds that one attempt may take, or NO_TIMEOUT."""
     has_own_timeout: bool = False
     """True if the operator sets its timeout, and False if it has the worker's."""
     retries: int = 0
@@ -115,6 +119,11 @@ class Operator:
     hooks: Hooks
 
 
+def finite(timeout: float) -> float:
+    """Return the limit for a wait that follows a step's timeout but must always end, such as that for an import."""
+    return timeout if timeout < NO_TIMEOUT else DEFAULT_TIMEOUT
+
+
 def operator_of(target: Target, timeout: float, hooks: Hooks = Hooks(), module: tuple[str, ...] = ()) -> Operator:
     """Return the operator for a class or a function. `timeout` is the worker's. Raises StepFailed."""
     policy = evolve(policy_of(target, timeout), module=module, has_abort_hooks=bool(hooks.on_abort))
@@ -145,8 +154,9 @@ def policy_of(target: Target, timeout: float) -> ExecutionPolicy:
 def _checked(options: Mapping[str, Any], default_timeout: float) -> ExecutionPolicy:
     """A `loop`, `engine` or `needs` of another type is the class's own business, and is ignored."""
     timeout = options.get("timeout")
-    if timeout is not None and not (_is_number(timeout) and 0 < timeout <= MAX_TIMEOUT):
-        raise StepFailed(f"has timeout = {shown(timeout)}: give it a number of seconds, more than 0")
+    if timeout is not None and not (_is_number(timeout) and (0 < timeout <= MAX_TIMEOUT or timeout == inf)):
+        allowed = f"a number of seconds, more than 0 and at most {MAX_TIMEOUT}, or math.inf"
+        raise StepFailed(f"has timeout = {shown(timeout)}: give it {allowed}")
     retries = options.get("retries", 0)
     if not (isinstance(retries, int) and not isinstance(retries, bool) and 0 <= retries <= MAX_RETRIES):
         raise StepFailed(f"has retries = {shown(retries)}: give it a whole number from 0 to {MAX_RETRIES}")
@@ -169,7 +179,7 @@ def _checked(options: Mapping[str, Any], default_timeout: float) -> ExecutionPol
     if isinstance(needs, Needs) and not engine:
         raise StepFailed('has needs but no engine: give it engine = "dask" or "ray"')
     return ExecutionPolicy(
-        timeout=default_timeout if timeout is None else float(timeout),
+        timeout=min(default_timeout if timeout is None else float(timeout), NO_TIMEOUT),
         has_own_timeout=timeout is not None,
         retries=retries,
         backoff=float(backoff),

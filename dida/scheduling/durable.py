@@ -138,16 +138,19 @@ class Term:
             if not self._turns.send():
                 self._election.wake()
         else:
-            self._perform(TellWorkers(CancelStep(run.id)))
+            if run.postponement is None:  # a late cancellation could reach the next attempt
+                self._perform(TellWorkers(CancelStep(run.id)))
             self._context.tasks.start(self._fence(run))
 
     def _fence(self, run: RunRecord) -> Work[None]:
         """Try for as long as the term lasts: without the storage nothing could be recorded anyway."""
         while self._election.state.ledger is self.ledger:
-            if self._election.state.certain:
+            if self._election.state.certain and not self.children.is_held_back(run):
                 shards = yield FenceRun(run.id, epoch := epochs.seal(self._runs, run), DEFAULT_DEADLINE)
                 if self._election.state.ledger is not self.ledger:
                     return
+                if self.children.is_held_back(run):
+                    continue
                 if isinstance(shards, list) or shards.code == errors.SESSION_EXPIRED:
                     self._election.guarded(
                         self.children.on_fenced, run, epoch, shards if isinstance(shards, list) else None

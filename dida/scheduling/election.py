@@ -18,13 +18,13 @@ from dida.ledger.table import LEADER
 from dida.scheduling.context import Context
 from dida.scheduling.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduling.tasks import Work
-from dida.wire.live import NEEDS_UPGRADE
+from dida.wire.live import LEDGER_FORMAT, NEEDS_UPGRADE
 from dida.wire.messages import LedgerRead, Ok, Reply, Status
 
 T = TypeVar("T")
 
-FORMAT = 3
-"""Of the ledger's rows. Release 0.2 has format 2, and does not say so."""
+LIVE_FORMAT = 3
+"""The format of the ledger that live runs and inline steps need."""
 PROBE_TIMEOUT = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
 STORAGE_TIMEOUT = 3.0
@@ -73,8 +73,8 @@ class Election:
         """What the group that would hold the ledger has said."""
         self._majority = True
         self._others: list[NodeAddress] = []
-        self._understanding: dict[NodeAddress, tuple[bool | None, float]] = {}
-        """Whether each of those understands the rows that came after release 0.2, and when it was last asked."""
+        self._formats: dict[NodeAddress, tuple[int | None, float]] = {}
+        """The newest format that each of those understands, if it has said so, and when it was last asked."""
         self._sharing: set[int] = set()
         self._refusal = ""
         self._not_before = float("-inf")
@@ -105,7 +105,7 @@ class Election:
         """Return the members of `status` about the election."""
         leader = self.state.leader
         members = {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
-        return members | {"format": FORMAT}
+        return members | {"format": LEDGER_FORMAT}
 
     def ledger(self) -> Ledger:
         """Return the ledger, if this scheduler is certain to lead. Raises NotLeading and BadRequest."""
@@ -188,7 +188,11 @@ class Election:
     @property
     def has_older(self) -> bool:
         """True if another scheduler is known to be of release 0.2."""
-        return any(understands is False for understands, _ in self._understanding.values())
+        return self._lacks(LIVE_FORMAT)
+
+    def _lacks(self, needed: int) -> bool:
+        """Return True if another scheduler has said that it does not understand a format."""
+        return any(format is not None and format < needed for format, _ in self._formats.values())
 
     def check_upgraded(self, feature: str) -> None:
         """Raise BadRequest if another scheduler is too old for a feature, and NotLeading while that is not known."""
@@ -199,20 +203,23 @@ class Election:
 
     def _check_others(self) -> None:
         """Allow newer rows only while every other scheduler could take them over. A silent one counts as before."""
-        now, known = self.environment.now(), self._understanding
-        self._understanding = {each: known[each] for each in self._others if each in known}
-        answers = {self._understanding.get(each, (None, 0.0))[0] for each in self._others}
-        before = self.state.leader is not None and self.state.leader.upgraded
-        self.environment.upgraded = False not in answers and (before or None not in answers)
+        environment = self.environment
+        leader = self.state.leader
+        now = environment.now()
+        self._formats = {each: self._formats.get(each, (None, float("-inf"))) for each in self._others}
+        all_known = all(format is not None for format, _ in self._formats.values())
+        is_outdated = environment.catalog.has_outdated_scheduler = self._lacks(LEDGER_FORMAT)
+        environment.upgraded = not self.has_older and (all_known or bool(leader and leader.upgraded))
+        environment.may_postpone = not is_outdated and (all_known or bool(leader and leader.may_postpone))
         for each in self._others if self.state.ledger is not None else ():
-            understands, asked = self._understanding.get(each, (None, float("-inf")))
+            format, asked = self._formats[each]
             if now >= asked + CHECK_INTERVAL:
-                self._understanding[each] = understands, now
+                self._formats[each] = format, now
                 self._tasks.start(self._ask_other(each))
 
     def _ask_other(self, other: NodeAddress) -> Work[None]:
         if isinstance(reply := (yield AskScheduler(str(other.address), Status())), Ok):
-            self._understanding[other] = reply.object.get("format", 2) >= FORMAT, self.environment.now()
+            self._formats[other] = reply.object.get("format", 2), self.environment.now()
             self._check_others()
 
     def wake(self) -> None:

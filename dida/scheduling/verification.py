@@ -21,6 +21,7 @@ from dida.scheduling.effects import FenceRun, Wait
 from dida.scheduling.tasks import Work
 from dida.wire.grammar import epoch_in
 from dida.wire.messages import Epoch, Fenced, Ok
+from dida.wire.options import MAX_DEADLINE
 from dida.wire.runs import GOING_ON
 
 SUPERSEDED = Ok(("superseded",))
@@ -61,7 +62,8 @@ class Verifier:
 
     def _fence(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
         """Ask again after a late reply: if this process was paused, another scheduler may have taken the run since."""
-        now, seconds = self._context.now, run.ends - self._context.now()
+        now = self._context.now
+        seconds = min(run.ends - now(), MAX_DEADLINE)
         for _ in range(MAX_FENCES):
             asked = now()
             shards: list[Fenced] | DidaError = yield FenceRun(run.id, sealed, seconds)

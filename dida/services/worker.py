@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from dida.errors import UserError
 from dida.records import label_problem
 from dida.runner.code.environments import INSTALL_TIMEOUT
 from dida.runner.code.loading import OperatorFolder
-from dida.runner.policy import DEFAULT_TIMEOUT
+from dida.runner.policy import DEFAULT_TIMEOUT, MAX_TIMEOUT
 from dida.runner.printing import Streams
 from dida.runner.process.sandbox import check
 from dida.runner.process.table import resident_memory
@@ -52,6 +53,13 @@ def runner_memory(text: str) -> int:
     return size
 
 
+def _seconds_or_inf(text: str) -> float:
+    try:
+        return inf if text == "inf" else number(0.001, MAX_TIMEOUT, "seconds", float)(text)
+    except ValueError as problem:
+        raise ValueError(f"{problem}, or inf") from None
+
+
 class Options(NodeOptions):
     """The options of a worker."""
 
@@ -68,8 +76,8 @@ class Options(NodeOptions):
             "operator-timeout",
             None,
             DEFAULT_TIMEOUT,
-            "timeout for one operator, in s",
-            number(0.001, 86_400, "seconds", float),
+            "timeout for one operator, in s, or inf",
+            _seconds_or_inf,
         ],
         [
             "install-timeout",

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dida.chains.messages import Execute
 from dida.chains.records import Step
 from dida.ledger.leadership import Leader
-from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, InlineCall, Job, Schedule, Segment
+from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, InlineCall, Job, Postponed, Schedule, Segment
 from dida.ledger.table import LEADER, Table, Writes
 from dida.replication.keys import stored_key
 from dida.simulate.atomic import AtomicSteps
@@ -52,6 +52,8 @@ class Audit:
         """By term and child: the calls of the execution whose success the leader took."""
         self.failed: dict[str, int] = {}
         """The children whose failure is recorded, with the number of updates that they had made."""
+        self.waits: dict[str, Postponed] = {}
+        """The latest wait of each run that has had a step postponed."""
         self._records: Writes = {}
         self._proposed: dict[str | None, tuple[LedgerCommit, float] | None] = {}
         self._batches: dict[tuple[int, Version | None], float] = {}
@@ -99,6 +101,7 @@ class Audit:
         for job in table[Job].values():
             old = before.get(job.id) or Job(job.id, job.input, job.operators)
             assert job.phase != PARKED, f"{job.id} is parked: {job.failure}"
+            self._check_wait(old, job, table[Postponed].get(job.id))
             if job.operator not in FLOWS:
                 self._check_steps(old, job)
             if job.began not in (0, old.began):
@@ -115,6 +118,18 @@ class Audit:
                     if (job.parent, job.command) == place:
                         batch[Job][job.id] = replace(job, phase=DONE, steps=(Step(job.operator, "", event.value, 0.0),))
         batch[Job].update((call.job.id, call.job) for call in batch[InlineCall].values())
+
+    def _check_wait(self, old: Job, job: Job, new: Postponed | None) -> None:
+        """A postponed step makes no update while it waits, and is not launched before its time."""
+        if new is not None:
+            self.waits[job.id] = new
+            self.failed[old.child] = job.updates
+        if not self.has(f"Postponed/{job.id}"):
+            return
+        assert job.phase not in ENDED, f"{job.id} has ended, and is still postponed"
+        if job.phase == RUNNING and (new or old.phase != RUNNING):
+            wall = self.world.schedulers[self.leader.url].machine.context.wall()
+            assert wall >= self.waits[job.id].until, f"{job.id} has got its next attempt before its time"
 
     def _check_steps(self, old: Job, job: Job) -> None:
         finished, retry = len(old.steps), root_of(job, self.jobs).retry_id

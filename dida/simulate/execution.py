@@ -21,13 +21,20 @@ from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
 from dida.simulate.channel import Channel
-from dida.simulate.operators import ATOMIC, CHANCE, EMIT, FLUSH, LIVE, ONCE, PROGRAMS, RETRIES, WAIT, Done, Raised
+from dida.simulate.operators import ATOMIC, CHANCE, EMIT, FLUSH, LIVE, ONCE, PROGRAMS, RETRIES, WAIT, Done, Raised, crc
 from dida.simulate.process import Process
 from dida.simulate.runs import SimulatedRuns
 from dida.timestamps import merged
 from dida.versions import Version
 from dida.wire.grammar import epoch_in
 from dida.wire.messages import Error, Fence, Fenced, No, Ok, Read, Reply, Request, UpdateIf, Write
+
+WAITS = (0.0, 0.3, 1.5, 5.0)
+"""The seconds that steps ask for with `Retry`. The longest wait outlasts a leader."""
+RETRY_EVERY = 25
+"""One in so many storage calls is preceded by a `Retry`, in a simulation that has durable runs."""
+LONG_BACKOFF = 1.2
+"""The backoff of every other durable step, in seconds."""
 
 
 class Execution:
@@ -164,6 +171,8 @@ class Execution:
         if call[0] in (EMIT, FLUSH, ONCE, WAIT):
             self._live(*call)
             return
+        if self._asks_for_retry():
+            return
         verb, key, *rest = call
         self.value = rest[-1] if rest else ""
         try:
@@ -177,6 +186,17 @@ class Execution:
             self._later(seconds, lambda: self._really(made, verb, key, rest))
         else:
             self._really(made, verb, key, rest)
+
+    def _asks_for_retry(self) -> bool:
+        """Now and then, end the attempt as `dida.Retry` does. Return True if it has ended."""
+        step = self.request.assignment
+        draw = crc(self.request.meta.run, str(step.attempt), str(self.history.calls))
+        if draw % RETRY_EVERY or not self.runs.plan.durable or step.operator in ATOMIC:
+            return False
+        asked = StepFailed("raised dida.Retry")
+        asked.retry_after = WAITS[draw % len(WAITS)]
+        self.channel.flush(partial(self._fail, asked))
+        return True
 
     def _live(self, verb: str, *words: str) -> None:
         def recorded(reply: Ok | No) -> None:
@@ -315,7 +335,10 @@ class Execution:
             self._fail(StepFailed(error.code))
 
     def _raised(self, what: str) -> None:
-        self._fail(StepFailed(f"raised {what}"), RETRIES.get(self.request.assignment.operator, 0))
+        failed = StepFailed(f"raised {what}")
+        if self.request.parent and crc(self.request.parent.run) % 2:
+            failed.backoff = failed.max_backoff = LONG_BACKOFF
+        self._fail(failed, RETRIES.get(self.request.assignment.operator, 0))
 
     def _fail(self, problem: StepFailed, retries: int = 0) -> None:
         problem.mark, problem.unsure, problem.retries = self.history.mark, self.history.unsure, retries

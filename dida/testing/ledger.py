@@ -391,7 +391,7 @@ class _ForRun(Surroundings):
     def report(self, message: Request) -> None:
         if isinstance(message, Ended):
             self._scheduler.warnings += (text for step in message.chain for text in step.warnings)
-        elif isinstance(message, Failed) and message.traceback:
+        elif isinstance(message, Failed) and message.traceback and not message.postponement:
             sys.stderr.write(f"{message.traceback}\n")  # as in a worker's log; pytest shows it if the test fails
         self._scheduler.report(message)
 

@@ -34,6 +34,8 @@ from dida.worker.server.run_storage import LiveCalls, RunStorage
 
 STOPS_WITHIN = 10.0
 """The seconds within which a worker that was paused must have stopped."""
+MAX_ATTEMPTS = 10_000
+"""The most attempts at a step that waits on its worker. The test cannot act between them, so more would not help."""
 
 Meanwhile = Callable[[MemoryStorage], object] | None
 """What other clients do between the crash and the next execution."""
@@ -168,6 +170,9 @@ class LocalWorkers:
                 self._surroundings.report(message)
             case effects.TakeTurn(turn):
                 return self._surroundings.take_turn(turn)
+            case effects.Pause() if self.request is not None and self.request.assignment.attempt >= MAX_ATTEMPTS:
+                self.error = None
+                raise StepFailed(f"still raised dida.Retry after {MAX_ATTEMPTS:,} attempts: test it in a durable run")
             case effects.Offer():
                 return Ok()
             case effects.Ask():

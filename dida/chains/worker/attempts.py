@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.journal import History, Hole, resume
-from dida.chains.messages import HOP_TIMEOUT, Execute, Permit
+from dida.chains.messages import HOP_TIMEOUT, Execute, Permit, Postponement
 from dida.chains.records import versions_after
 from dida.chains.texts import bounded
 from dida.chains.worker.budget import Budget
@@ -29,12 +29,16 @@ from dida.chains.worker.effects import (
 from dida.chains.worker.state import WorkerState
 from dida.errors import DidaError
 from dida.wire.grammar import epoch_in
+from dida.wire.live import NEEDS_FORMAT
 from dida.wire.messages import Ok
+from dida.wire.options import MAX_DELAY
 
 SETTLE_SECONDS = 15.0
 """The least time for finding out whether an atomic step has committed."""
 FREE_LOSSES = 2
 """How often a step that loses its runner runs again without using its retries: once shared, and once alone."""
+LONG_PAUSE = 1.0
+"""The seconds of backoff beyond which a durable step waits in the ledger, and not on its worker."""
 MAX_ERROR = 200
 """The most characters of an error that the scheduler shows during a retry."""
 PERMIT_TRIES = 600
@@ -74,11 +78,13 @@ class Attempts:
         history = (yield from self._fence()) if fenced else History(self.request)
         if fenced and (outcome := committed(history, self.request)):
             return outcome, history
-        tries = self.request.failures
+        parent = self.request.parent
+        is_admitted = parent is not None and parent.admitted == self.request.epoch.number
         failed: StepFailed | None = None
         while True:
-            if (fenced or tries) and self.request.parent and self.request.parent.limited:
-                yield from self._await_permit(self.request.parent.run)
+            if parent and parent.limited and (fenced or self._budget.failures) and not is_admitted:
+                yield from self._await_permit(parent.run)
+            is_admitted = False
             versions = dict(self.request.meta.versions)
             try:
                 return (yield Attempt(self.request, history, self._budget)), history
@@ -97,19 +103,7 @@ class Attempts:
                 history, failed.unsure = (yield from self._fence(SETTLE_SECONDS)), False
                 if outcome := committed(history, self.request):
                     return outcome, history
-            self._budget.runners_lost += isinstance(failed, RunnerLost)
-            free = isinstance(failed, RunnerLost) and self._budget.runners_lost <= FREE_LOSSES
-            pause = 0.0 if free else min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
-            in_time = self._budget.exempt or pause < self._budget.left(self._worker.now())
-            if (not free and (tries >= failed.retries or failed.final)) or not in_time or self._budget.stopping:
-                failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
-                raise failed
-            tries = self._budget.failures = tries + (not free)
-            self._worker.counts["retried"] += 1
-            self._budget.retry = self.request.assignment.attempt + 1, bounded(str(failed), MAX_ERROR)
-            yield Pause(pause)
-            if self._budget.stopping:
-                raise failed
+            yield from self._pause(failed)
             again = replace(self.request, meta=replace(self.request.meta, versions=versions))
             self.request = again.with_step(attempt=again.assignment.attempt + 1)
             if failed.unsure:
@@ -121,6 +115,48 @@ class Attempts:
                 except Hole as hole:
                     failed.args = (f"{failed}, and can't be tried again: {hole}",)
                     raise failed from None
+
+    def _pause(self, failed: StepFailed) -> Work[None]:
+        """Wait for the next attempt. Raise the failure if there is none, or if the step is to wait in the ledger."""
+        budget = self._budget
+        seconds = self._backoff(failed) if failed.retry_after is None else self._requested(failed, failed.retry_after)
+        error = bounded(str(failed), MAX_ERROR)
+        self._worker.counts["retried"] += 1
+        if self.request.parent and self.request.upgraded and (failed.retry_after is not None or seconds > LONG_PAUSE):
+            failed.postponement = Postponement(min(seconds, MAX_DELAY), error, budget.failures, budget.runners_lost)
+            raise failed
+        budget.retry = self.request.assignment.attempt + 1, error
+        yield Pause(seconds)
+        if budget.stopping:
+            raise failed
+
+    def _backoff(self, failed: StepFailed) -> float:
+        """Count a failure and return the seconds until its retry. Raise it if it gets none."""
+        budget = self._budget
+        tries = budget.failures
+        budget.runners_lost += isinstance(failed, RunnerLost)
+        is_free = isinstance(failed, RunnerLost) and budget.runners_lost <= FREE_LOSSES
+        seconds = 0.0 if is_free else min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
+        may_retry = is_free or (tries < failed.retries and not failed.final)
+        if budget.stopping or not (may_retry and self._has_time(seconds)):
+            failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
+            raise failed
+        budget.failures += not is_free
+        return seconds
+
+    def _requested(self, failed: StepFailed, seconds: float) -> float:
+        """Grant the wait that `Retry` asks for, which stops the default deadline, or raise the failure."""
+        self._budget.set_exempt(True, self._worker.now())
+        if not self.request.upgraded:
+            failed.args = (f"{failed}, which {NEEDS_FORMAT}",)
+        elif not self._has_time(seconds):
+            failed.args = (f"{failed}, which is past the run's deadline",)
+        elif not self._budget.stopping:
+            return seconds
+        raise failed
+
+    def _has_time(self, seconds: float) -> bool:
+        return self._budget.exempt or seconds < self._budget.left(self._worker.now())
 
     def _await_permit(self, run: str) -> Work[None]:
         self._budget.set_exempt(True, self._worker.now())

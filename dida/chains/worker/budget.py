@@ -26,7 +26,7 @@ class Budget:
         self.exempt = False
         """True while the operator's own limits apply in place of the run's deadline."""
         self.allowance = 0.0
-        """The operator's timeout, if that is longer than the time that the run has left."""
+        """The operator's timeout, if that is longer than the time that the run has left. It is at most a day."""
         self.granted = request.left
         """The time that was left when the operator last started."""
         self.changed = False
@@ -38,7 +38,7 @@ class Budget:
         self.retry: tuple[int, str] | None = None
         """After a failed attempt: the number of the next one, and the error."""
         self.failures = request.failures
-        self.runners_lost = 0
+        self.runners_lost = request.parent.runners_lost if request.parent else 0
         """How often the step has lost its runner. From the first time on it gets a runner to itself."""
         self.defaults = ""
         """Those that were generated for the step's input, once they are recorded."""

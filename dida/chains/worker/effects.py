@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from msgspec import Struct
 
 from dida.chains.journal import History
-from dida.chains.messages import Execute
+from dida.chains.messages import Execute, Postponement
 from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.write_buffer import WriteBuffer
@@ -131,6 +131,10 @@ class StepFailed(Exception):
     """True if the step cannot go on from its journal."""
     awaited: Mapping[str, Version | None] = {}
     """What an atomic step had read when it raised `Wait`."""
+    retry_after: float | None = None
+    """The seconds that the step has asked to wait, if it has raised `Retry`."""
+    postponement: Postponement | None = None
+    """This is set if the ledger is to arrange the next attempt."""
 
 
 class JournalUnusable(StepFailed):

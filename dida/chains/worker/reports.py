@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dida.chains.journal import mark_before
-from dida.chains.messages import Completed, Ended, Execute, Failed
+from dida.chains.messages import Completed, Ended, Execute, Failed, Postponement
 from dida.chains.records import NO_MARK, Assignment, Mark
 from dida.chains.texts import MAX_REASON, bounded
 from dida.chains.worker.deltas import LONG_CHAIN
@@ -84,6 +84,7 @@ class Outcomes:
         settled: bool = False,
         unresumable: bool = False,
         awaited: Mapping[str, Version | None] | None = None,
+        postponement: Postponement | None = None,
     ) -> Failed:
         """Return the report of the run's failure. `bare`: without the steps before, which the scheduler knows."""
         at = request.assignment
@@ -104,6 +105,7 @@ class Outcomes:
             settled=settled,
             unresumable=unresumable,
             awaited=dict(awaited or {}),
+            postponement=postponement,
             error=error if request.parent else None,
             printed=self._fitting(printed, request.chain[: request.next]),
             traceback=self._fitting(trace, request.chain[: request.next], 6 * (len(printed) + len(reason))),

@@ -76,7 +76,7 @@ class StepMachine:
 
     def failure(self, request: Execute, why: str, **details: Any) -> Report:
         """Return the report that the run has failed at the request's step; `details` as for `Outcomes.failed`."""
-        self._worker.counts["failed"] += not details.get("awaited")
+        self._worker.counts["failed"] += not (details.get("awaited") or details.get("postponement"))
         return Report(self._worker.outcomes.failed(request, why, **details), self._now(request))
 
     def _now(self, request: Execute) -> Execute:
@@ -96,9 +96,8 @@ class StepMachine:
             yield superseded(attempts.request, stopped.by)
         except StepFailed as problem:
             request = attempts.request
-            worker.took(
-                request.assignment.operator, "waits" if problem.awaited else "failed", worker.now() - self._began
-            )
+            outcome = "waits" if problem.awaited or problem.postponement else "failed"
+            worker.took(request.assignment.operator, outcome, worker.now() - self._began)
             if problem.lack and request.assignment.attempt <= MAX_PASSES:
                 worker.counts["passed_on"] += 1
                 self._elsewhere = True
@@ -113,6 +112,7 @@ class StepMachine:
                 error=problem.error,
                 unresumable=problem.unresumable,
                 awaited=problem.awaited,
+                postponement=problem.postponement,
                 settled=not (problem.unsure or isinstance(problem, NotDeterministic)),
             )
         return None

@@ -2,7 +2,7 @@
 import { button } from "./actions.js";
 import { get, now, path, search } from "./api.js";
 import { h } from "./dom.js";
-import { count, exceptionFirst, plural, relative, time, took } from "./format.js";
+import { awaited, count, exceptionFirst, plural, relative, time, took } from "./format.js";
 import { refresh } from "./poll.js";
 import { stalled } from "./stream.js";
 import { code, link, note, problem, remember, section, state, table, tag, timeline } from "./ui.js";
@@ -77,5 +77,5 @@ function cells(item, axis) {
   const stall = item.phase === "running" && stalled(item.worker, item.waiting_for);
   const phase = stall ? "waiting" : item.phase;
   return [[state(phase), stall && note(stall)], item.start && timeline(axis, { queued: item.start, start, end, phase }, `${time(item.start)}, ${duration}`), duration,
-    exceptionFirst(item.reason) || deadline || (item.output && code(item.output))];
+    exceptionFirst(item.reason) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(item.output))];
 }

@@ -26,6 +26,8 @@ from dida.runner.process.seccomp import LINUX, can_forbid, forbid
 OPEN_FILES = 1024
 MORE_PROCESSES = 500
 """Processes and threads that the user may have beside those of the whole machine now."""
+MAX_CPU = 2**31 - 1
+"""The highest limit on CPU time, in seconds. A much higher one would overflow in the kernel."""
 SPARE_CPU = 2.0
 """Seconds of CPU time beside the operator's time-out, for each core."""
 
@@ -118,7 +120,7 @@ def entrance(sandbox: str, operators: str, write: str, python: str = "") -> list
 
 def limit(memory: int, seconds: float) -> None:
     """Limit what this process and its children may take: bytes of memory each and of one file, and seconds."""
-    cpu = int((seconds + SPARE_CPU) * (os.cpu_count() or 1)) + 1
+    cpu = min(int((seconds + SPARE_CPU) * (os.cpu_count() or 1)) + 1, MAX_CPU)
     limits = [
         (resource.RLIMIT_AS, memory),
         (resource.RLIMIT_FSIZE, memory),

@@ -229,6 +229,7 @@ class Connection:
         failed.final = outcome.final
         failed.error = outcome.error
         failed.trace = outcome.trace
+        failed.retry_after = outcome.retry_after
         raise failed
 
     def _check_storage(self) -> None:

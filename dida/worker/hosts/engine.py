@@ -26,6 +26,7 @@ from dida.protocols.lines import LineServer, ok
 from dida.runner import messages as m
 from dida.runner.engine.bundles import EngineBundle
 from dida.runner.engine.channel import Home, Task, versions
+from dida.runner.policy import NO_TIMEOUT, finite
 from dida.runner.storage import ENDED
 from dida.wire.messages import Error, Reply
 from dida.worker.hosts.connection import MAX_BOUNDED_LINE, Connection
@@ -44,7 +45,7 @@ class _Step:
         self.parts = parts
         self.task = EngineTask(connection.policy.needs or {}, self.fail)
         self.ending: Deferred[m.Done] = Deferred()
-        self.timer = reactor.callLater(connection.limit, self._late)
+        self.timer = reactor.callLater(finite(connection.limit), self._late)
         self._reactor = reactor
         self._outbox: list[m.Message] = []
         self._reply: Deferred[Reply] | None = None
@@ -65,8 +66,8 @@ class _Step:
         now = self._reactor.seconds()
         if self.task.begun:
             self._end(Failure(self.connection.timed_out()))
-        elif (left := self.connection.budget.left(now)) and now < self.link.busy_until:
-            self.timer = self._reactor.callLater(min(self.connection.limit, left), self._late)
+        elif (left := self.connection.budget.left(now)) and (self.link.running or now < self.link.busy_until):
+            self.timer = self._reactor.callLater(min(finite(self.connection.limit), left), self._late)
         else:
             self.fail(f"failed: {UNAVAILABLE}: {self.link.name} did not start it in time ({self.link.state})")
 
@@ -160,6 +161,9 @@ class EngineSteps:
                 self._steps.pop(ticket, None)
             if step.timer.active():
                 step.timer.cancel()
+            if ticket in link.running and connection.limit == NO_TIMEOUT:  # the next step needs time to take its place
+                link.busy_until = max(link.busy_until, self._reactor.seconds() + finite(connection.limit))
+            link.running.discard(ticket)
             link.abandon(key)
 
     # --- from the processes of the engines ------------------------------------------------------
@@ -194,7 +198,8 @@ class EngineSteps:
             return mismatch
         now = self._reactor.seconds()
         connection.budget.set_queued(False, now)
-        link.busy_until = max(link.busy_until, now + connection.limit)
+        link.busy_until = max(link.busy_until, now + finite(connection.limit))
+        link.running.add(request.ticket)
         step.timer.reset(connection.seconds)
 
         def on_gone() -> None:

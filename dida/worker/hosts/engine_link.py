@@ -51,6 +51,8 @@ class EngineLink:
     def __init__(self, reactor: Any, name: str, engine: Engine) -> None:
         self.name = name
         self.state = "not reached"
+        self.running: set[str] = set()
+        """The tickets of the steps that the engine is executing for this worker."""
         self.busy_until = 0.0
         """The time by which the steps that it has begun must have ended."""
         self._reactor = reactor

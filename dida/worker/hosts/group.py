@@ -62,7 +62,9 @@ class RunnerSettings:
     loading: Threads
     log: LogOfSteps
     timeout: float
-    """--operator-timeout, in seconds."""
+    """The seconds for which the worker waits for a runner's answer or for files."""
+    operator_timeout: float
+    """--operator-timeout, in seconds, or NO_TIMEOUT."""
     engines: tuple[str, ...]
     labels: tuple[str, ...]
     processes: Slots
@@ -134,8 +136,8 @@ class RunnerGroup:
 
     def _spawn(self) -> RunnerProcess | None:
         """Start a runner; None if that has failed."""
-        timeout, self._lack = self._settings.timeout, ""
-        launch = m.Launch(self.source, timeout, self.import_timeout, os.getpid())
+        self._lack = ""
+        launch = m.Launch(self.source, self._settings.operator_timeout, self.import_timeout, os.getpid())
         name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
         runner = self.kind(self._reactor, launch, self._on_change, partial(self._settings.log.of_runner, name))
         self._all.append(runner)  # it may end before `start` returns

@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 
 from dida.chains.worker.effects import RunnerLost, StepFailed
 from dida.runner import messages as m
+from dida.runner.policy import finite
 from dida.runner.printing import MAX_LOGGED
 from dida.runner.process.crashes import ending, failed_import, place_in
 from dida.runner.process.interpreter import python_command
@@ -65,7 +66,7 @@ class RunnerProcess(ChildProcess):
         self._ids = count(1)
         self._questions: dict[int, Deferred[Any]] = {}
         self._due: dict[int, float] = {}
-        """When the timeout of each step is up."""
+        """When the timeout of each step is up. A step without one can still be stuck after it was cancelled."""
         self._printed = b""
         self._last_line = ""
         self._refusal = ""
@@ -118,7 +119,7 @@ class RunnerProcess(ChildProcess):
         id = self._new_id()
         self.steps[id] = connection
         self.steps_begun += not connection.abort
-        self._due[id] = self.used + connection.limit
+        self._due[id] = self.used + finite(connection.limit)
         self.send(connection.open(id, self.send, "lines"))
         return connection.done
 

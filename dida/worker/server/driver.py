@@ -83,7 +83,7 @@ class StepDriver:
         match report.message:
             case Completed() | Ended():
                 pass
-            case Failed(awaited=awaited) if awaited:
+            case Failed(awaited=awaited, postponement=postponement) if awaited or postponement:
                 pass
             case Failed(run=run, reason=reason):
                 _log.warn("run {run}: {reason}", run=run, reason=reason)

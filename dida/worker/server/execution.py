@@ -27,9 +27,10 @@ from dida.runner.code.source import CodeSource, search_path
 from dida.runner.engine.bundles import EngineBundle
 from dida.runner.finding import check_origin
 from dida.runner.loader import Loader
-from dida.runner.policy import ExecutionPolicy, engine_option
+from dida.runner.policy import MAX_TIMEOUT, NO_TIMEOUT, ExecutionPolicy, engine_option, finite
 from dida.runner.printing import Printed
 from dida.runner.threads import Threads, TimedOut
+from dida.wire.live import NEEDS_FORMAT
 from dida.worker.hosts.connection import Connection, Host
 from dida.worker.hosts.group import RunnerLimits, RunnerSettings
 from dida.worker.hosts.isolated import Bounds, IsolatedHost
@@ -79,11 +80,11 @@ class Operators:
         self.known_values = known_values
         self.folder = folder
         self.lack = lack
-        self.timeout = timeout
+        self.timeout = min(timeout, NO_TIMEOUT)
         self.install_timeout = install_timeout
         self.threads = Threads(reactor, threads)
         self.log = LogOfSteps(reactor.seconds)
-        self.loader = Loader(reactor, timeout)
+        self.loader = Loader(reactor, self.timeout)
         self.local = LocalHost(reactor, self.loader, self.threads, tracer_provider)
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
         """Tells a step's scheduler that it may take so many seconds."""
@@ -102,7 +103,8 @@ class Operators:
             self.threads,
             self.loader.threads,
             self.log,
-            timeout,
+            finite(self.timeout),
+            self.timeout,
             tuple(self.engine_names),
             self.labels,
             self.processes,
@@ -188,10 +190,13 @@ class Operators:
         label = policy.label or (runners.manifest.labels.get(name, "") if runners and runners.manifest else "")
         if label and label not in self.labels:
             raise WrongWorker(f"the label {label}: start a worker with --label {label}")
+        if policy.timeout == NO_TIMEOUT and not request.upgraded and buffer is None:
+            raise StepFailed(f"has an infinite timeout, which {NEEDS_FORMAT}")
         limit = self._limit_for(policy, budget)
-        if limit > max(budget.granted, budget.allowance) and self.announce is not None:
-            budget.allowance = limit
-            await self.announce(request, limit)
+        allowance = min(limit, MAX_TIMEOUT)  # each report of the step renews it
+        if allowance > max(budget.granted, budget.allowance) and self.announce is not None:
+            budget.allowance = allowance
+            await self.announce(request, allowance)
         deadline = min(storage_client.deadline, limit)
         keep = partial(self.keep_defaults, request, budget)
         storage = (RunStorage if buffer is None else BufferedStorage)(
@@ -207,7 +212,8 @@ class Operators:
         try:
             return await connection.execute(host, history)
         except StepFailed as problem:
-            problem.lack = problem.lack or self.lack()
+            if problem.retry_after is None:
+                problem.lack = problem.lack or self.lack()
             raise
         finally:
             self._connections.remove(connection)
@@ -216,10 +222,11 @@ class Operators:
 
     async def call_abort_hooks(self, aborted: Connection, runners: Runners) -> None:
         """Have a shared runner tell the application how an attempt has ended. Raises StepFailed."""
-        request = replace(aborted.request, left=self.timeout, flexible=True)
+        seconds = finite(self.timeout)
+        request = replace(aborted.request, left=seconds, flexible=True)
         budget = Budget(request, self._reactor.seconds())
-        policy = ExecutionPolicy(self.timeout)
-        connection = Connection(request, policy, aborted.storage, self.timeout, budget, aborted.printed)
+        policy = ExecutionPolicy(seconds)
+        connection = Connection(request, policy, aborted.storage, seconds, budget, aborted.printed)
         connection.abort = aborted.interruption
         try:
             done = await runners.execute(connection)
@@ -248,7 +255,7 @@ class Operators:
         read = partial(self._bundle_of, runners) if runners else partial(self.folder.sources, name)
         try:
             code: Mapping[str, bytes] | EngineBundle | TimedOut = await self.loader.threads.run(
-                read, self.timeout, connection.budget.granted
+                read, finite(self.timeout), connection.budget.granted
             )
         except (OSError, DidaError) as problem:
             why = plain(problem) if isinstance(problem, DidaError) else problem

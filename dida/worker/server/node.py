@@ -42,6 +42,7 @@ from dida.runner.printing import Streams
 from dida.wire import grammar
 from dida.wire.deployments import Build, Inspect
 from dida.wire.flows import SEMANTICS, Turn
+from dida.wire.live import LEDGER_FORMAT
 from dida.wire.logs import LogLine, ReadLogs
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
@@ -346,6 +347,7 @@ class WorkerNode(NodeCommands):
         edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
         more |= {"semantics": min(request.semantics, SEMANTICS), "blobs": bool(request.semantics)}
+        more["format"] = LEDGER_FORMAT if request.semantics else 0
         return ok(
             operators=names.operators,
             threads=self.operators.threads.size,

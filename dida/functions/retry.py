@@ -1,0 +1,33 @@
+"""`dida.Retry`, by which a step asks for another attempt at a later time."""
+
+from __future__ import annotations
+
+from dida.errors import BadRequest, InvalidValue
+from dida.functions.exception_groups import leaves
+from dida.wire.options import MAX_DELAY
+from dida.wire.settings import Duration, seconds_of
+
+
+class Retry(Exception):
+    """Raise it in a step to get another attempt later. It does not count against ``retries``.
+
+    :param after: how long to wait, as seconds, a ``timedelta`` or a text such as ``"10m"``.
+    :raises InvalidValue: if that is not a duration of at most ten years.
+    """
+
+    def __init__(self, after: Duration) -> None:
+        super().__init__(after)
+        try:
+            seconds = seconds_of(after, "wait of dida.Retry")
+        except BadRequest as problem:
+            raise InvalidValue(*problem.words) from None
+        if isinstance(after, bool) or seconds > MAX_DELAY:
+            raise InvalidValue(f"invalid wait of dida.Retry {after!r}: give a duration of at most ten years")
+        self.after = float(seconds)
+
+
+def requested_wait(problem: BaseException) -> float | None:
+    """Return the seconds that a `Retry` asks for, or None for an error. A group of them asks for the longest wait."""
+    inside = leaves(problem)
+    waits = [each.after for each in inside if isinstance(each, Retry)]
+    return max(waits) if len(waits) == len(inside) else None

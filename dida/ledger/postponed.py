@@ -1,0 +1,46 @@
+"""Steps that wait in the ledger for their next attempt, after `dida.Retry` or during a long backoff.
+
+Such a run is `waiting`. It has no execution and no slot, but it keeps its queue key. When its time has come, it is
+`queued` at its old place, so the queue's limits and a pause apply to it. That change is not stored, because a new
+leader finds the time in the step's `Postponed` row. The row stays until the step has ended.
+"""
+
+from __future__ import annotations
+
+from dida.ledger.lifecycle import Lifecycle
+from dida.ledger.rows import RUNNING, WAITING, Job, Postponed
+
+
+class PostponedSteps:
+    """The postponed steps of one ledger."""
+
+    def __init__(self, jobs: Lifecycle) -> None:
+        self._jobs = jobs
+        self._rows = jobs.table[Postponed]
+
+    def latest(self, job: Job) -> Postponed | None:
+        """Return the latest wait of a run's current step, even if it is over."""
+        return self._rows.get(job.id)
+
+    def pending(self, job: Job) -> Postponed | None:
+        """Return the same, but only until the next attempt is launched."""
+        return None if job.phase == RUNNING else self.latest(job)
+
+    def add(self, job: Job, row: Postponed) -> None:
+        """Store a wait, and begin it."""
+        self._jobs.table.put(row)
+        self._jobs.labels.on_end(job)
+        self._jobs.enter(job, WAITING)
+        self.wait(job)
+
+    def wait(self, job: Job) -> None:
+        """Give up the run's slot, and set the timer of its stored wait."""
+        self._jobs.backlogs[job.queue].release(job)
+        self._jobs.timers.add((self._rows[job.id].until, job.id))
+
+    def forget(self, job: Job) -> None:
+        """Note that a run's step has ended, whether or not it was ever postponed."""
+        row = self.latest(job)
+        if row is not None:
+            self._jobs.timers.discard((row.until, job.id))
+            self._jobs.table.remove(row)
