@@ -82,7 +82,7 @@ MOVED = {
     "replicas": "client.replicas Replicas=ReplicaDirectory",
     "requests": "replication.requests",
     "ring": "placement",
-    "run_record": "chains.run_record wire.runs",
+    "run_record": "chains.run_record wire.runs SLACK=REPORT_DELAY DOUBT=LATE_REPORT_WINDOW GRACE=RECOVERY_DELAY",
     "runs": "chains.runs chains.catalog",
     "scheduler.cancelling": "scheduling.plain",
     "scheduler.dispatch": "scheduling.dispatch",

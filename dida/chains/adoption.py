@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from dida.chains.messages import Execute
 from dida.chains.run_ids import computed
-from dida.chains.run_record import DOUBT, Carried, RunRecord
+from dida.chains.run_record import LATE_REPORT_WINDOW, Carried, RunRecord
 from dida.chains.runs import Runs
 from dida.wire.runs import GOING_ON
 
@@ -23,7 +23,7 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
     kept = runs.get(id)
     if request.parent and (kept is None or request.epoch < kept.epoch):
         return None  # the ledger alone says which children exist
-    if kept is not None and kept.waits:
+    if kept is not None and kept.unassigned:
         runs.discard_waiting(kept)
     elif kept is not None:
         _follow(runs, kept, request, runs.is_fresh(late, now), now)
@@ -44,10 +44,10 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
         input=request.input,
         chain=list(request.chain),
         started=began,
-        ends=max(now + DOUBT, min(then + request.left, began + limit)),
+        ends=max(now + LATE_REPORT_WINDOW, min(then + request.left, began + limit)),
         limit=limit,
         flexible=not fixed,
-        progress=now,
+        current_since=now,
         since=dict(request.since),
         after=dict(request.meta.after),
         round=request.round,
@@ -61,12 +61,12 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
         call=request.call,
         tags=kept.tags if kept is not None else request.tags,
         defaults=kept.defaults if kept is not None else {},
-        retried=kept.retried if kept is not None else None,
+        last_retry=kept.last_retry if kept is not None else None,
         failures=kept.failures if kept is not None else 0,
         adopted=True,
         start=kept.start if kept is not None else request.start,
         confirmed=dict.fromkeys(range(request.next), request.round),
-        carried={request.next - 1: Carried.by(request)},
+        carried={request.next - 1: Carried.from_message(request)},
     )
     for step in run.chain[request.next :]:
         runs.policy.on_move(step.worker)
@@ -109,7 +109,7 @@ def _follow(runs: Runs, run: RunRecord, request: Execute, in_hand: bool, now: fl
         runs.note_turn(run)
         run.why[step.position] = "by the route: the scheduler could not be reached"
         run.redispatch_reason = ""
-        run.progress = now
+        run.current_since = now
         if in_hand:
             runs.confirm_arrival(run, step.position)
 
@@ -121,5 +121,5 @@ def _take_done(runs: Runs, run: RunRecord, request: Execute) -> None:
             runs.confirm(run, done.position)
             run.chain[done.position] = done
     if request.next:
-        run.carried[request.next - 1] = Carried.by(request)
+        run.carried[request.next - 1] = Carried.from_message(request)
     runs.note_turn(run)

@@ -67,12 +67,12 @@ def on_failed(
             return None
     if lost and runs.losses.excuse(run, lost):
         epochs.start_new_epoch(runs, run, epoch or FIRST)
-        run.progress, run.redispatch_reason = now, "it depended on lost updates"
+        run.current_since, run.redispatch_reason = now, "it depended on lost updates"
         return None
     run.steps = steps(chain, run.why, run.printed) if chain else run.executed
     run.reason = reason
     run.failed_at = position
-    run.gone = {s: n for s, n in (lost or {}).items() if s in run.since}
+    run.lost_updates = {s: n for s, n in (lost or {}).items() if s in run.since}
     if after is not None:
         run.after = dict(after)
     runs.end(run, FAILED, now, ago)
@@ -125,9 +125,9 @@ def expire(runs: Runs, now: float, final: bool = True) -> list[RunRecord]:
         cause = run.redispatch_reason or ("it was waiting for a free thread" if run.queued is step else "")
         rest = f": {cause}" if cause else ""
         why = f"{run.describe(step)} was not confirmed within the run's {limit:g} s{rest}"
-        if run.waits:
+        if run.unassigned:
             why = f"no worker that has all its operators came within {limit:g} s after the scheduler started again"
-        if run.waits and run.parent:
+        if run.unassigned and run.parent:
             why = f"no worker that has {step.operator} came within the run's {limit:g} s"
         ended = on_failed(runs, run.id, why, run.ends, step.position, final=final or bool(run.parent))
         late += [ended] if ended else []

@@ -21,7 +21,7 @@ def start_new_epoch(runs: Runs, run: RunRecord, above: Epoch = FIRST, position: 
         position = run.current.position if run.current is not None else len(run.chain)
     runs.reopen_from(run, position)
     run.epoch = Epoch(max(run.epoch, above).number + 1, runs.incarnation)
-    run.follows = {}
+    run.continued_epochs = {}
 
 
 def learn_epoch(runs: Runs, run: RunRecord, epoch: Epoch, position: int) -> None:
@@ -46,7 +46,7 @@ def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: b
     run.epoch, run.sealed = epoch, True
     if not borne_out and run.state == GOING_ON:
         start_new_epoch(runs, run)
-        run.progress = now
+        run.current_since = now
         run.redispatch_reason = "its outcome came from a superseded execution"
 
 
@@ -56,7 +56,7 @@ def on_superseded(runs: Runs, id: str, by: Epoch, now: float) -> None:
     if run.state == GOING_ON and run.epoch < by:
         start_new_epoch(runs, run, by)
         run.sealed = False
-        run.progress = now
+        run.current_since = now
         run.redispatch_reason = "its execution was superseded by an unknown one"
 
 
@@ -67,7 +67,7 @@ def on_returned(runs: Runs, id: str, position: int, round: int, now: float, epoc
         rival = run.epoch.number == epoch.number and run.epoch != epoch
         learn_epoch(runs, run, epoch, position)
         runs.go_back(run, position, round)
-        run.progress = now
+        run.current_since = now
         runs.await_confirmation(run, position, now)
         if rival:  # it has superseded the execution that was begun here, and who had it may be gone by now
             start_new_epoch(runs, run)

@@ -15,7 +15,7 @@ from dida.wire.runs import GOING_ON, CallInfo, final_phase
 
 
 class KeptRun(Struct, frozen=True, omit_defaults=True):
-    """One run; each member is that of `RunRecord`."""
+    """The stored form of a `RunRecord`. Its members keep their names when those of the record change."""
 
     id: str
     input: str
@@ -81,7 +81,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
             done=tuple(run.chain[:position]),
             carried=run.carried.get(position - 1, Carried()),
             epoch=run.epoch,
-            retried=run.retried,
+            retried=run.last_retry,
             failures=run.failures,
             round=run.round,
         )
@@ -95,7 +95,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         traceback=run.traceback,
         round=run.round,
         after=run.after,
-        gone=run.gone,
+        gone=run.lost_updates,
         steps=tuple(run.steps),
         values=tuple(KnownValue(key, version, value) for (key, version), value in run.values.items()),
     )
@@ -117,10 +117,10 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         ends=FOREVER if waits and kept.left is None else now + (kept.left or 0.0),
         limit=kept.limit,
         flexible=kept.left is None,
-        waits=waits,
+        unassigned=waits,
         since=kept.since,
         after=kept.after,
-        gone=kept.gone,
+        lost_updates=kept.gone,
         state=kept.state,
         ms=kept.ms,
         reason=kept.reason,
@@ -137,7 +137,7 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         call=kept.call,
         tags=kept.tags,
         defaults=dict(kept.defaults),
-        retried=kept.retried,
+        last_retry=kept.retried,
         failures=kept.failures,
         printed={kept.failed_at: kept.printed} if kept.failed_at is not None and kept.printed else {},
         steps=list(kept.steps),

@@ -53,7 +53,7 @@ def start_run(
         ends=now + (deadline or runs.deadline),
         limit=deadline or runs.deadline,
         flexible=deadline is None,
-        progress=now,
+        current_since=now,
         since=dict(after),
         after=dict(after),
         why=why,
@@ -77,10 +77,10 @@ def begin_again(runs: Runs, run: RunRecord, workers: Places, now: float) -> None
     first = len(run.confirmed)
     workers = eligible(runs, run, workers)
     run.chain[first:], run.why = _route(runs, [step.operator for step in run.chain[first:]], workers, run.code, first)
-    run.started = run.progress = now
+    run.started = run.current_since = now
     if run.flexible:
         run.limit, run.ends = runs.deadline, now + runs.deadline
-    run.waits = False
+    run.unassigned = False
     if run.parent and run.sealed:  # nobody can have begun it
         runs.note_turn(run)
     else:
@@ -89,10 +89,10 @@ def begin_again(runs: Runs, run: RunRecord, workers: Places, now: float) -> None
 
 def withdraw(runs: Runs, run: RunRecord) -> None:
     """Let a durable run's step wait for a worker again, like one that an earlier leader has launched."""
-    if not run.waits and (step := run.current) is not None:
+    if not run.unassigned and (step := run.current) is not None:
         runs.policy.on_confirm(step.worker)
         run.chain[step.position] = Assignment(step.operator, step.position, "", "", 0)
-        run.waits, run.sealed, run.redispatch_reason, run.queued = True, False, "", None
+        run.unassigned, run.sealed, run.redispatch_reason, run.queued = True, False, "", None
         run.ends = FOREVER if run.flexible else run.ends
         runs.doubts.pop(run.id, None)
         runs.note_turn(run)
@@ -158,7 +158,7 @@ def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, 
         step = run.chain[step.position] = replace(step, worker=worker, host=host, port=port)
     if pools.waiting.pop(run, None):
         run.queued = None
-        run.progress = now
+        run.current_since = now
     runs.note_turn(run)
     return step
 
@@ -186,7 +186,7 @@ def reassign(
     if epoch is not None and run.state == GOING_ON and round >= run.round:
         epochs.learn_epoch(runs, run, epoch, position)
     done = position >= len(run.chain) or position in run.confirmed
-    if epoch is not None and run.follows.get(epoch) == position and position not in run.confirmed:
+    if epoch is not None and run.continued_epochs.get(epoch) == position and position not in run.confirmed:
         epoch, sure = run.epoch, True  # the reply to the same question before did not arrive
     old_epoch = epoch is not None and epoch < run.epoch
     if run.state != GOING_ON or round < run.round or (round == run.round and done) or old_epoch:
@@ -205,15 +205,15 @@ def reassign(
     new = replace(old, worker=worker, host=host, port=port, attempt=old.attempt + 1)
     run.chain[position] = new
     run.why[position] = f"{counts}; not {', '.join(sorted(set(avoid)))[:200]}" if avoid else counts
-    run.progress = now
+    run.current_since = now
     runs.reassigned += 1
     runs.note_turn(run)
     if epoch is not None:
         runs.await_confirmation(run, position, now)
     if not sure:
-        continued = run.follows | {run.epoch: position} if epoch is not None else {}
+        continued = run.continued_epochs | {run.epoch: position} if epoch is not None else {}
         epochs.start_new_epoch(runs, run, position=position)
-        run.follows = continued
+        run.continued_epochs = continued
     return new
 
 
@@ -226,7 +226,7 @@ def next_request(
     """
     step = run.current
     assert step is not None
-    run.follows = {}
+    run.continued_epochs = {}
     runs.confirm_arrival(run, step.position)
     if run.epoch > FIRST and run.epoch.by != runs.incarnation:  # who has begun that one may execute it still
         epochs.start_new_epoch(runs, run)

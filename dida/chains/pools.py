@@ -32,14 +32,14 @@ class Pools:
         if step is not None and self.waiting.get(run) is step:
             return
         self.waiting.pop(run, None)
-        self.release(run)
+        self._release(run)
         if step is not None and step.worker and self._catalog.of(run.code).is_pooled(step.operator):
             self.workers[run] = step.worker
             self._taken[step.worker] += 1
 
     def hold(self, run: RunRecord, step: Assignment) -> None:
         """Let a run wait. One that is waiting already keeps its place."""
-        self.release(run)
+        self._release(run)
         self.waiting[run] = run.queued = step
         run.redispatch_reason = NO_FREE_PROCESS
 
@@ -61,8 +61,7 @@ class Pools:
                 blocked.add((run.code, step.operator))
         return None
 
-    def release(self, run: RunRecord) -> None:
-        """Stop counting a run's process, as during the pause before a retry."""
+    def _release(self, run: RunRecord) -> None:
         worker = self.workers.pop(run, "")
         if worker:
             self._taken[worker] -= 1

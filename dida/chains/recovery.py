@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from dida.chains import endings, epochs, placement
 from dida.chains.catalog import Places
-from dida.chains.run_record import GRACE, RunRecord
+from dida.chains.run_record import RECOVERY_DELAY, RunRecord
 from dida.chains.runs import Runs
 from dida.wire.runs import GOING_ON
 
@@ -37,12 +37,12 @@ def doubtful_runs(
     run: RunRecord | None
     for run in runs.open:
         when = run.doubtful_since(lost_at)
-        if when is not None and now >= when + GRACE and not spared(run):
-            run.resent = when
+        if when is not None and now >= when + RECOVERY_DELAY and not spared(run):
+            run.handled_loss_at = when
             epochs.start_new_epoch(runs, run)
             run.redispatch_reason = "its worker, or the one before it, was lost"
             found.append(run)
-    for id in [id for id, (_, since) in runs.doubts.items() if now >= since + GRACE]:
+    for id in [id for id, (_, since) in runs.doubts.items() if now >= since + RECOVERY_DELAY]:
         del runs.doubts[id]
         if (run := runs.get(id)) and run.state == GOING_ON and not run.redispatch_reason:
             epochs.start_new_epoch(runs, run)
@@ -58,8 +58,10 @@ def on_lost(runs: Runs, run: RunRecord, workers: Places, now: float, others: int
     """
     step = run.current
     assert step is not None
-    lost = run.lost[step.position] = run.lost.get(step.position, 0) + 1
-    blamed = run.blamed[step.position] = run.blamed.get(step.position, 0) + (run.queued is not step)
+    lost = run.workers_lost[step.position] = run.workers_lost.get(step.position, 0) + 1
+    blamed = run.suspected_crashes[step.position] = run.suspected_crashes.get(step.position, 0) + (
+        run.queued is not step
+    )
     run.queued = None
     if blamed >= MAX_ATTEMPTS or lost >= MAX_LOSSES:
         why = f"{run.describe(step)} was lost: {lost} workers died, or broke their connection, while they had it"
@@ -70,6 +72,8 @@ def on_lost(runs: Runs, run: RunRecord, workers: Places, now: float, others: int
         placement.reassign(runs, run.id, step.position, (step.worker,), workers, now, run.round)
     else:
         epochs.start_new_epoch(runs, run)
-    run.progress = run.resent = now  # else the same loss would make it doubtful, if its worker is back already
+    run.current_since = run.handled_loss_at = (
+        now  # else the same loss would make it doubtful, if its worker is back already
+    )
     run.redispatch_reason = "its worker was lost"
     return None

@@ -26,7 +26,17 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
                 runs[it.run].extend(it.left - it.ago, now)
             choice = workers if it.choose else None
             step = on_completed(
-                runs, it.run, it.position, now, it.ms, it.step, it.round, choice, it.epoch, Carried.by(it), it.ago
+                runs,
+                it.run,
+                it.position,
+                now,
+                it.ms,
+                it.step,
+                it.round,
+                choice,
+                it.epoch,
+                Carried.from_message(it),
+                it.ago,
             )
             if step is not None:
                 return Ok((step.worker, step.host, str(step.port)))
@@ -36,10 +46,10 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
         case Holding():
             for id, position, done, total in it.progress:
                 if id in runs:
-                    runs[id].reported = position, done, total
+                    runs[id].reported_progress = position, done, total
             for id, position, attempt, error in it.retries:
-                if id in runs and (run := runs[id]).retried != (position, attempt, error):
-                    run.retried, run.failures = (position, attempt, error), it.failures.get(id, 0)
+                if id in runs and (run := runs[id]).last_retry != (position, attempt, error):
+                    run.last_retry, run.failures = (position, attempt, error), it.failures.get(id, 0)
                     runs.changed.note(run.parent.run if run.parent else id)
             return Ok(tuple(held[0] for held in it.steps if not on_holding(runs, it.worker, *held, now)))
         case Defaults():
@@ -57,7 +67,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     """End a run with an outcome that counts in `epoch`. Return None if it was superseded."""
     if isinstance(it, Ended):
         on_printed(runs, it.run, len(it.chain) - 1, it.printed)
-        runs[it.run].stopped, runs[it.run].turned, runs[it.run].ended_in = it.stop, it.turned, it.epoch
+        runs[it.run].stopped, runs[it.run].flow_commands, runs[it.run].ended_in = it.stop, it.turned, it.epoch
         return endings.on_ended(runs, it.run, it.chain, it.after, now, it.ago, epoch)
     on_printed(runs, it.run, it.position, it.printed, it.traceback)
     run = endings.on_failed(
@@ -94,7 +104,7 @@ def on_completed(
     With `workers`, return the next step if another one of them than planned is to execute it.
     """
     run = runs.reported(id)
-    late = epoch < run.epoch and position >= run.follows.get(epoch, -1)
+    late = epoch < run.epoch and position >= run.continued_epochs.get(epoch, -1)
     if run.state != GOING_ON or position >= len(run.chain) or round < run.round or late:
         return None
     older = epoch < run.epoch  # the run has been sent anew behind this step, or will be
@@ -110,18 +120,18 @@ def on_completed(
     done = step if step is not None else replace(run.chain[position], ms=ms)
     runs.confirm(run, position)
     run.chain[position] = done if done.position == position else replace(done, position=position)
-    run.resent = 0.0
+    run.handled_loss_at = 0.0
     if not older:
         runs.confirm_arrival(run, position)
         if run.adopted and not runs.is_fresh(ago, now):
             runs.await_confirmation(run, position + 1, now)
     run.redispatch_reason = run.redispatch_reason if older else ""
-    runs.policy.on_turn(run.turn, "")
-    run.turn = ""
+    runs.policy.on_turn(run.active_worker, "")
+    run.active_worker = ""
     new = None
     due = run.current
     if due is None or due.position == position + 1:  # else it was handed on before, if at all
-        run.progress = max(run.progress, now - ago)
+        run.current_since = max(run.current_since, now - ago)
         new = placement.choose_again(runs, run, due, workers) if due is not None and workers and not older else None
     runs.note_turn(run, new or due)
     return new
@@ -132,7 +142,7 @@ def on_holding(runs: Runs, worker: str, id: str, left: float, queued: bool, now:
     run = runs.get(id)
     if run is not None and run.state == GOING_ON:
         run.extend(left, now)
-        if worker == run.turn:
+        if worker == run.active_worker:
             run.queued = run.current if queued else None
     return run is None or run.state != FAILED
 

@@ -70,7 +70,7 @@ class RunIds:
         if run is None:
             name = computed(id, input, operators, application)
             return name if self.forgotten(name) else None
-        if not run.is_of(input, operators, application):
+        if not run.matches(input, operators, application):
             text = f"run {run.id} has that id, with a different input, chain or application: use another id"
             raise DidaError(ID_IN_USE, id, text)
         return run.id

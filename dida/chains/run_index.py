@@ -129,7 +129,7 @@ class RunIndex:
     def reported(self, id: str) -> RunRecord:
         """Return a run of which a worker has reported; no-such-run if it must report the request first (`adopt`)."""
         run = self[id]
-        if run.waits:
+        if run.unassigned:
             raise DidaError(NO_SUCH_RUN, id)
         return run
 
@@ -196,7 +196,7 @@ class RunIndex:
         """Take a run of an earlier incarnation of the scheduler as it was kept on disk."""
         run = self._all[kept.id] = restored(kept, now)
         self.ids.keep(run)
-        if run.waits:
+        if run.unassigned:
             self._going_on[run.id] = run
             return
         self._ended.add(run, run.bytes, run.state == FAILED)
@@ -205,7 +205,7 @@ class RunIndex:
     @property
     def waiting(self) -> list[RunRecord]:
         """The runs that are known from the disk, and that no worker has reported."""
-        return [run for run in self._going_on.values() if run.waits and run.parent is None]
+        return [run for run in self._going_on.values() if run.unassigned and run.parent is None]
 
     def _make_room(self) -> None:
         while self._ended and (len(self._all) - len(self.children) > self.keep or self._bytes > self.max_bytes):

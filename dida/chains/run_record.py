@@ -15,12 +15,12 @@ from dida.wire.messages import FIRST, Epoch
 from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 
 FOREVER = float("inf")
-SLACK = 0.2
-"""Time that a worker's report may be in flight, in seconds."""
-DOUBT = 5.0
-"""Time for which the reports of a lost worker may come late, in seconds."""
-GRACE = 1.0
-"""Time after the loss of a worker until its steps are executed by others, in seconds."""
+REPORT_DELAY = 0.2
+"""The seconds for which a worker's report may be in flight."""
+LATE_REPORT_WINDOW = 5.0
+"""The seconds for which reports may still arrive from a worker that was lost."""
+RECOVERY_DELAY = 1.0
+"""The seconds between the loss of a worker and the execution of its steps by others."""
 MAX_SHOWN = 80
 """The most characters of an input or an operator's name in the list of all runs."""
 MAX_VALUES = 50
@@ -36,7 +36,7 @@ class Carried(NamedTuple):
     known: tuple[KnownValue, ...] = ()
 
     @classmethod
-    def by(cls, message: Execute | Completed) -> Carried:
+    def from_message(cls, message: Execute | Completed) -> Carried:
         """Return what a message carries."""
         return cls(message.number, message.bytes, message.kept, message.known)
 
@@ -49,52 +49,52 @@ class RunRecord:
     input: str
     chain: list[Assignment]
     started: float
-    """Its start, on the clock of `now`."""
+    """The time at which the run started. Unless a field says otherwise, times are on the monotonic clock."""
     ends: float
-    """Its deadline."""
+    """The time of the run's deadline."""
     since: Timestamp
-    """What the client had seen."""
+    """The updates that the client had seen when it submitted the run."""
     after: Timestamp
-    gone: Timestamp = field(factory=dict)
-    """The part of `since` that was lost with a storage node, and of which the run has failed."""
+    lost_updates: Timestamp = field(factory=dict)
+    """The part of `since` that was lost with a storage node, if that has made the run fail."""
     state: str = GOING_ON
     ms: float = 0.0
     reason: str = ""
     failed_at: int | None = None
     round: int = 0
-    """How often it went back because updates were lost."""
+    """The number of times that the run has gone back to an earlier step because updates were lost."""
     confirmed: dict[int, int] = field(factory=dict)
-    """Position to round, of the steps that are known to be executed."""
-    lost: dict[int, int] = field(factory=dict)
-    """Position to how often a worker was lost with the step."""
-    blamed: dict[int, int] = field(factory=dict)
-    """Position to how many of those workers may have been running it."""
+    """For each step that is known to have been executed, the round in which that happened."""
+    workers_lost: dict[int, int] = field(factory=dict)
+    """For each step, the number of workers that were lost while they had it."""
+    suspected_crashes: dict[int, int] = field(factory=dict)
+    """For each step, the number of workers that were lost while it may have been running."""
     limit: float = 0.0
-    """Its whole time in seconds, without extensions; 0 until it is known."""
+    """The seconds that the run may take without extensions. It is 0 until that is known."""
     flexible: bool = True
-    """True if that is the scheduler's default, which workers extend (`dida.chains.worker.budget`)."""
+    """True if the limit is the scheduler's default, which workers extend (`dida.chains.worker.budget`)."""
     queued: Assignment | None = None
     """The step that was waiting for a thread when its worker last reported."""
-    reported: tuple[int, float, float | None] | None = None
-    """The progress that an operator has last reported: position, done, total."""
-    retried: tuple[int, int, str] | None = None
-    """The retry that a worker has last reported: position, attempt, and the previous attempt's error."""
+    reported_progress: tuple[int, float, float | None] | None = None
+    """The position of the step that last called `ctx.progress`, followed by the arguments of that call."""
+    last_retry: tuple[int, int, str] | None = None
+    """The position of the step that was last retried, the number of its new attempt, and the previous error."""
     failures: int = 0
-    """How many attempts at that step have failed."""
+    """The number of attempts at that step that count against its retries."""
     call: CallInfo | None = None
     defaults: dict[int, str] = field(factory=dict)
-    """Position to the defaults that were generated for the step's input."""
+    """For each step, the default values that were generated for its input."""
     client: str = ""
-    """The session of its client, if that has named it."""
+    """The client's session, if the client has named one."""
     client_id: str = ""
     """The id that its client gave it."""
     application: str = ""
     """The name that its client gave the application."""
     tags: Mapping[str, str] = field(factory=dict)
     traceparent: str = ""
-    """Of the client's trace."""
+    """The W3C context of the client's trace."""
     start: float = 0.0
-    """Its start in seconds since 1970 on the scheduler's clock, for people."""
+    """The run's start as it is shown to users, in seconds since 1970."""
     incarnation: str = ""
     """The incarnation of the scheduler that started it."""
     adopted: bool = False
@@ -105,46 +105,46 @@ class RunRecord:
     """The newest execution that is known here; only its reports count."""
     sealed: bool = False
     """True if no execution can supersede the newest one that is known here."""
-    follows: dict[Epoch, int] = field(factory=dict)
-    """The epochs that it continues, each to the position: reports of the steps before may come late."""
+    continued_epochs: dict[Epoch, int] = field(factory=dict)
+    """For each epoch that this one continues, the position at which it took over. Earlier steps may report late."""
     carried: dict[int, Carried] = field(factory=dict)
-    """Position to what the request carries on after the step."""
-    progress: float = 0.0
+    """For each step, what the request carries on to the next one."""
+    current_since: float = 0.0
     """The time at which the current step became the current one, as far as it is known here."""
-    resent: float = 0.0
-    """The time at which the worker was lost that had to forward the current step; the scheduler has sent it since."""
+    handled_loss_at: float = 0.0
+    """The time of the latest loss of a worker after which the scheduler has sent the current step again."""
     redispatch_reason: str = ""
     """The reason why no worker has taken the current step so far, if the scheduler must send it."""
     why: dict[int, str] = field(factory=dict)
-    """Position to the reason for the worker."""
+    """For each step, the reason why its worker was chosen."""
     printed: dict[int, str] = field(factory=dict)
-    """Position to what its operator has printed."""
+    """For each step, what its operator has printed."""
     traceback: str = ""
-    """Of what the operator has raised by which it failed."""
-    turn: str = ""
-    """The worker at which the policy counts the current step as being executed."""
+    """The traceback of the failure."""
+    active_worker: str = ""
+    """The worker whose load includes the current step, according to the scheduling policy."""
     steps: list[Step] = field(factory=list)
     values: dict[tuple[str, Version], str] = field(factory=dict)
     """The beginnings of values that it has read or written, as far as they have travelled with it."""
-    waits: bool = False
-    """True while it is known from the disk alone: it is started again if no worker reports it."""
+    unassigned: bool = False
+    """True while the run has no workers, as after a restart. It is started again unless a worker reports it."""
     unsaved: bool = False
-    """True while its end is not on disk yet: until then nobody may hear of it."""
+    """True until the run's end is on disk. Nobody may hear of the end before that."""
     parent: Parent | None = None
     code: str = ""
     """The deployment that it is pinned to."""
     stopped: bool = False
     """True if an operator ended it early."""
     error: tuple[str, str] | None = None
-    """The type's name and the message of the exception that failed it."""
+    """The class name and the message of the exception that made the run fail."""
     untouched: bool = False
     """True if its failed step is known to have changed no record."""
-    turned: dict[str, Any] | None = None
+    flow_commands: dict[str, Any] | None = None
     """The next commands of its flow, if it is an inline step whose worker has sent them."""
     ended_in: Epoch = FIRST
-    """The execution that has reported its success. Verifying that raises `epoch`."""
+    """The epoch of the execution that reported success. Verifying that report increases `epoch`."""
     awaited: dict[str, Version | None] = field(factory=dict)
-    """What its atomic step had read, if that has raised `Wait`."""
+    """The versions that an atomic step had read when it raised `Wait`."""
     postponement: Postponement | None = None
     """The wait that the step's worker has left to the ledger, if the step is to get another attempt."""
     next_attempt_at: float = 0.0
@@ -153,13 +153,13 @@ class RunRecord:
     unresumable: bool = False
     """True if its step has failed because it cannot go on from its journal."""
     failed_attempt: int = 0
-    """The number of the attempt that failed it; 0 if that is unknown."""
+    """The number of the attempt that ended the run without success, or 0 if that is unknown."""
     _first_open: int = 0
     """All steps before this position are confirmed."""
 
     @property
     def bytes(self) -> int:
-        """About the memory that its outcome takes, in bytes."""
+        """The approximate memory that the run's outcome takes, in bytes."""
         size = len(self.input) + len(self.reason) + len(self.client_id) + len(self.application) + len(self.traceback)
         for step in self.steps:
             size += len(step.output) + len(step.why) + 300 + 300 * len(step.records)
@@ -167,7 +167,7 @@ class RunRecord:
             size += len(text)
         return size + 300 * len(self.tags) + 200 * len(self.values) + 1000 + 600 * len(self.chain)
 
-    def is_of(self, input: str, operators: Sequence[str], application: str) -> bool:
+    def matches(self, input: str, operators: Sequence[str], application: str) -> bool:
         """Return True if the run was started for that request."""
         same = (self.input, self.application, len(self.chain)) == (input, application, len(operators))
         return same and all(step.operator == name for step, name in zip(self.chain, operators, strict=True))
@@ -182,7 +182,7 @@ class RunRecord:
         )
 
     def keep_values(self, known: Iterable[KnownValue]) -> None:
-        """Keep the beginnings of some values, for people."""
+        """Keep the beginnings of some values, so that they can be shown with the run."""
         for each in known:
             if len(self.values) < MAX_VALUES:
                 self.values[each.key, each.version] = cut(each.value, MAX_SHOWN)
@@ -195,9 +195,11 @@ class RunRecord:
 
     @property
     def phase(self) -> str:
-        """Its state in more detail."""
+        """The run's state in more detail, as clients see it."""
         if self.state == GOING_ON or self.unsaved:
-            return "queued" if self.waits or (self.queued is not None and self.queued is self.current) else "running"
+            return (
+                "queued" if self.unassigned or (self.queued is not None and self.queued is self.current) else "running"
+            )
         return "cancelled" if self.cancelled and self.state == FAILED else self.state
 
     @property
@@ -213,41 +215,40 @@ class RunRecord:
 
     def retry_at(self, position: int) -> tuple[int, int]:
         """Return the number of the attempt that was last announced for a step, and how many have failed."""
-        return (self.retried[1], self.failures) if self.retried and self.retried[0] == position else (0, 0)
+        return (self.last_retry[1], self.failures) if self.last_retry and self.last_retry[0] == position else (0, 0)
 
     def reopen(self, position: int) -> bool:
-        """Take a step as not executed. Return True if it was confirmed."""
+        """Mark a step as not executed. Return True if it was confirmed."""
         self._first_open = min(self._first_open, position)
         return self.confirmed.pop(position, None) is not None
 
     def extend(self, left: float, now: float) -> None:
-        """Move a flexible deadline: a worker has reported that so many seconds are left."""
+        """Extend a flexible deadline, because a worker has reported that `left` seconds remain."""
         if self.flexible:
-            self.ends = max(self.ends, now + left + GRACE)
+            self.ends = max(self.ends, now + left + RECOVERY_DELAY)
 
     def is_lost(self, lost_at: Mapping[str, float], there: Collection[str], now: float) -> bool:
-        """Return True if the current step's worker was lost with it: at a time of `lost_at`, or it is not `there`."""
+        """Return True if the current step's worker was lost while it had the step, or is no longer `there`."""
         step = self.current
-        if step is None or self.redispatch_reason or self.waits:
+        if step is None or self.redispatch_reason or self.unassigned:
             return False
         when = lost_at.get(step.worker)
-        if when is not None and self.progress <= when + SLACK:
-            return now >= max(when, self.progress) + GRACE
-        return step.worker not in there and now >= self.progress + 2 * GRACE
+        if when is not None and self.current_since <= when + REPORT_DELAY:
+            return now >= max(when, self.current_since) + RECOVERY_DELAY
+        return step.worker not in there and now >= self.current_since + 2 * RECOVERY_DELAY
 
     def doubtful_since(self, lost_at: Mapping[str, float]) -> float | None:
-        """Return the time of a loss after which nobody may have the current step: of its worker, or of the one
-        before it."""
+        """Return when the current or the previous step's worker was lost, if the hand-off may have failed with it."""
         step = self.current
-        if step is None or self.redispatch_reason or self.waits:
+        if step is None or self.redispatch_reason or self.unassigned:
             return None
         near = self.chain[max(0, step.position - 1) : step.position + 1]
-        when = max((lost_at[each.worker] for each in near if each.worker in lost_at), default=self.resent)
-        if self.sealed and not self.adopted and self.started > when + SLACK:  # all of it happened after the loss
+        when = max((lost_at[each.worker] for each in near if each.worker in lost_at), default=self.handled_loss_at)
+        if self.sealed and not self.adopted and self.started > when + REPORT_DELAY:  # all of it happened after the loss
             return None
-        return when if when > self.resent and when >= self.progress - DOUBT else None
+        return when if when > self.handled_loss_at and when >= self.current_since - LATE_REPORT_WINDOW else None
 
 
 def cut(text: str, most: int) -> str:
-    """Return at most so many characters of a text."""
+    """Shorten a text to `most` characters, ending it with an ellipsis if anything was removed."""
     return text if len(text) <= most else text[: most - 1] + "…"

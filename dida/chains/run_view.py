@@ -156,8 +156,8 @@ def _optional(run: RunView) -> Mapping[str, object]:
     """Return the members that only some runs have."""
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
     names["last_error"] = run.last_error
-    if run.state == GOING_ON and (it := run.execution) and it.retried and it.retried[0] not in it.confirmed:
-        names["last_error"] = it.retried[2]
+    if run.state == GOING_ON and (it := run.execution) and it.last_retry and it.last_retry[0] not in it.confirmed:
+        names["last_error"] = it.last_retry[2]
     members = {member: value for member, value in {**names, "tags": run.tags}.items() if value}
     return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members
 
@@ -215,10 +215,15 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
             members["remaining"] = [step.operator for step in run.chain[len(run.steps) :]]
         if plain and plain.values:
             members["values"] = [[key, version, value] for (key, version), value in plain.values.items()]
-    if run.current and execution and execution.reported and execution.reported[0] not in execution.confirmed:
-        members["progress"] = {"done": execution.reported[1], "total": execution.reported[2]}
-    if plain and plain.gone:
-        members["lost"] = plain.gone
+    if (
+        run.current
+        and execution
+        and execution.reported_progress
+        and execution.reported_progress[0] not in execution.confirmed
+    ):
+        members["progress"] = {"done": execution.reported_progress[1], "total": execution.reported_progress[2]}
+    if plain and plain.lost_updates:
+        members["lost"] = plain.lost_updates
     if failure and (failed := run.failed_step):
         members |= {"position": failed.position, "operator": failed.operator, "worker": failed.worker}
         members |= {name: text for name in ("printed", "traceback") if (text := getattr(failure, name))}
@@ -241,18 +246,18 @@ def still_running(run: RunView, detail: bool, now: float) -> DidaError:
     if not detail:
         return DidaError(errors.TIMED_OUT, text)
     members = {"state": GOING_ON, **outcome(run, detail=True)}
-    if step and step.worker and execution and not execution.waits and run.phase in ("queued", "running"):
+    if step and step.worker and execution and not execution.unassigned and run.phase in ("queued", "running"):
         members["current"] = {
             "position": step.position,
             "operator": step.operator,
             "worker": step.worker,
             "attempt": max(step.attempt, execution.retry_at(0 if run.durable else step.position)[0]),
-            "ms": round(max(0.0, now - execution.progress) * 1000, 3),
+            "ms": round(max(0.0, now - execution.current_since) * 1000, 3),
         }
     if (
         execution
         and not run.durable
-        and ((unsent := execution.waits or execution.redispatch_reason) or run.phase == "queued")
+        and ((unsent := execution.unassigned or execution.redispatch_reason) or run.phase == "queued")
     ):
         members["waiting_for"] = "a worker" if unsent else "a free thread"
         if unsent == NO_FREE_PROCESS:

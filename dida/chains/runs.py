@@ -13,7 +13,7 @@ from dida.chains.losses import ReportedLosses
 from dida.chains.pools import Pools
 from dida.chains.records import Assignment
 from dida.chains.run_index import MAX_BYTES, MAX_LOOKED, RunIndex
-from dida.chains.run_record import GRACE, RunRecord
+from dida.chains.run_record import RECOVERY_DELAY, RunRecord
 from dida.chains.scheduling import LeastActive
 from dida.metrics import LONG_BOUNDS, Durations
 from dida.wire.runs import DONE, FAILED, GOING_ON
@@ -68,9 +68,9 @@ class Runs(RunIndex):
         worker = step.worker if step is not None else ""
         if self.catalog.has_pools:
             self.pools.note(run, step)
-        if worker != run.turn:
-            self.policy.on_turn(run.turn, worker)
-            run.turn = worker
+        if worker != run.active_worker:
+            self.policy.on_turn(run.active_worker, worker)
+            run.active_worker = worker
 
     def confirm(self, run: RunRecord, position: int) -> None:
         """Take a step as executed."""
@@ -101,7 +101,7 @@ class Runs(RunIndex):
             if each.position not in run.confirmed:
                 self.policy.on_confirm(each.worker)
         run.state = state
-        run.waits = False
+        run.unassigned = False
         run.carried.clear()
         self.note_turn(run)
         run.ms = round((now - run.started) * 1000, 3)
@@ -127,7 +127,7 @@ class Runs(RunIndex):
 
     def is_fresh(self, late: float, now: float) -> bool:
         """Return True if what was so many seconds ago still holds, as far as no loss was noticed here since."""
-        return late < GRACE and late <= now - self.began
+        return late < RECOVERY_DELAY and late <= now - self.began
 
     def abandon(self, run: RunRecord, now: float) -> None:
         """Forget an open run that another scheduler continues."""

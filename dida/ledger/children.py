@@ -39,7 +39,7 @@ class Children:
         self._runs = runs
 
     def launch(self, launch: Launch, workers: Places) -> RunRecord:
-        """Create a child. Unless it `waits`, for a worker or for the workers' reports, it must be sent now."""
+        """Create a child. Unless it is `unassigned` for lack of a worker or of their reports, it must be sent now."""
         job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
         left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.environment.wall()
         holder, turn = (ledger.table.is_held(job) and ledger.turns.following(job)) or ("", None)
@@ -58,11 +58,11 @@ class Children:
             traceparent=job.traceparent,
             start=job.start,
             incarnation=self._runs.incarnation,
-            waits=True,
+            unassigned=True,
             code=job.code or "",
             call=job.call,
             defaults={0: job.defaults} if job.defaults else {},
-            retried=(0, job.attempts[0], wait.error if wait else "") if job.attempts[0] else None,
+            last_retry=(0, job.attempts[0], wait.error if wait else "") if job.attempts[0] else None,
             failures=job.attempts[1],
             epoch=Epoch(job.epoch) if job.epoch else FIRST,
             sealed=not (launch.inherited or job.epoch),
@@ -92,7 +92,7 @@ class Children:
     def interrupt(self, child: str, gently: bool = False) -> RunRecord | None:
         """Fail a child whose job is cancelled, and return it to be fenced. `gently`: not if a worker may have it."""
         run = self._runs.children.get(child)
-        if run is None or (gently and not (run.waits and run.sealed)):
+        if run is None or (gently and not (run.unassigned and run.sealed)):
             return None
         run.cancelled = True
         return endings.on_failed(self._runs, child, "cancelled", self._ledger.environment.now())
@@ -100,13 +100,13 @@ class Children:
     def resume(self, workers: Places) -> Iterator[RunRecord]:
         """Yield waiting children that must be sent now, or have failed. Call it once all workers have reported."""
         runs, now = self._runs, self._ledger.environment.now()
-        for run in [run for run in runs.children.values() if run.waits or run.redispatch_reason]:
+        for run in [run for run in runs.children.values() if run.unassigned or run.redispatch_reason]:
             name = run.chain[0].operator
             job = self.job_of(run)
             if job and runs.catalog.of(run.code).label_of(name) and self._awaits_label(run, job, workers):
                 run.started = now
                 continue
-            if not run.waits:
+            if not run.unassigned:
                 continue
             if job and runs.catalog.is_flow(name, run.code):  # no worker had said so when it was launched
                 runs.abandon(run, now)
@@ -131,9 +131,9 @@ class Children:
         if not catalog.with_label(catalog.of(run.code).label_of(run.chain[0].operator), workers):
             placement.withdraw(self._runs, run)
             backlog.release(job)
-        elif run.waits and not backlog.regain(job):
+        elif run.unassigned and not backlog.regain(job):
             backlog.resuming[job] = None
-        return job not in backlog.running and run.waits
+        return job not in backlog.running and run.unassigned
 
     def close(self) -> None:
         """Leave all children to the next leader."""
@@ -189,9 +189,9 @@ class Children:
             ledger.jobs.on_step(job, Step(at.operator, at.worker, committed[0], run.ms), committed[1], True)
         elif run.state == DONE and (job.cancelling or shards is None):  # it cannot run again
             self.on_done(run)
-        elif run.state == DONE or (run.gone and not job.cancelling):  # gone: what some run had seen in another group
-            ledger.lost.update(run.gone)
-            for stream in run.gone:
+        elif run.state == DONE or (run.lost_updates and not job.cancelling):  # lost in another group
+            ledger.lost.update(run.lost_updates)
+            for stream in run.lost_updates:
                 ledger.after.pop(stream, None)
             job.epoch = epoch.number
             ledger.table.put(job)
@@ -220,6 +220,6 @@ class Children:
 def _turned(run: RunRecord) -> Turned | None:
     """Return the commands that came with an inline step's result. If they are invalid, the next turn will say so."""
     try:
-        return None if run.turned is None else structure(run.turned, Turned)
+        return None if run.flow_commands is None else structure(run.flow_commands, Turned)
     except DidaError:
         return None

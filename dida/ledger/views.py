@@ -155,7 +155,7 @@ class Views:
             return waiting_for(self._ledger.jobs, job)
         if child is not None and child.redispatch_reason == NO_FREE_PROCESS:
             return "a free process of a worker"
-        if child is not None and (child.waits or child.redispatch_reason):
+        if child is not None and (child.unassigned or child.redispatch_reason):
             label = self._ledger.jobs.labels.label_of(job)
             return f"a worker with the label {label}" if label else f"a worker that has {child.chain[0].operator}"
         return "a free thread" if child is not None and child.queued is not None else ""

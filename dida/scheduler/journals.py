@@ -37,7 +37,7 @@ class Journals:
         interval = self._interval or FIRST_INTERVAL
         if now >= self._renewed + interval:
             self._renewed = now
-            self._send(Retain, [run.id for run in open_runs if run.waits or run.started + interval <= now])
+            self._send(Retain, [run.id for run in open_runs if run.unassigned or run.started + interval <= now])
 
     def _send(self, kind: type[Forget | Retain], runs: Sequence[str]) -> None:
         take = self._retained if kind is Retain else lambda reply: None

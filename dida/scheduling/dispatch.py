@@ -11,7 +11,7 @@ from dida import errors
 from dida.chains import endings, epochs, placement, recovery
 from dida.chains.messages import HOP_TIMEOUT, TRANSIENT, Execute, why_not
 from dida.chains.records import Assignment
-from dida.chains.run_record import DOUBT, FOREVER, RunRecord
+from dida.chains.run_record import FOREVER, LATE_REPORT_WINDOW, RunRecord
 from dida.errors import DidaError, Unreachable
 from dida.scheduling.context import Context
 from dida.scheduling.effects import AskWorker, Log
@@ -89,7 +89,7 @@ class Dispatcher:
             self._refused(run, step, reply.code, why_not(reply), not request.repeated)
         elif run.current is not None and run.current.attempt == step.attempt:
             run.redispatch_reason = ""
-            run.progress = max(run.progress, now := self._context.now())
+            run.current_since = max(run.current_since, now := self._context.now())
             if "ended" in reply.object:  # whoever went on with the run may be gone
                 self._runs.await_confirmation(run, step.position, now)
 
@@ -132,16 +132,18 @@ class Dispatcher:
         """Have the steps of lost workers executed by others. Only a `leading` scheduler sends durable steps."""
         runs, workers = self._runs, self._workers
         lost_at, there = workers.lost_at, workers.there
-        recent = now - max(runs.deadline, 2 * DOUBT)
+        recent = now - max(runs.deadline, 2 * LATE_REPORT_WINDOW)
         if losses := len(there) < len(workers) or any(when > recent for when in lost_at.values()):
             lost = [
                 run
                 for run in recovery.lost_runs(runs, lost_at, there, now)
                 if not self._is_awaited(run.current, run.code)
             ]
-            held = Counter(run.turn for run in lost)
+            held = Counter(run.active_worker for run in lost)
             for run in lost:
-                self._isolated(run, lambda run: recovery.on_lost(runs, run, workers.reachable, now, held[run.turn] - 1))
+                self._isolated(
+                    run, lambda run: recovery.on_lost(runs, run, workers.reachable, now, held[run.active_worker] - 1)
+                )
         if losses or runs.doubts:
             recovery.doubtful_runs(runs, lost_at, now, lambda run: self._is_awaited(run.current, run.code))
         for run in runs.to_redispatch:

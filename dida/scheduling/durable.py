@@ -80,7 +80,7 @@ class Term:
                 self._on_changed(effect)
             case Launch():  # after a long pause the next commit must show first that this one still leads
                 workers = self._context.workers.reachable if self._election.state.certain else {}
-                if not (run := self.children.launch(effect, workers)).waits:
+                if not (run := self.children.launch(effect, workers)).unassigned:
                     self._dispatcher.send(run)
             case CommittedStep(job):
                 self._runs.started += 1
@@ -168,7 +168,7 @@ class Term:
         self._records.check()
         if not (workers.all_reported and self._election.state.certain):
             return
-        if now > self._refreshed + REFRESH_INTERVAL and any(run.waits for run in children):
+        if now > self._refreshed + REFRESH_INTERVAL and any(run.unassigned for run in children):
             self._refreshed = now
             self._perform(RefreshCatalog())  # a file may have been added since they last listed theirs
         for run in children:  # the step may have moved since it was first asked

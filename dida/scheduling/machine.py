@@ -181,10 +181,9 @@ class SchedulerMachine:
         return Ok()
 
     def _on_holding(self, report: Holding) -> Ok:
-        retrying = [(run, run.retried) for id, *_ in report.retries if (run := self.runs.get(id))]
+        retrying = [(run, run.last_retry) for id, *_ in report.retries if (run := self.runs.get(id))]
         reply = on_report(self.runs, report, self.context.workers.reachable, self.context.now())
-        for run in (run for run, before in retrying if run.retried != before):
-            self.runs.pools.release(run)
+        for run in (run for run, before in retrying if run.last_retry != before):
             if run.parent and self.term:
                 self.term.children.remember(run)
                 self.election.wake()

@@ -11,7 +11,7 @@ from dida.chains import endings, epochs, placement
 from dida.chains.journal import MAX_CALLS, Hole, outcome_of
 from dida.chains.losses import without
 from dida.chains.messages import Adopt, CancelStep
-from dida.chains.run_record import DOUBT, RunRecord
+from dida.chains.run_record import LATE_REPORT_WINDOW, RunRecord
 from dida.errors import DidaError, Unavailable
 from dida.ledger.effects import Release
 from dida.ledger.leadership import Leader
@@ -166,13 +166,13 @@ class PlainRuns:
         if self._context.url in leader.urls and now >= self._handed_over + HAND_OVER_INTERVAL:
             self._handed_over = now
             for run in list(self._runs.open):
-                if run.incarnation != self._runs.incarnation and run.current and not run.waits:
+                if run.incarnation != self._runs.incarnation and run.current and not run.unassigned:
                     self._context.tasks.start(self._offer(run, leader.url))
 
     def _offer(self, run: RunRecord, leader: str) -> Work[None]:
         epoch, doubted = run.epoch, run.id in self._runs.doubts
         request = self._dispatcher.request(run)
-        if isinstance((yield AskScheduler(leader, Adopt(request=request, late=DOUBT))), Ok):
+        if isinstance((yield AskScheduler(leader, Adopt(request=request, late=LATE_REPORT_WINDOW))), Ok):
             self.drop(run)
         elif run.state == GOING_ON and run.epoch == request.epoch and (doubted or run.epoch != epoch):
             run.redispatch_reason = "the leader did not take it over"  # so nobody has this execution

@@ -365,7 +365,7 @@ class SimulatedRuns:
 
         def arrive(scheduler: Scheduler) -> Reply | Later:
             ago, run = self.cluster.now - since, scheduler.table.get(report.request.meta.run)
-            if (run is None or run.waits) and not isinstance(report.message, Adopt):
+            if (run is None or run.unassigned) and not isinstance(report.message, Adopt):
                 scheduler.on_report(adoption(report.message, report.request, ago))
             return scheduler.on_report(aged(report.message, ago), log)
 

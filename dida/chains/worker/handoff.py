@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.chains.messages import MAX_AGO, TRANSIENT, Adopt, Execute, Reassign, why_not
-from dida.chains.run_record import GRACE
+from dida.chains.run_record import RECOVERY_DELAY
 from dida.chains.worker.effects import Ask, Offer, Pause, Report, Work
 from dida.chains.worker.state import WorkerState
 from dida.errors import BadRequest, DidaError, Unreachable
@@ -58,7 +58,7 @@ class Handoff:
             if isinstance(reply, Ok):
                 worker.counts["handed_elsewhere"] += bool(self._avoid)
                 if self._avoid or request.ask:
-                    late = GRACE if "ended" in reply.object else 0.0  # then nobody is known to have the run
+                    late = RECOVERY_DELAY if "ended" in reply.object else 0.0  # then nobody is known to have the run
                     late += round(worker.now() - sent, 3)  # the reply may have lain here during a pause
                     yield Report(Adopt(request=request, late=min(late, MAX_AGO)), request)
                 return

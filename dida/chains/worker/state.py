@@ -8,7 +8,7 @@ from attrs import Factory, define
 from msgspec.structs import replace
 
 from dida.chains.messages import MAX_AGO, Adopt, Execute, Superseded
-from dida.chains.run_record import DOUBT
+from dida.chains.run_record import LATE_REPORT_WINDOW
 from dida.chains.steps import Steps
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.deltas import Deltas
@@ -76,7 +76,9 @@ class WorkerState:
                 yield Report(Adopt(request=request, ago=min(self.now() - at, MAX_AGO)), request)
         for request in list(self.handing_on.values()):
             if self.leader.scheduler_of(request) == scheduler:
-                yield Report(Adopt(request=request, late=DOUBT), request)  # the hand-off may yet be given up
+                yield Report(
+                    Adopt(request=request, late=LATE_REPORT_WINDOW), request
+                )  # the hand-off may yet be given up
 
     def ask_to_stop(self, run: str) -> None:
         """Give the run's steps no further attempt."""
