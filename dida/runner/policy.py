@@ -155,7 +155,8 @@ def _checked(options: Mapping[str, Any], default_timeout: float) -> ExecutionPol
     """A `loop`, `engine` or `needs` of another type is the class's own business, and is ignored."""
     timeout = options.get("timeout")
     if timeout is not None and not (_is_number(timeout) and (0 < timeout <= MAX_TIMEOUT or timeout == inf)):
-        allowed = f"a number of seconds, more than 0 and at most {MAX_TIMEOUT}, or math.inf"
+        is_too_long = _is_number(timeout) and timeout > MAX_TIMEOUT
+        allowed = f"at most {MAX_TIMEOUT} seconds, or math.inf" if is_too_long else "a number of seconds, more than 0"
         raise StepFailed(f"has timeout = {shown(timeout)}: give it {allowed}")
     retries = options.get("retries", 0)
     if not (isinstance(retries, int) and not isinstance(retries, bool) and 0 <= retries <= MAX_RETRIES):
