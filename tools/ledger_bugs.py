@@ -18,7 +18,7 @@ from dida.ledger.leadership import Leadership
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import Backlog
 from dida.ledger.retries import Retries
-from dida.ledger.rows import COMPENSATING, Schedule
+from dida.ledger.rows import COMPENSATING, Postponed, Schedule
 from dida.ledger.schedules import Schedules
 from dida.replication.executed import ReplyCache
 from dida.scheduling.machine import SchedulerMachine
@@ -67,6 +67,16 @@ def _after_loading(change: Any, load: Any, jobs: Jobs) -> None:
 def _timers_are_lost(load: Any, jobs: Jobs) -> None:
     load(jobs)
     jobs.timers.clear()
+
+
+def _waits_are_over(load: Any, jobs: Jobs) -> None:
+    for row in jobs.table[Postponed].values():
+        row.until = 0.0
+    load(jobs)
+
+
+def _journal_is_dropped(postpone: Any, jobs: Jobs, job: Any, wait: Postponed, epoch: int, updates: int) -> None:
+    postpone(jobs, job, wait, epoch, 0)
 
 
 def _cursor_begins_now(init: Any, schedules: Schedules, jobs: Jobs) -> None:
@@ -152,6 +162,8 @@ LEDGER_BUGS = tuple(
         ("a forgotten id is accepted", around(ReplyCache, "forget", _ids_are_forgotten), FAILOVERS),
         ("open steps are not inherited", around(Jobs, "_load", _nothing_inherited), FAILOVERS),
         ("delays are not inherited", around(Jobs, "_load", _timers_are_lost), FAILOVERS),
+        ("waits for a retry are not inherited", around(Jobs, "_load", _waits_are_over), FAILOVERS),
+        ("a postponed step takes a new journal", around(Jobs, "on_postponed", _journal_is_dropped), FAILOVERS),
         ("run ids are not inherited", around(Jobs, "_load", _keys_are_lost), FAILOVERS),
         ("slots are not inherited", _loaded(lambda backlog: backlog.running.clear()), FAILOVERS),
         ("keys are not inherited", _loaded(_keys_are_free), FAILOVERS),

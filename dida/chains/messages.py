@@ -394,6 +394,8 @@ class Holding(Request, frozen=True):
     """Steps that are being retried: run, position, attempt, and why the previous one failed."""
     failures: dict[str, Counter] = {}
     """By run, how many attempts at those steps have failed."""
+    paused: tuple[Name, ...] = ()
+    """The runs among those that are between two attempts, and so need no process of a pool."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

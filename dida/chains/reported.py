@@ -51,6 +51,8 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
                 if id in runs and (run := runs[id]).last_retry != (position, attempt, error):
                     run.last_retry, run.failures = (position, attempt, error), it.failures.get(id, 0)
                     runs.changed.note(run.parent.run if run.parent else id)
+            if runs.catalog.has_pools:
+                _note_pauses(runs, it)
             return Ok(tuple(held[0] for held in it.steps if not on_holding(runs, it.worker, *held, now)))
         case Defaults():
             return Ok((runs.reported(it.run).defaults.setdefault(it.position, it.text),))
@@ -61,6 +63,15 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
         case Adopt():
             adoption.adopt(runs, it.request, now, it.ago, it.late)
     return Ok()
+
+
+def _note_pauses(runs: Runs, report: Holding) -> None:
+    """Count a retried step's process as free while the step waits for its next attempt, and as taken afterwards."""
+    paused = set(report.paused)
+    for id, *_ in report.retries:
+        run = runs.get(id)
+        if run is not None and run.active_worker == report.worker and run not in runs.pools.waiting:
+            runs.pools.note(run, None if id in paused else run.current)
 
 
 def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunRecord | None:

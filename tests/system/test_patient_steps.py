@@ -33,6 +33,12 @@ async def on_loop(ctx, folder: str) -> int:
         await asyncio.sleep(0.05)
     return ctx.attempt
 
+@dida.operator(isolation="pool")
+def pooled(after: str) -> str:
+    if after != "now":
+        raise dida.Retry(after=after)
+    return "done"
+
 @dida.operator(timeout=10, isolation="process")
 def comes_back(ctx, seconds: float) -> tuple[int, float]:
     ctx.state.update(f"count/{seconds:g}", int, lambda n: n + 1)
@@ -45,9 +51,20 @@ def comes_back(ctx, seconds: float) -> tuple[int, float]:
 @pytest.fixture(scope="module")
 def system(tmp_path_factory):
     folder = write(tmp_path_factory.mktemp("patient"), {"tasks.py": TASKS})
-    worker = "--modules tasks --operator-timeout inf"
+    worker = "--modules tasks --operator-timeout inf --processes 1"
     with DurableSystem(folder, "s1 w1 sc1 sc2", worker=worker, scheduler="--run-deadline 3") as made:
         yield made
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_waiting_step_leaves_the_pool_to_others_and_can_be_cancelled(system, durable):
+    with system.connect() as d:
+        until("the worker has its operators", lambda: despite_outages(d.operators))
+        run = d.options(durable=durable).submit("pooled", "1h")
+        assert until("it waits", lambda: run.status().get("last_error")) == "raised dida.Retry to wait 3600 s"
+        assert d.options(durable=durable).submit("pooled", "now").value(30) == "done"
+        run.cancel()
+        until("it is cancelled", lambda: run.status()["phase"] == "cancelled")
 
 
 def test_they_outlast_the_default_deadline_and_the_leader(system, tmp_path):

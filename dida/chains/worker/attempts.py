@@ -126,7 +126,9 @@ class Attempts:
             failed.postponement = Postponement(min(seconds, MAX_DELAY), error, budget.failures, budget.runners_lost)
             raise failed
         budget.retry = self.request.assignment.attempt + 1, error
+        budget.paused = True
         yield Pause(seconds)
+        budget.paused = False
         if budget.stopping:
             raise failed
 

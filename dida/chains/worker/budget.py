@@ -37,6 +37,8 @@ class Budget:
         """The progress that the latest attempt has reported."""
         self.retry: tuple[int, str] | None = None
         """After a failed attempt: the number of the next one, and the error."""
+        self.paused = False
+        """True while the step waits for that attempt."""
         self.failures = request.failures
         self.runners_lost = request.parent.runners_lost if request.parent else 0
         """How often the step has lost its runner. From the first time on it gets a runner to itself."""

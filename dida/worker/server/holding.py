@@ -129,7 +129,8 @@ class HeldSteps:
             if budget.retry:
                 retries.append((request.meta.run, request.next, *budget.retry))
                 failures[request.meta.run] = budget.failures
-        return Holding(self._me, tuple(times), tuple(progress), tuple(retries), failures)
+        paused = tuple(request.meta.run for budget, request in steps if budget.paused)
+        return Holding(self._me, tuple(times), tuple(progress), tuple(retries), failures, paused)
 
     def _answered(self, reply: Reply | DidaError) -> None:
         for run in reply.words if isinstance(reply, Ok) else ():
