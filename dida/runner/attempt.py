@@ -149,7 +149,8 @@ class Attempt:
         self._storage = storage
         if self._interruption:
             raise StepFailed("was not executed: it has ended")
-        self._due = monotonic() + self.start.timeout
+        if operator.hooks.middleware:  # it must hear of a timeout even before the worker has said so
+            self._due = monotonic() + self.start.timeout
         self._printed.enter()
         self._link.enter(operator.name)
         self.programs.enter()
@@ -255,7 +256,7 @@ class Attempt:
         """Raise TimeoutError if the step has ended too late, because that is then how it has failed."""
         if os.getpid() != self._pid:
             end_forked_child(None if isinstance(problem, Stop) else problem)
-        if not self._interruption and monotonic() >= self._due:  # the step may have kept `End` from being read
+        if self._due < inf and not self._interruption and monotonic() >= self._due:
             self._interruption = "timeout"
         if self._interruption == "timeout":
             raise TimeoutError(f"the step did not return within {self.start.timeout:.1f} s") from problem

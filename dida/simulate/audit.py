@@ -23,6 +23,7 @@ from dida.simulate.atomic import AtomicSteps
 from dida.simulate.flows import FLOWS, INLINE_STEPS, judge_flows, root_of
 from dida.simulate.operators import INITIAL, Done
 from dida.simulate.runs import SimulatedRuns, Told
+from dida.simulate.scheduler import POOLED
 from dida.versions import Version
 from dida.wire.durable import ChangeQueue, ChangeSchedule
 from dida.wire.flows import INLINE, Event
@@ -194,6 +195,8 @@ class Audit:
         for other in () if job.parent and job.operator in INLINE_STEPS else others:  # it may keep its flow's slot
             if other.id not in before and other.start + 0.001 > job.began:
                 continue  # it arrived in the same batch, but after that start
+            if other.phase == QUEUED and other.operator in POOLED and job.operators[0] not in POOLED:
+                continue  # a run that waits for a process holds up only those that need one too
             if other.phase == QUEUED and not (other.not_before or other.serial or root_of(other, self.jobs).retry_id):
                 assert (-job.priority, job.number) < (-other.priority, other.number), f"{job.id} overtook {other.id}"
 

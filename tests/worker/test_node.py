@@ -1032,7 +1032,7 @@ async def test_retries(stage: Stage) -> None:
         ("timeout = 0", "has timeout = 0: give it a number of seconds, more than 0"),
         ("retries = 1.5", "has retries = 1.5: give it a whole number from 0 to 1000"),
         ("backoff = 'x'", "has backoff = 'x': give it a number of seconds from 0 to 3600"),
-        ("isolation = 'jail'", """has isolation = 'jail': give it "process", or leave it out"""),
+        ("isolation = 'jail'", """has isolation = 'jail': give it "process" or "pool", or leave it out"""),
     ],
 )
 @pytest_twisted.ensureDeferred
