@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from threading import Thread, current_thread, main_thread
 from types import ModuleType
 from typing import Any
@@ -82,9 +83,24 @@ def _switched(name: str) -> property:
     return property(read, assign)
 
 
-class _SwitchedSys(ModuleType):
+class _LikeModuleType(type):
+    """Keeps `type(sys)` working as a spelling of `ModuleType`. importlib creates every module with it."""
+
+    def __call__(cls, *arguments: Any, **keywords: Any) -> Any:
+        create = ModuleType if cls is _SwitchedSys else super().__call__
+        return create(*arguments, **keywords)
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return isinstance(instance, ModuleType) if cls is _SwitchedSys else super().__instancecheck__(instance)
+
+
+class _SwitchedSys(ModuleType, metaclass=_LikeModuleType):
     stdout = _switched("stdout")
     stderr = _switched("stderr")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let functions that use `sys` be pickled by value. cloudpickle recognizes modules by their exact type."""
+        return import_module, (self.__name__,)
 
 
 def install_streams(stdout: Any, stderr: Any) -> tuple[Any, Any]:
