@@ -258,6 +258,8 @@ class Attempt:
             end_forked_child(None if isinstance(problem, Stop) else problem)
         if self._due < inf and not self._interruption and monotonic() >= self._due:
             self._interruption = "timeout"
+        if self._interruption and self._storage is not None:
+            self._storage.has_returned = True
         if self._interruption == "timeout":
             raise TimeoutError(f"the step did not return within {self.start.timeout:.1f} s") from problem
 

@@ -86,7 +86,11 @@ class AsyncioCalls(StorageCalls, AsyncStorage):
 
     def interrupt(self) -> None:
         super().interrupt()
-        _call_soon(self.task.get_loop(), self.task.cancel)
+        _call_soon(self.task.get_loop(), self._cancel)
+
+    def _cancel(self) -> None:
+        if not self.has_returned:  # a step that blocks the loop ends before its cancellation arrives
+            self.task.cancel()
 
 
 async def run_in_this_task(attempt: Attempt, operator: Operator) -> m.Done:

@@ -35,6 +35,8 @@ class StorageCalls:
     def __init__(self, start: m.Start, send: Callable[[m.Message], None]) -> None:
         self.deadline = start.deadline
         self.is_closed = False
+        self.has_returned = False
+        """True if the operator has ended after an interruption, so that only its middleware is still running."""
         self._id = start.id
         self._send = send
         self._is_direct = start.transport == "objects"
