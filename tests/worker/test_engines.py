@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import pickle  # noqa: TID251 - Dask and Ray use it
 import shutil
 import socket
 import tempfile
@@ -23,7 +25,7 @@ from dida.runner import messages as m
 from dida.runner.code import unpacked
 from dida.runner.code.loading import OperatorFolder
 from dida.runner.engine import channel
-from dida.runner.engine.remote import Home, Task, look
+from dida.runner.engine.remote import Home, Task, execute, look, versions
 from dida.wire.messages import Error
 from dida.wire.runs import ListOperators
 from tests.support.engines import LocalEngine
@@ -332,3 +334,24 @@ async def test_a_step_waits_while_the_engine_is_busy_with_others(stage, engine, 
 async def test_the_timeout_of_a_function_names_no_class(stage):
     stage.put("import asyncio, dida\n@dida.operator(timeout=0.1)\nasync def Op(text): await asyncio.sleep(9)\n")
     assert (await stage.reason()).endswith("the limit is its own timeout")
+
+
+@pytest.mark.system
+@pytest_twisted.ensureDeferred
+async def test_a_machine_of_another_release_that_joins_later(stage: Stage, engine: LocalEngine, monkeypatch) -> None:
+    """It cannot read the task, and the step's failure still names both versions."""
+    submit = engine.submit
+
+    def submit_as_an_earlier_release(key, task, *more):
+        monkeypatch.setattr("dida.worker.hosts.engine.versions", lambda: "an earlier release")
+        submit(key, json.dumps({"home": json.loads(task)["home"], "files": {}, "step": {}}), *more)
+
+    engine.submit = submit_as_an_earlier_release
+    put(stage, "return ''")
+    ended = await stage.outcome(stage.request("Op@w1"))
+    assert f"has {versions()}, w1 has an earlier release: install the same" in ended.reason
+
+
+def test_engines_get_their_functions_by_the_names_that_the_previous_release_knows() -> None:
+    for function in (look, execute):
+        assert b"dida.worker.runtime.remote" in pickle.dumps(function)

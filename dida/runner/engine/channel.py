@@ -32,6 +32,8 @@ from dida.wire.messages import Error, Reply, expect_ok
 
 SPARE = 5.0
 """The seconds that the worker's reply may take beyond the deadline of a storage call."""
+PROTOCOL = 2
+"""The version of `Task` and of the messages in the `step` verb."""
 POLL_INTERVAL = 0.5
 """The seconds between two requests of a step that makes no storage call. They carry what it has printed."""
 MAX_BATCH = 2**20
@@ -54,10 +56,17 @@ class Home(msgspec.Struct, frozen=True, kw_only=True):
         return Connection(Address.parse(self.address), Access.by(self.authority, self.cluster))
 
 
-class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """One step."""
+class Envelope(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a task that can be read whichever release has written it."""
 
     home: Home
+    versions: str = ""
+    """The worker's versions."""
+
+
+class Task(Envelope, frozen=True, kw_only=True):
+    """One step."""
+
     files: Mapping[str, bytes]
     """The operator's file and those that it may import, by their names in the folder."""
     start: m.Start
@@ -65,12 +74,14 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     """True if the process also runs other programs' tasks."""
     code: CodeVersion | None = None
     """The application or the deployment, which takes the place of `files`."""
+    step: Mapping[str, float] = msgspec.field(default_factory=lambda: {"deadline": SPARE})
+    """Without this, a process with protocol 1 could not read the task, and so would not report its versions."""
 
 
 def versions() -> str:
     """Return what must be the same on both sides."""
     major, minor, _ = platform.python_version_tuple()
-    return f"Python {major}.{minor} and DIDA {__version__}"
+    return f"Python {major}.{minor} and DIDA {__version__} (engine protocol {PROTOCOL})"
 
 
 class EngineChannel:

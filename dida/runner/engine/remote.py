@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from contextvars import Context, copy_context
 from functools import cache, partial
+from importlib import import_module
 from threading import Lock
 
 import msgspec
@@ -32,26 +33,23 @@ from dida.runner.code.loading import LoadingError, OperatorFolder
 from dida.runner.code.source import Code, file_variables
 from dida.runner.code.unpacked import Unpacked
 from dida.runner.engine.bundles import CodeVersion
-from dida.runner.engine.channel import SPARE, EngineChannel, Home, Task, start_polling, versions
+from dida.runner.engine.channel import SPARE, EngineChannel, Envelope, Home, Task, start_polling, versions
 from dida.runner.engine.children import EngineRunners, NotStarted, unpacked
+from dida.runner.engine.last_resort import log_level_for_steps_only
 from dida.runner.finding import find_target, operator_in
 from dida.runner.imports import imports
 from dida.runner.policy import Operator
 from dida.runner.printing import ForwardedPrinted, Streams
 from dida.runner.programs import watch_programs
 from dida.wire.bundles import unpack
-from dida.wire.messages import Error
+from dida.wire.messages import Error, Reply
 
 
 def look(text: str) -> str:
     """Return why this process can't execute steps for the worker that the text describes; empty if it can."""
     home = msgspec.json.decode(text, type=Home)
     try:
-        connection = home.connect()
-        try:
-            reply = connection.ask(StepCall(home.ticket, begin=versions()), SPARE)
-        finally:
-            connection.close()
+        reply = _introduce(home)
     except DidaError as problem:
         return f"can't reach {home.id}: {problem}"
     if isinstance(reply, Error) and reply.code == BAD_REQUEST:
@@ -64,6 +62,10 @@ def execute(text: str) -> None:
 
     Its outcome goes to its worker. Raises DidaError if that is gone.
     """
+    envelope = msgspec.json.decode(text, type=Envelope)
+    if envelope.versions != versions():
+        _introduce(envelope.home)  # the worker then fails the step, and names both versions
+        return
     task = msgspec.json.decode(text, type=Task)
     if task.code is None:
         prepare()
@@ -73,6 +75,18 @@ def execute(text: str) -> None:
         _execute_in_child(task, task.code, text)
     else:
         _own.execute(task, task.code)
+
+
+# Engines pickle these two functions by name. A machine with an earlier release must find them too, or it could not say
+# that the versions differ.
+look.__module__ = execute.__module__ = "dida.worker.runtime.remote"
+import_module(look.__module__)
+
+
+def _introduce(home: Home) -> Reply:
+    """Tell a worker this process's versions. Raises DidaError."""
+    with closing(home.connect()) as connection:
+        return connection.ask(StepCall(home.ticket, begin=versions()), SPARE)
 
 
 def find(code: Code, task: Task) -> Operator:
@@ -185,7 +199,8 @@ def prepare() -> None:
 
 @cache
 def _prepare() -> None:
-    Streams().start()
+    with log_level_for_steps_only():
+        Streams().start()
     watch_programs()
     start_polling()
     pickle_by_value()

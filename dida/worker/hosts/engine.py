@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
+from functools import partial
 from secrets import token_hex, token_urlsafe
 from typing import Any
 
@@ -146,11 +147,12 @@ class EngineSteps:
         self._steps[ticket] = step
         start = msgspec.structs.replace(step.start, module=policy.module)
         shared = policy.engine != "ray"  # Ray gives each client processes of its own
+        new_task = partial(Task, home=self._home(ticket), versions=versions(), start=start, shared=shared)
         if isinstance(code, EngineBundle):
             key = f"{key}@{code.described.version}"
-            task = Task(home=self._home(ticket), files={}, start=start, shared=shared, code=code.described)
+            task = new_task(files={}, code=code.described)
         else:
-            task = Task(home=self._home(ticket), files=code, start=start, shared=shared)
+            task = new_task(files=code)
         link.submit(key, task, step.task)
         try:
             return await step.ending
