@@ -4,9 +4,11 @@ import json
 import shutil
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 
+import dida
 from dida.errors import BadRequest
 from tests.support.apps import System, write
 from tests.support.postgres import Postgres
@@ -57,6 +59,42 @@ def test_dida_client_sets_django_up_if_nobody_has(variables, tmp_path):
     code = "import dida.testing, os; del os.environ['DJANGO_SETTINGS_MODULE']"
     call = "print(dida.testing.local_client().call('welcome', 'Ada'))"
     assert python(tmp_path, variables[1], "-c", f"{code}; {call}")[1].startswith("Hello Ada Hello Ada\n")
+
+
+@pytest.mark.parametrize(
+    ("task", "how", "error"),
+    [
+        ("ends_badly", "late", "TimeoutError"),
+        ("ends_badly", "hang", "TimeoutError"),
+        ("ends_badly_async", "late", "TimeoutError"),
+        ("ends_badly_async", "wait", "TimeoutError"),
+        ("ends_badly_async", "hang", "TimeoutError"),
+        ("ends_badly_isolated", "hang", "TimeoutError"),
+        ("crashes", "crash", "ChildProcessError"),
+        ("crashes_isolated", "crash", "ChildProcessError"),
+    ],
+)
+def test_task_finished_says_how_each_attempt_has_ended(system, tmp_path, task, how, error):
+    """It is sent once, even if a task that hung returns in the end. Its receiver can use the database."""
+    file = tmp_path / "signals"
+    file.touch()
+    with system.connect() as d:
+        with pytest.raises(dida.RunFailed):
+            d.call(task, str(file), how)
+        attempts = file.read_text().count("RUNNING")
+        until("the signal is sent", lambda: file.read_text().count("\n") >= 2 * attempts)
+        (tmp_path / "signals.release").touch()
+        assert d.call("same", 1) == 1
+    assert attempts
+    assert Counter(file.read_text().splitlines()) == {"RUNNING": attempts, f"FAILED builtins.{error}": attempts}
+
+
+def test_tasks_reuse_cache_backends_but_never_share_one(system):
+    """A backend holds the connections to its cache server."""
+    with system.connect() as d:
+        assert len({d.call(task) for task in ["cache_backend", "cache_backend_async"] * 10}) == 1
+        runs = [d.submit("cache_backend", True) for _ in range(3)]
+        assert len({run.value() for run in runs}) == 3
 
 
 TASK = "from mysite.tasks_api import task\nimport dida\n"
@@ -164,7 +202,7 @@ def test_a_task_enqueues_on_the_system_of_its_worker(tmp_path):
         assert d.find(d.call("nested", 7)).value() == 7
 
 
-KINDS = ("in_thread", "thread_sensitive", "in_executor", "on_reactor")
+KINDS = ("in_thread", "thread_sensitive", "in_executor", "on_reactor", "under_asyncio_run", "under_async_to_sync")
 
 
 def test_no_step_gets_a_connection_that_a_restart_of_postgresql_has_ended(tmp_path):

@@ -5,7 +5,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections
 from mysite.tasks_api import signals, task
 
@@ -174,6 +174,19 @@ async def thread_sensitive(alias, seconds):
 @dida.operator
 async def in_executor(alias: str, seconds: float) -> list[int]:
     return await sync_to_async(query, thread_sensitive=False)(alias, seconds)
+
+
+@task
+def under_asyncio_run(alias, seconds):
+    return asyncio.run(sync_to_async(query)(alias, seconds))
+
+
+@task
+def under_async_to_sync(alias, seconds):
+    async def main():
+        return await sync_to_async(query)(alias, seconds)
+
+    return async_to_sync(main)()
 
 
 @dida.operator(loop="twisted")
