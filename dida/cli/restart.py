@@ -21,6 +21,7 @@ from dida.client.declared import Declared
 from dida.client.locate import FOLDER, MEMBERSHIP, SystemState, read_state
 from dida.client.project import CONFIG, Project
 from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
+from dida.file_modes import PRIVATE_DIRECTORY
 from dida.pcs.messages import NodeEntry
 from dida.security.files import alone_in
 from dida.security.machine import MachineFolder
@@ -57,7 +58,7 @@ def restart(what: str) -> None:
         raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {ANEW}")
     review(project, Path(CONFIG))
     declared, control = Declared(project), Control(Address.parse(state.pcs), state.tls, say)
-    (folder / "logs").mkdir(exist_ok=True)
+    (folder / "logs").mkdir(PRIVATE_DIRECTORY, exist_ok=True)
     with alone_in(folder / "logs"):
         entries = {entry.id: entry for entry in control.table().nodes}
         if in_cluster:

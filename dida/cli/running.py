@@ -32,6 +32,7 @@ from dida.client.declared import Declared
 from dida.client.locate import FOLDER, STATE, SystemState
 from dida.client.project import CONFIG, Project
 from dida.errors import DidaError, TimedOut, Unavailable, plain
+from dida.file_modes import private
 from dida.pcs.messages import HURRIED
 from dida.protocols.clock import sleep
 from dida.security.files import write
@@ -293,7 +294,7 @@ def go_on_in_background(folder: Path) -> None:
     """Return in a new process of a new session. This one prints what that prints, and ends when its system is ready."""
     log = folder / "up.log"
     sys.stdout.flush()
-    with log.open("wb") as output:
+    with open(log, "wb", opener=private) as output:
         if (child := os.fork()) == 0:
             os.setsid()
             with open(os.devnull, "rb") as nothing:

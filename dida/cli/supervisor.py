@@ -15,6 +15,7 @@ from dida.cli.layout import Node
 from dida.cli.output import report
 from dida.client.health import KEEPS_DYING
 from dida.errors import DidaError, Unavailable, plain
+from dida.file_modes import PRIVATE_DIRECTORY, private
 from dida.pcs.kept_table import KeptTable
 from dida.pcs.launch import command_line
 from dida.pcs.log_folder import LOCK
@@ -46,8 +47,9 @@ class Supervisor:
 
     def start_pcs(self) -> None:
         """Start the PCS and wait until it answers. Raises Unavailable."""
-        self._logs.mkdir(exist_ok=True)
-        with (log := self._logs / "pcs.log").open("ab") as output:
+        self._logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+        log = self._logs / "pcs.log"
+        with open(log, "ab", opener=private) as output:
             offset = output.tell()
             arguments = command_line(*self._words, "--attached", "--quiet", output=str(log))
             process = self._process = subprocess.Popen(  # noqa: S603
@@ -147,7 +149,7 @@ def end_leftovers(logs: Path) -> None:
     """Wait for an earlier PCS of this directory to end, and end any nodes that it has left. Raises Unavailable."""
     if not (logs / LOCK).exists():
         return
-    with (logs / LOCK).open("ab") as lock:
+    with open(logs / LOCK, "ab", opener=private) as lock:
 
         def is_unlocked() -> bool:
             with suppress(BlockingIOError):

@@ -36,6 +36,7 @@ from dida.disk.folder import (
 )
 from dida.disk.log import ALIGNMENT, Rot, path_of
 from dida.errors import Damaged, UserError
+from dida.file_modes import PRIVATE_FILE, prepare_private
 from dida.replication.config import Config
 from dida.replication.gossip import ReplicaState, with_found
 from dida.replication.messages import Member, View
@@ -141,7 +142,7 @@ def _save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
     new = file.with_name(f"{file.name}.new")
     with explained(file):
         new.unlink(missing_ok=True)
-        new.touch(0o600)
+        new.touch(PRIVATE_FILE)
         _settle(ghost)
         checkpoint = Checkpoint(new.parent, Config(), NOBODY, 0.0, new.name)
         checkpoint.replace(ghost, owner)
@@ -192,6 +193,7 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
         # the log begins elsewhere, so that nobody begins without the checkpoint, or with a part of it
         (folder / FIRST).rename(path_of(folder, ALIGNMENT))
         sync_folder(folder)
+        prepare_private(folder / FILE)
         shutil.copyfile(file, folder / FILE)
         _begin_alone(made, id, replica)
     made.close()

@@ -25,6 +25,7 @@ from msgspec import Struct
 from dida.disk.folder import sync_folder
 from dida.disk.log import Found, Rot, path_of, read, segments
 from dida.errors import BadRequest, UserError
+from dida.file_modes import prepare_private
 from dida.replication.config import Config
 from dida.replication.entries import Began, Collected, Copied, Entry, FencedRun, Forgotten, Held, Logged, Refused
 from dida.replication.executed import REMEMBERED, split
@@ -126,6 +127,7 @@ class Checkpoint:
         self._folder = folder
         self._file = folder / file
         if changes:
+            prepare_private(self._file)
             self._connection = sqlite3.connect(self._file, timeout=WAIT, isolation_level=None)
             with _closed_on_error(self._connection):
                 self._connection.execute("PRAGMA synchronous = FULL")

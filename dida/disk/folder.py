@@ -16,6 +16,7 @@ from threading import Event
 from typing import Any
 
 from dida.errors import UserError
+from dida.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, private
 from dida.fsync import sync_file
 
 EXIT_TIMEOUT = 2.0
@@ -97,7 +98,7 @@ class DataFolder:
             if path.exists():
                 raise NotADirectoryError(ENOTDIR, "")
             self._make_folder(path.parent)
-            path.mkdir(mode=0o700 if path == self.path else 0o777, exist_ok=True)
+            path.mkdir(mode=PRIVATE_DIRECTORY if path == self.path else 0o777, exist_ok=True)
             sync_folder(path.parent)
 
     def _take(self, path: str, role: str, id: str) -> None:
@@ -110,7 +111,7 @@ class DataFolder:
             if set(names) - {NEW, FIRST, OF_THE_DISK}:
                 raise UserError(f"{path} has other files, and no {IDENTITY}: name an empty folder, or a new one")
             if role == "storage":
-                (self.path / FIRST).touch()  # who has an identity has a log, or has lost it
+                (self.path / FIRST).touch(PRIVATE_FILE)  # who has an identity has a log, or has lost it
             identity = {"format": FORMAT, "role": role, "id": id, "name": token_hex(8), **self._more}
             self._make_identity(identity | ({"replaces": self.replaces} if self.replaces else {}))
         try:
@@ -189,7 +190,7 @@ def size_of(path: Path) -> int:
 
 def write_synced(path: Path, content: bytes) -> None:
     """Write a file whose content survives a loss of power; its name does after `sync_folder`."""
-    with path.open("wb") as file:
+    with open(path, "wb", opener=private) as file:
         file.write(content)
         file.flush()
         sync_file(file.fileno())

@@ -20,6 +20,7 @@ from dida.blobs.references import PREFIX, digests_in
 from dida.chains.archived import Search, term
 from dida.chains.records import SHORT
 from dida.errors import BadRequest, Unavailable
+from dida.file_modes import prepare_private
 from dida.wire.history import DELETED, Entry
 
 FILE = "history.sqlite"
@@ -134,6 +135,7 @@ class Archive:
             return self._connection
         self.close()
         _check_sqlite()
+        prepare_private(self.path)
         with self._errors():
             db = sqlite3.connect(self.path, check_same_thread=False)
             try:

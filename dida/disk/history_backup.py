@@ -15,6 +15,7 @@ from dida.disk.archive import explained
 from dida.disk.folder import sync_folder, wait_for_folder
 from dida.disk.history import FILE
 from dida.errors import UserError
+from dida.file_modes import PRIVATE_FILE, prepare_private
 from dida.fsync import sync_file
 from dida.wire.history import DELETED
 
@@ -56,7 +57,7 @@ def backup(folder: Path, id: str, file: Path) -> int:
     new = file.with_name(f"{file.name}.new")
     with explained(file):
         new.unlink(missing_ok=True)
-        new.touch(0o600)
+        new.touch(PRIVATE_FILE)
         try:
             with _reading(folder / FILE) as db:
                 db.execute("VACUUM INTO ?", (str(new.absolute()),))  # a copy by pages would restart after each write
@@ -81,5 +82,7 @@ def restore(file: Path, folder: Path, id: str) -> int:
             raise UserError(f"{folder / FILE} exists: move it away first")
         for end in ("-wal", "-shm"):
             (folder / f"{FILE}{end}").unlink(missing_ok=True)
-        _commit(shutil.copyfile(file, folder / f"{FILE}.new"), folder / FILE)
+        new = folder / f"{FILE}.new"
+        prepare_private(new)
+        _commit(shutil.copyfile(file, new), folder / FILE)
     return runs

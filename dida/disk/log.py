@@ -25,6 +25,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from dida.disk.folder import is_still_there, sync_folder
+from dida.file_modes import PRIVATE_FILE, private
 from dida.fsync import sync_file
 
 HEADER = Struct("<IIQQ")
@@ -192,11 +193,11 @@ class Log:
         self.start = self.end
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         self._path = path_of(self._folder, self.start)
-        self._file = self._with_room(os.open, self._path, flags, 0o666)
+        self._file = self._with_room(os.open, self._path, flags, PRIVATE_FILE)
         self._opened = os.fstat(self._file)
         sync_folder(self._folder)
-        with suppress(OSError):  # no reason to end
-            (self._folder / NEWEST).write_text(self._path.name)
+        with suppress(OSError), open(self._folder / NEWEST, "w", opener=private) as newest:  # no reason to end
+            newest.write(self._path.name)
 
     def _with_room(self, call: Callable[..., int], *arguments: object) -> int:
         """Make a system call; again if the disk is full, and room can be made."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from dida.disk.folder import DataFolder, is_still_there
 from dida.errors import UserError
+from dida.file_modes import prepare_private
 
 FILE = "runs.sqlite"
 MAX_NAMES = 100_000
@@ -126,6 +127,7 @@ class RunTable:
 
     def _open(self) -> sqlite3.Connection:
         if self._connection is None:
+            prepare_private(self.path)
             self._connection = sqlite3.connect(self.path, timeout=WAIT, check_same_thread=False)
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute("PRAGMA synchronous = FULL")

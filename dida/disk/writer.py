@@ -22,6 +22,7 @@ from pathlib import Path
 from struct import Struct
 
 from dida.disk.log import SEGMENT, Found, Log, segments
+from dida.file_modes import private
 
 HEADER = Struct("<I?")
 """Length of a batch, and whether it is synced."""
@@ -122,7 +123,7 @@ class _Reserve:
         if space.f_bavail * space.f_frsize < 2 * self._size:
             return
         try:
-            with self._path.open("wb") as file:
+            with open(self._path, "wb", opener=private) as file:
                 if hasattr(os, "posix_fallocate"):
                     os.posix_fallocate(file.fileno(), 0, self._size)
                 else:

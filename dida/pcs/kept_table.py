@@ -10,6 +10,7 @@ import msgspec
 from attrs import field, frozen
 from twisted.logger import Logger
 
+from dida.file_modes import private
 from dida.fsync import sync_file
 from dida.pcs.messages import NodeEntry
 from dida.wire.messages import DRAIN
@@ -38,7 +39,7 @@ class KeptTable:
     def write(self, entries: Sequence[KeptEntry]) -> None:
         """Replace the content. OSError when that fails; the old content then stays."""
         new = self.path + ".new"
-        with open(new, "wb") as file:
+        with open(new, "wb", opener=private) as file:
             file.write(msgspec.json.encode(entries))
             file.flush()
             sync_file(file.fileno())  # else a power cut could leave an empty table

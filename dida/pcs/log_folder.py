@@ -8,6 +8,8 @@ import os
 from contextlib import suppress
 from typing import IO
 
+from dida.file_modes import PRIVATE_DIRECTORY, private
+
 KEPT_LOGS = 3
 """Older files of a node's log; `NAME.1` is the newest of them."""
 LOCK = ".pcs.lock"
@@ -29,8 +31,8 @@ class LogFolder:
         """Keep other PCSs out. OSError when the folder is not writable."""
         for number in range(1, MOST + 1):
             path = self._top if number == 1 else os.path.join(self._top, f"pcs-{number}")
-            os.makedirs(path, exist_ok=True)
-            lock = open(os.path.join(path, LOCK), "ab")  # noqa: SIM115 - held until `release`
+            os.makedirs(path, PRIVATE_DIRECTORY, exist_ok=True)
+            lock = open(os.path.join(path, LOCK), "ab", opener=private)  # noqa: SIM115 - held until `release`
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as problem:
@@ -48,9 +50,9 @@ class LogFolder:
             return
         with suppress(OSError):  # the node that cannot log there is reported
             with suppress(FileExistsError):
-                os.mkdir(self.path)
+                os.mkdir(self.path, PRIVATE_DIRECTORY)
             self._lock.close()
-            self._lock = open(path, "ab")  # noqa: SIM115 - held until `release`
+            self._lock = open(path, "ab", opener=private)  # noqa: SIM115 - held until `release`
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def release(self) -> None:

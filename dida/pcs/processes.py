@@ -25,6 +25,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida.addresses import Address
+from dida.file_modes import private
 from dida.pcs.log_folder import KEPT_LOGS
 from dida.protocols.endpoints import HostnameEndpoint
 
@@ -185,7 +186,7 @@ class OutputFile:
 
     def begin(self) -> BinaryIO:
         """Open the file for the process to append to; skip what earlier processes have written."""
-        writing = open(self.path, "ab", buffering=0)  # noqa: SIM115 - the caller closes it
+        writing = open(self.path, "ab", buffering=0, opener=private)  # noqa: SIM115 - the caller closes it
         self._file = open(self.path, "rb", buffering=0)  # noqa: SIM115 - closed at the node's end
         self._file.seek(0, os.SEEK_END)
         return writing

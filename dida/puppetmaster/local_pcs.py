@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 
 from dida.addresses import HERE, Address
 from dida.errors import DidaError, UserError
+from dida.file_modes import private
 from dida.pcs.client import Pcs
 from dida.pcs.launch import command_line
 from dida.pcs.processes import how_it_ended, listens
@@ -175,7 +176,7 @@ class PcsProcess(ProcessProtocol):
         self._was_ready = False
         words = ["dida-pcs", f"--url=http://{address}", *options, *([] if keep else ["--attached"])]
         arguments = command_line(*words, output=self.log)
-        with open(self.log, "ab") as output, open(os.devnull, "rb") as nothing:
+        with open(self.log, "ab", opener=private) as output, open(os.devnull, "rb") as nothing:
             self._begins = output.tell()
             files: dict[int, Any] = {0: nothing.fileno() if keep else "w", 1: output.fileno(), 2: output.fileno()}
             reactor.spawnProcess(self, arguments[0], arguments, env=None, childFDs=files)

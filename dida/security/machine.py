@@ -88,7 +88,7 @@ class MachineFolder:
     def change(self, **changes: object) -> None:
         """Change some members of `machine.json`."""
         with alone_in(self.path):
-            write(self.path / STATE, msgspec.json.encode(msgspec.structs.replace(self.machine, **changes)))
+            write(self.path / STATE, msgspec.json.encode(msgspec.structs.replace(self.machine, **changes)), 0o600)
 
     def store(self, machine: Machine, enrolment: Enrolment, workers: int, now: float) -> None:
         """Keep new certificates. `machine.json` is written last, so a machine that has it has all the rest."""
@@ -99,11 +99,12 @@ class MachineFolder:
                 write(self.path / "ca.key", enrolment.authority_key.encode(), 0o600)
             for id, text in enrolment.certificates.items():
                 _write_if_changed(self.path / f"{os.path.basename(id)}.key", key, 0o600)
-                write(self.certificate(os.path.basename(id)), text.encode())
+                write(self.certificate(os.path.basename(id)), text.encode(), 0o600)
             times = {"renew_at": now + enrolment.lifetime / 2, "expires": now + enrolment.lifetime}
             stored = self.read() or machine
             if workers >= stored.workers:  # else another process has got certificates for more workers meanwhile
-                write(self.path / STATE, msgspec.json.encode(msgspec.structs.replace(stored, workers=workers, **times)))
+                renewed = msgspec.structs.replace(stored, workers=workers, **times)
+                write(self.path / STATE, msgspec.json.encode(renewed), 0o600)
 
     def roster(self) -> Roster:
         """Return the roster as this machine knows it. Raises UserError."""
@@ -121,7 +122,7 @@ class MachineFolder:
             tokens = "".join(f"{line}\n" for line, valid in sorted(roster.tokens.items()) if valid)
             _write_if_changed(self.path / TOKENS, tokens.encode(), 0o600)  # first, or a new one would seem revoked
             _write_if_changed(self.path / ROSTER, encoded(roster), 0o600)
-            _write_if_changed(self.path / REVOKED, "".join(f"{key}\n" for key in roster.revoked()).encode(), 0o644)
+            _write_if_changed(self.path / REVOKED, "".join(f"{key}\n" for key in roster.revoked()).encode(), 0o600)
         return roster
 
     def _with_local_tokens(self, roster: Roster) -> Roster:

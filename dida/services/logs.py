@@ -24,6 +24,7 @@ from twisted.logger import (
 )
 
 from dida.errors import UserError
+from dida.file_modes import PRIVATE_FILE
 from dida.pcs.log_folder import KEPT_LOGS
 from dida.text import escape_controls
 
@@ -140,7 +141,7 @@ class NodeLog:
         self._mine = False
 
     def _opened(self) -> int:
-        return os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        return os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
 
 
 def _is(descriptor: int, file: os.stat_result) -> bool:

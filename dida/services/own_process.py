@@ -62,6 +62,8 @@ class OwnProcess:
         self.log_format = log_format
         self._to_console = not (file and file != "-") and not twistd.get("logger") and not twistd.get("syslog")
         twistd["pidfile"] = ""  # twistd refuses to start when the file names whatever lives
+        if self._in_background and twistd.get("umask") is None:
+            twistd["umask"] = _current_umask()  # twistd would give a daemon 077, and users' code with it
         self.connections: Callable[[], Iterable[int]] = tuple
         """The descriptors of the node's connections."""
         self._log: NodeLog | None = None
@@ -132,6 +134,12 @@ class OwnProcess:
     def _in_child(self) -> None:
         if self._log is not None:
             self._log.disown()
+
+
+def _current_umask() -> int:
+    umask = os.umask(0o077)  # it can only be read by setting it
+    os.umask(umask)
+    return umask
 
 
 def shared_reactor() -> Any:

@@ -25,6 +25,7 @@ from twisted.python.failure import Failure
 
 from dida.addresses import Address, node_id
 from dida.errors import UserError
+from dida.file_modes import PRIVATE_DIRECTORY
 from dida.pcs.data_root import check_data_root
 from dida.pcs.launch import node_option
 from dida.pcs.log_folder import LogFolder
@@ -117,7 +118,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     reactor = default_reactor(reactor, options)
     logs: str = options["logs"]
     try:
-        os.makedirs(logs, exist_ok=True)
+        os.makedirs(logs, PRIVATE_DIRECTORY, exist_ok=True)
     except OSError as problem:
         fail(options.command, f"cannot make the folder of --logs {logs}: {os.strerror(problem.errno or 0).lower()}")
     if not os.access(logs, os.W_OK | os.X_OK):

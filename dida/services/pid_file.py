@@ -14,6 +14,7 @@ from collections.abc import Callable
 from twisted.logger import Logger
 
 from dida.errors import UserError
+from dida.file_modes import PRIVATE_FILE
 from dida.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
 
@@ -70,7 +71,7 @@ class PidFile:
     def write(self) -> None:
         """Name this process in it; the lock is held from now on."""
         new = f"{self.path}.{os.getpid()}.new"
-        descriptor = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        descriptor = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, PRIVATE_FILE)
         os.write(descriptor, b"%d\n" % os.getpid())
         os.fsync(descriptor)
         _locked(descriptor, fcntl.LOCK_EX)
@@ -98,7 +99,7 @@ class PidFile:
             raise UserError(f"cannot write the pid file {self.path}: it is a folder")
         new = f"{self.path}.{os.getpid()}.new"
         try:
-            os.close(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644))
+            os.close(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE))
             os.unlink(new)
         except OSError as problem:
             reason = os.strerror(problem.errno or 0).lower()

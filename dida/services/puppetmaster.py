@@ -15,6 +15,7 @@ from twisted.logger import ILogObserver
 from dida.addresses import Address
 from dida.client.project import app_config
 from dida.errors import UserError
+from dida.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, prepare_private, private
 from dida.pcs.data_root import check_data_root
 from dida.pcs.launch import node_option
 from dida.puppetmaster.session import DEFAULT_LOGS, Session
@@ -104,9 +105,13 @@ class PuppetMasterService(Service):
         if not any(self._twistd.get(option) for option in ("logfile", "logger", "syslog")):
             log = cast(Any, NodeLog(os.path.join(self.session.logs, "puppetmaster.log")))
             parent.setComponent(ILogObserver, observer(log, "puppetmaster", "text"))
+        elif self._twistd.get("logfile") not in (None, "", "-"):
+            prepare_private(self._twistd["logfile"])
 
     def startService(self) -> None:
         super().startService()
+        if pid_file := self._twistd.get("pidfile"):  # twistd has just written it
+            os.chmod(pid_file, PRIVATE_FILE)
         self.session.start()
 
     def stopService(self) -> Deferred[None]:
@@ -127,8 +132,8 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         fail(options.command, str(problem))
     logs: str = options["logs"]
     try:
-        os.makedirs(logs, exist_ok=True)
-        with open(os.path.join(logs, "puppetmaster.log"), "ab"):
+        os.makedirs(logs, PRIVATE_DIRECTORY, exist_ok=True)
+        with open(os.path.join(logs, "puppetmaster.log"), "ab", opener=private):
             pass
     except OSError as problem:
         fail(

@@ -48,7 +48,6 @@ def protect(options: Mapping[str, Any], name: str) -> None:
         from dida.security.tokens import Tokens
 
         file = os.environ.get(TOKENS)
-        os.umask(os.umask(0o077) | 0o077)  # logs and data are for nobody else on this machine, either
         tls.use(Credentials(folder, name), Tokens(Path(file)) if file else None)
     elif os.environ.get(TOKENS):
         raise UserError("--tokens needs --tls: otherwise tokens would be sent in plain text")

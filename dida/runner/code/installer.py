@@ -29,6 +29,7 @@ import msgspec
 from packaging.utils import canonicalize_name
 
 from dida import __version__
+from dida.file_modes import PRIVATE_DIRECTORY
 from dida.protocols.clock import sleep
 from dida.runner.code import layer
 from dida.runner.code.environment_cache import READY, clear, remove_unused, site_packages, try_lock
@@ -81,8 +82,8 @@ class _Build:
     def run(self) -> None:
         """Build the environment, unless another process does. Raises _Failed and OSError."""
         while not (self._path / READY).exists():
-            self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
-            self._path.mkdir(exist_ok=True)
+            self._path.parent.mkdir(PRIVATE_DIRECTORY, parents=True, exist_ok=True)
+            self._path.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
             if (lock := try_lock(self._path, exclusive=True)) is None:
                 self._say("waiting for another worker on this machine to install them")
                 sleep(0.1)
