@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from dida import errors
 from dida.errors import DidaError
 from dida.ledger.atomic import Proposal, Proposals
-from dida.ledger.effects import Changed, LedgerEffect, LedgerEnvironment
+from dida.ledger.effects import Acknowledge, Changed, LedgerEffect, LedgerEnvironment
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import LEADER, STAGED, Table, Writes, parts
 from dida.timestamps import Timestamp, merge_into
@@ -34,6 +34,8 @@ from dida.wire.messages import LedgerCommit, LedgerList, LedgerRead, No, Ok, Req
 TAKEOVER = 4.0
 """Seconds for which a standby must see the leader row unchanged."""
 HEARTBEAT = 1.0
+POOL_LINGER = 0.008
+"""The seconds for which outcomes gather while the pools have plenty of committed steps, and no request is waiting."""
 POLL = 0.2
 """Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
 LINGER = 0.003
@@ -184,6 +186,9 @@ class Leadership:
         self.ledger, ledger.storage = ledger, self._storage
         yield RoleChanged()
         while True:
+            effects = ledger.table.effects
+            if ledger.jobs.labels.is_far_ahead and effects and not any(type(each) is Acknowledge for each in effects):
+                yield Sleep(POOL_LINGER)
             began = self._environment.now()
             idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._environment.now())
             if ledger.table.effects or self._environment.now() >= self._confirmed + HEARTBEAT:

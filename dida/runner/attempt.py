@@ -298,7 +298,8 @@ class Attempt:
     # --- items and progress, which gather for a moment --------------------------------------------
 
     def _send(self, message: m.Message) -> None:
-        self._flush()
+        if self._items or self._progress:
+            self._flush()
         self._channel.send(message)
 
     def _emit(self, value: str, once: tuple[str, ...]) -> None:
@@ -320,8 +321,6 @@ class Attempt:
             self._channel.soon(self._flush)
 
     def _flush(self) -> None:
-        if not (self._items or self._progress):
-            return
         with self._gathering:
             if self._items:
                 self._channel.send(m.Emitted(self.start.id, self._items))

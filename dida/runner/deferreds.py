@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -29,13 +30,20 @@ class DeferredCalls(StorageCalls, AsyncStorage):
     def call(self, request: Request) -> Deferred[Any]:
         number = -1
         result: Deferred[Any] = Deferred(lambda cancelled: self._abandon(number))
-        result.addCallback(lambda result: self._value(request, result))
         try:
-            number = self._ask(request, result.callback)
+            number = self._ask(request, partial(self._resolve, result, request))
         except DidaError as problem:
             if not self._ignores_its_end:
                 result.errback(problem)
         return result
+
+    def _resolve(self, deferred: Deferred[Any], request: Request, result: m.Result) -> None:
+        try:
+            value = self._value(request, result)
+        except BaseException:  # noqa: BLE001 - it is raised where the Deferred is awaited
+            deferred.errback()
+        else:
+            deferred.callback(value)
 
     def interrupt(self) -> None:
         super().interrupt()

@@ -48,7 +48,7 @@ class Task:
     extension: Callable[[], float] | None = None
     """Asked when the call's time is up. It returns how many more seconds the call gets."""
     deadline: Deadline | None = None
-    result: Deferred[Any] = field(factory=Deferred)
+    result: Deferred[Any] = field(init=False)
     started: bool = False
     given_up: bool = False
     ended: bool = False

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from random import uniform
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
+from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -23,6 +23,7 @@ from dida.runner.failures import UnawaitedCalls
 from dida.runner.policy import ExecutionPolicy
 from dida.runner.printing import Printed
 from dida.runner.storage import ENDED
+from dida.wire.messages import Request
 from dida.worker.server.run_storage import RunStorage
 
 MAX_BOUNDED_LINE = 4 * 1024 * 1024
@@ -274,15 +275,12 @@ class Connection:
         if self._transport == "bounded lines" and (len(self._calls) >= MAX_BOUNDED_CALLS or call.number in self._calls):
             self.lose(StepFailed(f"made more than {MAX_BOUNDED_CALLS} storage calls at a time"))
             return
-        asked = self._calls[call.number] = maybeDeferred(self._call, call.request)
+        try:
+            asked = self.storage.call(call.request if self._transport == "objects" else _decoded(call.request))
+        except Exception:  # noqa: BLE001 - it becomes the call's result
+            asked = fail()
+        self._calls[call.number] = asked
         asked.addBoth(self._answer, call.number)
-
-    def _call(self, request: Any) -> Deferred[Any]:
-        if self._transport == "objects":
-            return self.storage.call(request)
-        if not (isinstance(request, list) and len(request) == 2 and isinstance(request[0], str)):
-            raise BadRequest("invalid storage call")
-        return self.storage.call(decode_call(*request))
 
     def _answer(self, result: Any, number: int) -> None:
         del self._calls[number]
@@ -308,6 +306,12 @@ class Connection:
             if self.on_close is not None:
                 self.on_close()
             self.done.callback(ending)
+
+
+def _decoded(request: Any) -> Request:
+    if not (isinstance(request, list) and len(request) == 2 and isinstance(request[0], str)):
+        raise BadRequest("invalid storage call")
+    return decode_call(*request)
 
 
 def _mark_of(history: History, output: str) -> Mark:

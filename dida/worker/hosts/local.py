@@ -7,6 +7,8 @@ from functools import partial
 from threading import get_ident
 from typing import Any
 
+from twisted.internet.defer import Deferred
+
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import StepFailed
 from dida.protocols import tracing
@@ -168,8 +170,7 @@ class LocalHost:
             if work.called:
                 connection.close()
                 return await work
-            work.addCallback(connection.receive)
-            return await self._done(connection)
+            return await self._done(connection, work)
         finally:
             self.resources.leave(attempt)
 
@@ -179,15 +180,15 @@ class LocalHost:
         loop = self.loops.current()
         loop.start(attempt, operator, channel.send)
         try:
-            return await self._done(connection)
+            return await self._done(connection, connection.done)
         finally:
             if connection.is_open:
                 connection.give_up("cancelled")
                 loop.probe()
 
-    async def _done(self, connection: Connection) -> m.Done:
-        waiting = within(self._deadlines, connection.done, connection.limit) if connection.is_open else connection.done
-        done: m.Done | TimedOut = await waiting
+    async def _done(self, connection: Connection, work: Deferred[m.Done]) -> m.Done:
+        done: m.Done | TimedOut = await within(self._deadlines, work, connection.limit)
         if isinstance(done, TimedOut):
             raise connection.timed_out()
+        connection.close()
         return done
