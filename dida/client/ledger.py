@@ -16,5 +16,8 @@ class LedgerOperation(ClientOperation[Ok | No]):
         self.key = ""  # the other members are asked in one order, whatever the request
         self._plan = sorted(replicas.living, key=lambda member: member.replica)[:1]
 
+    def _patience(self, left: float) -> float:
+        return max(super()._patience(left), self.request.deadline / 5)
+
     def _result(self, reply: Ok | No) -> Ok | No:
         return reply

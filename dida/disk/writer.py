@@ -62,7 +62,7 @@ def _write(folder: Path, mark: int, end: int) -> None:
         if log is None:
             log = Log(folder, Found(beyond=content, mark=mark, end=end), on_full=reserve.use)
         else:
-            if content:
+            if content or (synced and log.mark == log.end and reserve.is_unused):  # a trial sync needs something to do
                 log.write(content)
             if synced or log.full:
                 log.sync()
@@ -101,6 +101,11 @@ class _Reserve:
         self._size = min(RESERVED, space.f_blocks * space.f_frsize // 8)
         self._there = self._path.exists()
         self._was = True
+
+    @property
+    def is_unused(self) -> bool:
+        """True unless the disk is full."""
+        return self._there
 
     def use(self) -> bool:
         """Give the room free; return False if that was done before."""

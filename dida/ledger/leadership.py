@@ -34,6 +34,10 @@ from dida.wire.messages import LedgerCommit, LedgerList, LedgerRead, No, Ok, Req
 TAKEOVER = 4.0
 """Seconds for which a standby must see the leader row unchanged."""
 HEARTBEAT = 1.0
+SLOW_DEADLINE = 60.0
+"""The seconds for a request to a storage that has been too slow for the usual deadline."""
+MAX_BUSY = 60.0
+"""The most seconds by which slow commits extend the time that standbys wait."""
 POOL_LINGER = 0.008
 """The seconds for which outcomes gather while the pools have plenty of committed steps, and no request is waiting."""
 POLL = 0.2
@@ -66,7 +70,7 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     """The number of staging records of a batch that is committed but not yet applied."""
     after: Timestamp = {}
     busy: float = 0.0
-    """Further seconds that standbys must wait while the leader indexes its rows."""
+    """Further seconds that standbys must wait while the leader indexes its rows, or while commits are slow."""
     upgraded: bool = False
     """True if all schedulers were known to be newer than release 0.2, so that a successor need not wait to find out."""
     may_postpone: bool = False
@@ -108,6 +112,11 @@ class Leadership:
         self._version: Version | None = None
         self._confirmed = float("-inf")
         """When the last successful commit was sent."""
+        self._certain_until = float("-inf")
+        self._is_slow = False
+        """True while the storage needs more than the usual deadline, as when all its disks are slow."""
+        self._durations = (0.0, 0.0)
+        """The seconds that the last two commits have taken."""
         self._after: Timestamp = {}
         self._lost: set[str] = set()
         self._storage: Mapping[str, Any] = {}
@@ -115,7 +124,7 @@ class Leadership:
     @property
     def certain(self) -> bool:
         """True if it leads, and no standby can have waited long enough to take over."""
-        return self.ledger is not None and self._environment.now() < self._confirmed + TAKEOVER - HEARTBEAT
+        return self.ledger is not None and self._environment.now() < self._certain_until
 
     def run(self) -> Work[None]:
         """Stand by and lead in turns, for ever. Raises DidaError if the storage cannot hold a ledger."""
@@ -182,7 +191,7 @@ class Leadership:
         return records
 
     def _lead(self, ledger: Ledger) -> Work[None]:
-        yield from self._commit({}, busy=0.0)
+        yield from self._commit({})
         self.ledger, ledger.storage = ledger, self._storage
         yield RoleChanged()
         while True:
@@ -249,6 +258,10 @@ class Leadership:
         changes["may_postpone"] = self._environment.may_postpone if self.ledger else self.leader.may_postpone
         attempts: list[tuple[Leader, Sequence[Proposal]]] = []
         sent = self._environment.now()
+        usual = min(self._durations)  # one stall, as when a storage node fails, must not delay a takeover
+        busy = changes.setdefault("busy", round(min(3 * usual, MAX_BUSY), 1) if usual > HEARTBEAT else 0.0)
+        lease = sent + TAKEOVER - HEARTBEAT + busy
+        self._certain_until = min(self._certain_until, lease)  # a standby may see this row before the reply is here
         while True:
             row = replace(self.leader, beat=self.leader.beat + 1 + len(attempts), after=dict(self._after), **changes)
             attempts.append((row, steps))
@@ -274,6 +287,8 @@ class Leadership:
                 raise _Deposed
             row, steps = own
         self.leader, self._confirmed = row, sent
+        self._certain_until = lease
+        self._durations = (self._durations[1], self._environment.now() - sent)
         return steps
 
     def _read(self) -> Work[tuple[Leader | None, Version | None]]:
@@ -287,14 +302,18 @@ class Leadership:
 
     def _ask(self, request: Request) -> Work[Ok | No]:
         while True:
+            asked = self._environment.now()
             try:
-                reply: Ok | No = yield request
+                reply: Ok | No = yield replace(request, deadline=SLOW_DEADLINE) if self._is_slow else request
             except DidaError as problem:
                 if problem.code not in TRANSIENT:
                     raise
+                self._is_slow |= problem.code == errors.UNKNOWN_OUTCOME
                 self.problem = str(problem)
                 yield Sleep(POLL)
             else:
+                if self._is_slow and (isinstance(request, LedgerCommit) or self.ledger is None):
+                    self._is_slow = self._environment.now() > asked + HEARTBEAT
                 self.problem = ""
                 merge_into(self._after, reply.object.get("after", {}))
                 return reply

@@ -11,6 +11,7 @@ from dida.replication.config import Config
 from dida.replication.durable import FOREVER, Durable, says_nothing
 from dida.replication.messages import Flush, Install, Load, Member, PeerMessage, View
 from dida.replication.outputs import OTHER_VIEW, Answer, LogMessage, Output, Send
+from dida.replication.slow_disks import SlowDisks
 from dida.replication.streams import COMMITS
 from dida.timestamps import Timestamp
 from dida.wire.messages import Concern, Error, Reply, Request
@@ -43,6 +44,7 @@ class ReplicaContext:
     """Members that leave, perhaps with this node, and since when this node knows."""
     full: set[str] = Factory(set)
     """Other members whose disks are full."""
+    speeds: SlowDisks = Factory(lambda self: SlowDisks(self.config.ping_timeout), takes_self=True)
     log_corrupt: bool = False
     """True if the log on disk cannot be read back."""
     refused_for_room: bool = False
@@ -74,13 +76,19 @@ class ReplicaContext:
         return self.me.component in self.stops
 
     def rank(self, incarnation: str) -> int:
-        """Return 0 for a member that stays, 1 for one whose disk is full, 2 for one that shuts down.
+        """Return 0 for a member that stays, 1 for one whose disk is full or slow, 2 for one that shuts down.
 
         The lowest of the lowest rank leads; those of a higher rank than the leader go, if enough others stay.
         """
         if incarnation in self.stops:
             return 2
-        return int(self.is_full if incarnation == self.me.component else incarnation in self.full)
+        if incarnation == self.me.component:
+            return int(self.is_full or self.speeds.is_slow)
+        return int(incarnation in self.full or incarnation in self.speeds.slow_peers)
+
+    def is_only_slow(self, incarnation: str) -> bool:
+        """Return True if another member has no reason to leave but the speed of its disk."""
+        return incarnation in self.speeds.slow_peers and incarnation not in self.full and incarnation not in self.stops
 
     @property
     def is_full(self) -> bool:
@@ -112,6 +120,7 @@ class ReplicaContext:
         self._by_number = {str(m.replica): m for m in members}
         self.stops = {c: since for c, since in self.stops.items() if c in self._members or c == self.me.component}
         self.full.intersection_update(self._members)
+        self.speeds.on_view(self._members)
         self.ring = Ring(self._by_number)
         self.outdated.clear()
         self.coordinator = members[0] if view is not None and view.transactions else None
@@ -164,10 +173,15 @@ class ReplicaContext:
         differs = message.lineage != self.lineage and message.view != "" != (self.view_name or self.ghost_view)
         return differs and (message.disks or self._disks or self.ghost_view != "")
 
+    @property
+    def reply_time(self) -> float:
+        """The seconds that a member may take to answer. It may have to sync first, and behind another sync."""
+        return max(self.config.call_timeout, 2.5 * self.speeds.longest_anywhere)
+
     def send(self, to: Member, message: Request) -> None:
         """Send a message. One that shows a promise, the whole state, or a view for which this node has all, waits until
         that is on disk."""
-        send = Send(to.url, to.component, message, self.config.call_timeout)
+        send = Send(to.url, to.component, message, self.reply_time)
         if self.disk is not None and isinstance(message, Flush | Load | Install):
             self.disk.say(send, self.disk.last, self.out)
         else:

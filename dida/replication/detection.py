@@ -120,6 +120,8 @@ class Detection:
                 message = replace(message, lasting=lasting)
             if self.context.is_full:
                 message = replace(message, full=True)
+            if self.context.disk is not None:
+                message = replace(message, sync=self.context.speeds.longest, slow=self.context.speeds.is_slow)
             self.context.send(member, message)
 
     def _own_lasting(self) -> Timestamp:
@@ -141,9 +143,12 @@ class Detection:
                 self.state.confirm(member.component, message.have)
                 self.state.confirm_lasting(member.component, message.lasting)
         self.context.note_full(message.sender, message.full)
+        self.context.speeds.on_peer(message.sender, message.sync, message.slow)
         have = {"have": self.state.told_have, "transactions": True, **self.context.completeness()}
         if self.context.is_full:
             have["full"] = True
+        if self.context.disk is not None:
+            have.update(sync=self.context.speeds.longest, slow=self.context.speeds.is_slow)
         if lasting := self._own_lasting():
             have["lasting"] = lasting
         if self._hub is None:
@@ -174,6 +179,7 @@ class Detection:
                 answered = not self.follows and all(m.component in self._lease for m in self.context.others())
                 self.context.complete = alive.complete or answered
             self.context.note_full(peer, alive.full)
+            self.context.speeds.on_peer(peer, alive.sync, alive.slow)
             if not alive.transactions:
                 self.context.outdated.add(peer)
             self.state.confirm(peer, alive.have)

@@ -21,7 +21,7 @@ from dida.replication.detection import FOREVER, Detection
 from dida.replication.entries import Copied
 from dida.replication.gossip import ReplicaState
 from dida.replication.losses import Losses, beyond
-from dida.replication.messages import Heartbeat, Install, Join, Load, Member, Record
+from dida.replication.messages import Heartbeat, Install, Join, Load, Member, Record, View
 from dida.replication.outputs import GivenUp, Send
 from dida.replication.recovery import Ghost
 from dida.replication.snapshot import Snapshot, parts_of
@@ -134,6 +134,16 @@ class Joining:
         """True if this node has nothing because its folder was damaged."""
         return self.context.config.damaged and not self.loaded
 
+    @property
+    def majority(self) -> int:
+        """The fewest members that are more than half of the listed ones."""
+        members = self.context.view.members if self.context.view is not None else ()
+        return len({each.replica for each in self.named} | {each.replica for each in members}) // 2 + 1
+
+    def _is_too_slow(self, message: Join, view: View) -> bool:
+        staying = sum(not self.context.rank(member.component) for member in view.members)
+        return message.slow is not None and not self.context.speeds.admits(message.slow, staying, self.majority)
+
     def seek(self, now: float) -> None:
         """Without a view: ask all known nodes to be taken in."""
         if now - self._probed >= JOIN_AGAIN:
@@ -149,6 +159,8 @@ class Joining:
                     message = replace(message, damaged=True)
                 if self.context.is_full:
                     message = replace(message, full=True)
+                if self.context.speeds.is_slow:
+                    message = replace(message, slow=self.context.speeds.longest)
                 if (former := self.ghost or self.blank) is not None and former.copy is not None:
                     message = replace(message, copied=former.copied)
                 if self.ghost is not None:
@@ -243,7 +255,7 @@ class Joining:
             return Ok((), {"heard": list(view.members), "view": view.name})
         was = view.life_of(member.folder)
         returns = message.loaded == view.name and message.ghost is not None and was is not None
-        if message.full and not returns:
+        if (message.full or self._is_too_slow(message, view)) and not returns:
             self.joiners.pop(member.replica, None)
             return Ok((), {"heard": list(view.members), "view": view.name})
         joiner = self.joiners.get(member.replica)

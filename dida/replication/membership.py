@@ -101,6 +101,8 @@ class Membership:
         self.leaving.tick(now)
         if self.leaving.left is not None:
             return
+        if self.context.disk is not None:
+            self._review_disk(now)
         if self.context.view is None:
             self.joining.seek(now)
         else:
@@ -108,6 +110,17 @@ class Membership:
             self.joining.probe(now)
             self.joining.load_joiners(now)
         self._lead(now)
+
+    def _review_disk(self, now: float) -> None:
+        context, speeds = self.context, self.context.speeds
+        was_slow = speeds.is_slow
+        if context.view is None:
+            speeds.review_outside(now)
+        elif context.serving:
+            peers = [member.component for member in context.others()]
+            speeds.review_as_member([peer for peer in peers if not context.rank(peer)], self.joining.majority, now)
+        if speeds.is_slow and not was_slow:
+            context.note(f"a sync takes {speeds.shortest:.2g} s, far longer than elsewhere: this node steps out")
 
     def on_refused(self, url: str, at: float, now: float) -> None:
         """Note that a process is dead: nobody listened at `url` when a connection was tried at the time `at`.
@@ -144,7 +157,7 @@ class Membership:
         if self.context.view is None:
             return self.next_view.first_members(self.started, self.times_fenced > 0, now)
         halts = [*self.halted.values(), *([self.changing_since] if self.changing_since is not None else [])]
-        stuck = any(now - since > self.context.config.call_timeout for since in halts)
+        stuck = any(now - since > self.context.reply_time for since in halts)
         stuck = stuck or (self.changing_since is not None and self.promised[1] in self.context.stops)
         return self.next_view.members(stuck or self.wants_transactions or self._ballot is not None, now)
 
@@ -165,7 +178,7 @@ class Membership:
             or (ballot.members, ballot.leaving) != (wanted, leaving)
             or self.promised != (ballot.number, self.context.incarnation)
         )
-        if outdated or (ballot is not None and now - ballot.begun > 3 * self.context.config.call_timeout):
+        if outdated or (ballot is not None and now - ballot.begun > 3 * self.context.reply_time):
             known = self.context.view.number if self.context.view is not None else 0
             number = max(self.promised[0], known, self.joining.remembered[1]) + 1
             self._drop_kept()

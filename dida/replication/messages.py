@@ -389,6 +389,10 @@ class Heartbeat(PeerMessage, frozen=True):
     """Of a lazy member: what is synced."""
     full: bool = False
     """True if the sender's disk is full."""
+    sync: float | None = None
+    """The seconds that the slowest of its latest syncs has taken."""
+    slow: bool = False
+    """True if its disk is so slow that it should be left out."""
 
 
 class Suspect(PeerMessage, frozen=True):
@@ -432,6 +436,8 @@ class Join(PeerMessage, frozen=True):
     """The keys of updates that it may have alone; None: there are many, or it has nothing."""
     full: bool = False
     """True if its disk is full: it wants no copy of the state yet."""
+    slow: float | None = None
+    """The seconds that its syncs take, if it has stepped out because of them."""
     transactions: bool = False
     """True if its release supports `commit`."""
 
@@ -502,6 +508,10 @@ class Alive(Struct, frozen=True):
     """True if it knows that all members have entered the view."""
     full: bool = False
     """True if its disk is full."""
+    sync: float | None = None
+    """The seconds that the slowest of its latest syncs has taken."""
+    slow: bool = False
+    """True if its disk is so slow that it should be left out."""
 
     transactions: bool = False
     """True if its release supports `commit`."""

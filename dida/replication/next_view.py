@@ -99,10 +99,13 @@ class NextView:
         """Return those of the living members that do not leave, and have room on their disks, if there are any.
 
         Where they cannot make the next view, as few of the others as are needed stay, too: they go when others have
-        come, or with the change after it.
+        come, or with the change after it. A slow member goes only if more than half of the listed ones stay.
         """
         rank = self.context.rank
         leavers = [m for m in living if rank(m.component) > rank(self.context.incarnation)]
+        if slow := [m for m in leavers if self.context.is_only_slow(m.component)]:
+            leavers = [m for m in leavers if m not in slow]
+            leavers += slow[: max(0, len(living) - len(leavers) - self.joining.majority)]
         for go in range(len(leavers), 0, -1):
             stay = tuple(m for m in living if m not in leavers[:go])
             if self.may_change((*stay, *returning)):

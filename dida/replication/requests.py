@@ -232,6 +232,8 @@ class Requests:
                     return too_late(waiting)
                 if self.context.view is None and self.context.is_full:
                     return refused(waiting, "the disk of --data is full: make room on it, or ask another node")
+                if self.context.view is None and self.context.speeds.is_slow:
+                    return refused(waiting, "the disk of --data is too slow: ask another node")
                 if obstacle is Obstacle.NO_LEASE:
                     self.detection.ask_all(now)
                 return self._park(waiting, now)

@@ -21,6 +21,8 @@ PAUSED_FOR = (0.1, 0.3, 0.7, 2.0, 3.5)
 """Times of a pause, in seconds: shorter and longer than the lease."""
 FULL_FOR = (0.05, 0.5, 2.0)
 """Times until there is room again on a disk, in seconds."""
+SLOW_SYNCS = (0.15, 0.4)
+"""The seconds by which a slow disk delays each sync."""
 TURNING = ("install.send", "level.answered", "flush.receive")
 """Where members change sides: before the new view is sent, before it is made, when the old one is stopped."""
 LONG_SILENCE = 0.5
@@ -67,6 +69,7 @@ class Faults:
             (plan.power if plan.disks else NEVER, self._black_out),
             (plan.halt if plan.disks else NEVER, self._halt),
             (plan.full if plan.disks else NEVER, self._fill),
+            (plan.slow if plan.disks else NEVER, self._slow_down),
         ):
             if mean < NEVER:
                 self._again(mean, fault)
@@ -84,6 +87,7 @@ class Faults:
                 cluster.start(node)
             cluster.resume(node)
             cluster.fill(node, False)
+            node.slowness = 0.0
 
     def _again(self, mean: float, fault: Callable[[], None]) -> None:
         def strike() -> None:
@@ -167,6 +171,13 @@ class Faults:
         self.happened["full disks"] += 1
         self.cluster.fill(node, True)
         self.cluster.at(self.rng.choice(FULL_FOR), lambda: self.cluster.fill(node, False))
+
+    def _slow_down(self) -> None:
+        """Make the disk of a node slow, or quick again. It may happen to all."""
+        node = self._any_node()
+        node.slowness = 0.0 if node.slowness else self.rng.choice(SLOW_SYNCS)
+        self.happened["slow disks"] += bool(node.slowness)
+        self.cluster.say(f"the syncs of {node.name} take {node.slowness} s longer")
 
     def _dispensable(self, node: Node) -> bool:
         """Return True if the state goes on without the node.

@@ -232,6 +232,8 @@ class Cluster(Events):
         if node.epoch != epoch or node.replica is None:
             return
         if not node.paused:
+            if self.disks:
+                node.replica.context.speeds.on_sync(node.slowness)
             self._act(node, node.replica.tick(self.time(node)))
             if node.replica is not None:
                 self.check(node)
@@ -322,7 +324,7 @@ class Cluster(Events):
             self.at(
                 0.0, lambda: self._at_node(node, epoch, lambda r: r.on_synced(persist.mark, self.time(node), False))
             )
-        sync_at = max(node.sync_at, self.now + self.rng.expovariate(1 / self.network.sync))
+        sync_at = max(node.sync_at, self.now + node.slowness + self.rng.expovariate(1 / self.network.sync))
         if persist.soon:
             node.sync_at = sync_at
         else:

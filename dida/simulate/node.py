@@ -44,6 +44,8 @@ class Node:
     """When its process was started."""
     disk: list[Entry] = Factory(list)
     """The entries that were written here, if it has a disk."""
+    slowness: float = 0.0
+    """The seconds by which each of its syncs is delayed."""
     synced: int = 0
     """How many of them would survive a loss of power."""
     disks: int = 0

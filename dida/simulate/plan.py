@@ -106,6 +106,7 @@ class Plan:
     away: float = _option("longest time until a node is started after all have ended, in seconds", 0, 3600)
     """If it is longer than `SOON`, half of the nodes take at least half of it."""
     full: float = _fault("until the disk of a node is full for a while")
+    slow: float = _fault("until the disk of a node becomes slow, or quick again")
     deletes: bool = _option("some records are created, replaced and deleted, again and again: yes or no")
     tellers: int = _option("number of clients that run multi-key transactions", 0, 100)
     """The first transaction switches the group to one coordinator."""
@@ -125,13 +126,13 @@ class Plan:
     def steady(self) -> bool:
         """True if no living node is ever silent for long: then none may be removed."""
         pauses = self.pause < NEVER or any(armed.action == "pause" for armed in self.armed)
-        return not pauses and not self.spare and self.clog >= NEVER and min(self.cut, self.turn, self.full) >= NEVER
+        return not pauses and not self.spare and min(self.clog, self.cut, self.turn, self.full, self.slow) >= NEVER
 
     @property
     def only_blackouts(self) -> bool:
         """True if nodes end all at once, or in order, and in no other way: then all take part in the next view, or what
         the others lack is given to them before."""
-        means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full)
+        means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
         late = self.power < NEVER and self.away > SOON
         return self.disks and not (self.lazy or self.armed or self.spare or late) and min(means) >= NEVER
 
@@ -187,6 +188,7 @@ class Plan:
             halt=NEVER,
             away=SOON,
             full=NEVER,
+            slow=NEVER,
             deletes=False,
             tellers=0,
             durable=0,
@@ -207,7 +209,8 @@ class Plan:
         plan = evolve(plan, deletes=rng.random() < 0.3)
         if plan.disks and not plan.runs and rng.random() < 0.2:
             plan = evolve(plan, full=1.5)
-        return evolve(plan, tellers=rng.choice([0, 0, 3, 6]))
+        plan = evolve(plan, tellers=rng.choice([0, 0, 3, 6]))
+        return evolve(plan, slow=1.5) if plan.disks and not plan.runs and rng.random() < 0.2 else plan
 
     def with_ledger(self) -> Plan:
         """Return the plan with durable runs. Takeovers need a longer first phase, so all else is made smaller."""

@@ -51,6 +51,8 @@ MOST_UNSYNCED = 10_000
 """Entries after which the log is synced, whatever --sync is."""
 LOOK_FOR_ROOM = 5.0
 """Time after which a full disk is looked at again, in seconds."""
+TRIAL_INTERVAL = 1.0
+"""The seconds between two trial syncs."""
 SLOW = 1
 """Seconds for one batch from which on the log mentions it."""
 
@@ -79,6 +81,9 @@ class DiskLog:
         """Called with the mark up to which all is written, and whether it is synced."""
         self.on_full: Callable[[bool], None] = lambda full: None
         """Called when the disk is full, and when there is room again."""
+        self.on_timed: Callable[[float], None] = lambda seconds: None
+        """Called with the seconds that a sync has taken."""
+        self._sent_at = 0.0
         self.on_corrupt: Callable[[str], None] = self.fail
         """Called with the problem when a checkpoint cannot read what was synced."""
         self.path = folder.path
@@ -179,6 +184,7 @@ class DiskLog:
 
     def _send(self, content: bytes, mark: int, size: int, synced: bool) -> None:
         self._under_way = (mark, size, synced)
+        self._sent_at = self._reactor.seconds()
         self._writer.write(HEADER.pack(len(content), synced) + content)
         self._watch = self._reactor.callLater(1, self._look, 1)
 
@@ -201,7 +207,10 @@ class DiskLog:
         if synced:
             self.unsynced -= size + self._written
             self._written = 0
-            self.synced_at = self._reactor.seconds()
+            now = self._reactor.seconds()
+            if self.synced_at is not None:  # at first the process has to start
+                self.on_timed(now - self._sent_at)
+            self.synced_at = now
         else:
             self._written += size
             if self._written >= MOST_UNSYNCED:  # the others keep all of them in memory until then
@@ -212,6 +221,12 @@ class DiskLog:
         if self._under_way is None and self._stopped is not None:
             self._stopped.callback(None)
         self.on_synced(mark, synced)
+
+    def try_sync(self) -> None:
+        """Sync only to see how long that takes, unless there has just been a sync."""
+        if self._under_way is None and self._reactor.seconds() >= (self.synced_at or NEVER) + TRIAL_INTERVAL:
+            self._at_once = True
+            self._go_on()
 
     def sync_within(self, seconds: float) -> None:
         """Sync what is only written within that time, whatever `delay` is."""
@@ -259,6 +274,7 @@ class DiskLog:
             "folder": str(path),
             "bytes": size_of(path),
             "free": space.f_bavail * space.f_frsize,
+            "size": space.f_blocks * space.f_frsize,
             "full": self.full,
             "orphans": len(list(path.glob("orphans-*"))),
             "unsynced": self.unsynced,

@@ -107,6 +107,7 @@ class StorageNode(NodeCommands):
         if self._disk is not None:
             self._disk.on_synced = self._on_synced
             self._disk.on_full = self.replica.on_full
+            self._disk.on_timed = self.replica.context.speeds.on_sync
             self._disk.on_corrupt = self._on_corrupt
         self._corruption = ""
         self._views = 0
@@ -159,6 +160,8 @@ class StorageNode(NodeCommands):
         if self._disk is not None:
             yield gauge("unsynced_entries", "Entries of the log on disk that are not synced.", self._disk.unsynced)
             yield gauge("disk_full", "1 while the disk of --data is full.", int(self._disk.full))
+            speeds = replica.context.speeds
+            yield gauge("disk_slow", "1 while the disk of --data is slow.", int(speeds.is_alarming))
 
     # --- start and stop -------------------------------------------------------------------------------
 
@@ -231,6 +234,8 @@ class StorageNode(NodeCommands):
         return token.reply if token.reply is not None else token
 
     def _tick(self) -> None:
+        if self._disk is not None and self.replica.context.speeds.wants_trial:
+            self._disk.try_sync()
         try:
             if self._gone:
                 gone, self._gone = self._gone, set()
@@ -346,6 +351,8 @@ class StorageNode(NodeCommands):
             "pid": os.getpid(),
         }
         disk = {"disk": self._disk.status()} if self._disk is not None else {}
+        if (speeds := self.replica.context.speeds).is_alarming:
+            disk["disk"] |= {"slow": speeds.longest, "left_out": speeds.is_slow}
         return Ok((), {**me, **self.replica.status(now), **disk, **self.about_port()})
 
     def cmd_scheduler(self, request: SchedulerAt) -> LineAnswer:
