@@ -24,7 +24,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 .DEFAULT_GOAL := help
 SCENARIOS := smoke torture partition hosts cluster chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
-.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6
+.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -273,6 +273,13 @@ django6:
 	@build/django6/bin/python -m pip install -q --disable-pip-version-check -e . 'django>=6,<7' 'django-tasks>=0.12' \
 	    'psycopg[binary,pool]' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
 	@build/django6/bin/pytest -q $(if $(STRICT),--fail-on-skip) tests/system/test_django.py
+
+# The development environment lacks the many libraries that an MCP client and server need.
+mcp:
+	@"$(PYTHON)" -m venv --clear build/mcp
+	@build/mcp/bin/python -m pip install -q --disable-pip-version-check -e '.[pydantic-ai]' 'pydantic-ai-slim[mcp]' 'fastmcp-slim[server]' \
+	    hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
+	@build/mcp/bin/pytest -q --fail-on-skip tests/functions/test_pydantic_ai_conformance.py tests/system/test_mcp.py
 
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host
