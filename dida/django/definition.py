@@ -24,6 +24,7 @@ from dida.functions.context import BaseContext, link_of_context
 from dida.functions.definition import Definition, Stop
 from dida.functions.encoding import codec
 from dida.functions.large import has_store, loaded
+from dida.functions.retry import requested_wait
 from dida.functions.signature import Bound, Signature, signature_of
 
 
@@ -97,6 +98,9 @@ class _TaskSignature:
         except Stop as end:
             running.value = end.value
             raise
+        except Exception as problem:
+            running.is_postponed = requested_wait(problem) is not None
+            raise
         return running.value
 
     async def _run_async(self, running: _Running, args: list[Any], kwargs: dict[str, Any]) -> Any:
@@ -105,6 +109,9 @@ class _TaskSignature:
             running.value = self._checked(await self._task.func(*args, **kwargs))
         except Stop as end:
             running.value = end.value
+            raise
+        except Exception as problem:
+            running.is_postponed = requested_wait(problem) is not None
             raise
         return running.value
 
@@ -128,6 +135,8 @@ class _Running:
 
     result: Any = None
     value: Any = None
+    is_postponed: bool = False
+    """True if it has raised `dida.Retry`, and so has not finished."""
 
 
 _running: ContextVar[_Running] = ContextVar("task")
@@ -178,6 +187,8 @@ def _started(result: Any) -> None:
 
 def _finished(running: _Running, problem: BaseException | None) -> None:
     """Call it inside the `except` block: Django's receiver logs the current exception."""
+    if problem is None and running.is_postponed:
+        return
     result = running.result
     library = api.library_of(result.task)
     if problem is None:

@@ -89,6 +89,13 @@ def test_task_finished_says_how_each_attempt_has_ended(system, tmp_path, task, h
     assert Counter(file.read_text().splitlines()) == {"RUNNING": attempts, f"FAILED builtins.{error}": attempts}
 
 
+@pytest.mark.parametrize("task", ["ends_badly", "ends_badly_async"])
+def test_a_task_that_asks_for_a_retry_has_not_finished(system, tmp_path, task):
+    with system.connect() as d:
+        d.call(task, str(tmp_path / "signals"), "retry")
+    assert (tmp_path / "signals").read_text().split() == ["RUNNING", "RUNNING", "SUCCESSFUL"]
+
+
 def test_tasks_reuse_cache_backends_but_never_share_one(system):
     """A backend holds the connections to its cache server."""
     with system.connect() as d:

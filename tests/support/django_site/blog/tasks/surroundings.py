@@ -40,6 +40,11 @@ signals.task_finished.connect(write_signal)
 
 
 def misbehave(file, how):
+    if how == "retry":
+        with open(file) as signals_so_far:
+            if len(signals_so_far.readlines()) == 1:
+                raise dida.Retry(after=0.01)
+        return
     if how == "crash":
         os._exit(1)
     time.sleep(1.1)
