@@ -262,6 +262,7 @@ class Joining:
         if joiner is None or joiner.member.component != member.component:
             joiner = self.joiners[member.replica] = Joiner(member, now, "")
         joiner.heard = self.asked_at = now
+        self.context.speeds.on_peer(member.component, message.slow, False)  # its replies will take that long
         # only the node that gave the snapshot has kept the updates since: another leader gives a new one
         this_copy = (message.giver, message.copy) == (self.context.incarnation, joiner.copy)
         joiner.loaded = message.loaded if this_copy and member.component in self.state.table else ""
@@ -310,7 +311,7 @@ class Joining:
         for joiner in self.joiners.values():
             if joiner.ghost and self.context.config.majority and not self.context.complete:
                 continue  # what its disk has may be needed: this view may come to nothing
-            if joiner.loaded != self.context.view_name and now - joiner.asked >= self.context.config.call_timeout:
+            if joiner.loaded != self.context.view_name and now - joiner.asked >= self.context.reply_time:
                 if joiner.parts is None:
                     self._copies += 1
                     joiner.copy = self._copies
