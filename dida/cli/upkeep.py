@@ -36,7 +36,7 @@ class Upkeep:
     def certify(self, workers: int) -> bool:
         """Renew the certificates if that is due. Return False if the machine cannot start without new ones."""
         machine, now = self._folder.machine, time_of_day()
-        if now < machine.renew_at and workers <= machine.workers:
+        if not machine.is_due(now) and workers <= machine.workers:
             return True
         try:
             renew(self._folder, max(workers, machine.workers))

@@ -107,15 +107,28 @@ def renew(folder: MachineFolder, workers: int | None = None) -> None:
                 enrolment = Registrar(folder).renew(request, utc())
             else:
                 enrolment = msgspec.convert(_ask(server, (folder.path / "ca.pem").read_text(), request), Enrolment)
+            issued = _time_of_issue(enrolment, server)
         except DidaError as caught:
             if caught.object.get("removed"):
                 folder.change(removed=True)
                 raise Removed(*caught.words) from None
             problem = caught
         else:
-            folder.store(machine, enrolment, workers, time_of_day())
+            folder.store(machine, enrolment, workers, issued)
             return
     raise Unavailable(f"no server can renew this machine's certificates: {plain(problem)}")
+
+
+def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
+    """Return when new certificates began. Raises Unavailable if by this machine's clock they are of no use."""
+    from cryptography import x509
+
+    certificate = x509.load_pem_x509_certificate(next(iter(enrolment.certificates.values())).encode())
+    issued = certificate.not_valid_after_utc.timestamp() - enrolment.lifetime
+    now = time_of_day()
+    if not certificate.not_valid_before_utc.timestamp() <= now < issued + enrolment.lifetime / 2:
+        raise Unavailable(f"the clock of {server.host} differs from this one by {abs(issued - now):,.0f} s: correct it")
+    return min(issued, now)
 
 
 def renewing(access: Access) -> Access:
@@ -126,11 +139,12 @@ def renewing(access: Access) -> Access:
 
 
 def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
-    if (now := time_of_day()) < not_before[0]:
+    now = time_of_day()
+    if not_before[0] - RETRY_AFTER <= now < not_before[0]:  # the clock may have been set back
         return
     machine = folder.machine
-    not_before[0] = machine.renew_at
-    if now >= machine.renew_at:
+    not_before[0] = min(now + RETRY_AFTER, machine.renew_at)
+    if machine.is_due(now):
         not_before[0] = min(now + RETRY_AFTER, machine.expires)
         try:
             renew(folder)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from ipaddress import ip_address
 from pathlib import Path
@@ -38,6 +38,8 @@ from dida.security.identity import Identity, cluster_in
 CA = "ca"
 """The name of the authority's own files."""
 AUTHORITY_DAYS = 3650
+LONG_AGO = datetime(2015, 1, 1, tzinfo=UTC)
+"""An authority is valid from then on. It is never renewed, so it must outlast a wrong clock at its creation."""
 DAYS = 365
 """For how long a certificate is valid, in days."""
 CLOCKS_DIFFER = timedelta(hours=1)
@@ -80,7 +82,8 @@ def create(folder: Path, cluster: str, now: datetime) -> Path:
         sync_folder(each.parent)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])
-    builder = _builder(name, name, key.public_key(), now, timedelta(AUTHORITY_DAYS)).add_extension(
+    lifetime = max(now, LONG_AGO + timedelta(AUTHORITY_DAYS)) - LONG_AGO + timedelta(AUTHORITY_DAYS)
+    builder = _builder(name, name, key.public_key(), LONG_AGO, lifetime).add_extension(
         x509.BasicConstraints(True, 0), critical=True
     )
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)

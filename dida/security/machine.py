@@ -24,6 +24,8 @@ REVOKED = "revoked"
 """The hashes of the keys that nodes refuse, one on each line."""
 TOKENS = "tokens"
 """The cluster's access tokens. What `dida token` changes in it on a server goes into the roster."""
+MAX_SETBACK = 60.0
+"""The seconds by which a clock may go back without a renewal."""
 
 
 class Machine(Struct, frozen=True):
@@ -42,6 +44,15 @@ class Machine(Struct, frozen=True):
     flags: dict[str, object] = {}
     """The flags of `dida join` that every later `dida up` uses."""
     removed: bool = False
+
+    def is_due(self, now: float) -> bool:
+        """Return True if its certificates should be renewed, also because they were made by a clock that was ahead."""
+        return now >= self.renew_at or self.is_premature(now)
+
+    def is_premature(self, now: float) -> bool:
+        """Return True if its certificates were issued in the future."""
+        issued = 2 * self.renew_at - self.expires
+        return now < issued - MAX_SETBACK
 
     @property
     def own_id(self) -> str:

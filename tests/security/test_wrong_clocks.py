@@ -1,0 +1,52 @@
+"""A machine's certificates become valid again by themselves once its clock is right."""
+
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+import pytest
+
+from dida.cli import upkeep
+from dida.client import membership
+from dida.security import authority, registrar
+from dida.security.machine import MachineFolder
+from dida.wire.cluster import ClusterSettings, Ports
+
+NOW = datetime(2027, 1, 1, tzinfo=UTC)
+SETTINGS = ClusterSettings(("host1", "host2"), Ports(), 90 * 86_400)
+
+
+def certify_at(time, folder, monkeypatch):
+    for module in (upkeep, membership):
+        monkeypatch.setattr(module, "time_of_day", time.timestamp)
+    monkeypatch.setattr(membership, "utc", lambda: time)
+    upkeep.Upkeep(folder).certify(1)
+
+
+def all_are_valid(folder):
+    certificates = map(authority.load, folder.path.glob("*.pem"))
+    return all(each.not_valid_before_utc < NOW < each.not_valid_after_utc for each in certificates)
+
+
+@pytest.mark.parametrize("days", [60, 5000, -200, -20_000])
+@pytest.mark.parametrize("at_founding", [False, True])
+def test_a_server_recovers_from_its_own_wrong_clock(tmp_path, monkeypatch, days, at_founding):
+    folder = MachineFolder(tmp_path)
+    wrong = NOW + timedelta(days)
+    registrar.found(folder, "host1", SETTINGS, 1, wrong if at_founding else NOW)
+    certify_at(wrong, folder, monkeypatch)
+    certify_at(NOW, folder, monkeypatch)
+    assert all_are_valid(folder)
+
+
+@pytest.mark.parametrize("days", [60, -200])
+def test_a_worker_skips_a_server_whose_clock_is_wrong(tmp_path, monkeypatch, days):
+    def ask(server, authority, request):
+        time = NOW + timedelta(days * (server.host == "host1"))
+        return msgspec.to_builtins(registrar.Registrar(folder).renew(request, time))
+
+    folder = MachineFolder(tmp_path)
+    registrar.found(folder, "host1", SETTINGS, 1, NOW - timedelta(100))
+    folder.change(role="worker")
+    monkeypatch.setattr(membership, "_ask", ask)
+    certify_at(NOW, folder, monkeypatch)
+    assert all_are_valid(folder)
