@@ -58,7 +58,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     State and logs are kept in .dida.
     """
     from dida.cli.running import Running, go_on_in_background
-    from dida.cli.supervisor import end_leftovers
+    from dida.cli.supervisor import end_leftovers, refuse_copy
     from dida.pcs.data_root import check_data_root
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
@@ -81,6 +81,8 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     )
     lock = claim(folder)
     end_leftovers(folder / "logs")
+    if machine is not None:
+        refuse_copy(machine, MachineFolder(folder / MEMBERSHIP))
     if script is not None and not script.is_file():  # a pipe can be read only once
         (folder / "script").write_bytes(read_input(str(script), MAX_SIZE))
         script = folder / "script"

@@ -6,15 +6,18 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 
+from dida.addresses import Address
 from dida.cli.control import Control
 from dida.cli.layout import Node
 from dida.cli.output import report
 from dida.client.health import KEEPS_DYING
-from dida.errors import DidaError, Unavailable, plain
+from dida.client.membership import CONNECT_TIMEOUT
+from dida.client.sockets import Connection
+from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.file_modes import PRIVATE_DIRECTORY, private
 from dida.pcs.kept_table import KeptTable
 from dida.pcs.launch import command_line
@@ -22,7 +25,9 @@ from dida.pcs.log_folder import LOCK
 from dida.pcs.messages import NodeEntry
 from dida.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
-from dida.wire.messages import DRAIN, Status
+from dida.security.client import Access
+from dida.security.machine import Machine, MachineFolder
+from dida.wire.messages import DRAIN, Ping, Status
 
 PCS_START = 30.0
 """Seconds for a PCS to start."""
@@ -44,9 +49,12 @@ class Supervisor:
         self._words = ["dida-pcs", f"--id={pcs.id}", f"--url=http://{pcs.address}", f"--logs={logs}", *words]
         self._environment = {**os.environ, **environment}
         self._process: subprocess.Popen[bytes] | None = None
+        self._has_answered = False
+        """True once the PCS at that address has turned out to be this one's own process."""
 
     def start_pcs(self) -> None:
         """Start the PCS and wait until it answers. Raises Unavailable."""
+        self._has_answered = False
         self._logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
         log = self._logs / "pcs.log"
         with open(log, "ab", opener=private) as output:
@@ -60,6 +68,7 @@ class Supervisor:
             sleep(0.03)
             try:
                 if self.control.ask(Status(deadline=1))["pid"] == process.pid:
+                    self._has_answered = True
                     return
             except DidaError as problem:
                 why = plain(problem)
@@ -122,8 +131,9 @@ class Supervisor:
         if self._process is None:
             return []
         errors = []
-        with suppress(DidaError):  # the PCS is starting, or dead
-            errors = self.control.stop_all(hurry)
+        with suppress(DidaError):  # the PCS is dead
+            if self._has_answered and self.control.ask(Status())["pid"] == self._process.pid:
+                errors = self.control.stop_all(hurry)
         self.control.close()
         self._close_input()
         try:
@@ -133,6 +143,19 @@ class Supervisor:
             errors.append(f"the nodes did not stop in time: see the logs in {self._logs}")
         end_leftovers(self._logs)
         return errors
+
+
+def refuse_copy(machine: Machine, folder: MachineFolder) -> None:
+    """Raise UserError if the machine that this directory belongs to is running somewhere else."""
+    address = Address(machine.name, machine.settings.ports.pcs)
+    try:
+        access = Access.by((folder.path / "ca.pem").read_text(), "")  # the copy's own certificates may have expired
+        with closing(Connection(address, access, CONNECT_TIMEOUT)) as connection:
+            connection.ask(Ping(), CONNECT_TIMEOUT)
+    except (DidaError, OSError, ValueError):
+        return
+    advice = "stop the original first, or run dida join in an empty directory"
+    raise UserError(f"this directory is a copy of the {machine.role} {machine.name}, which is running: {advice}")
 
 
 def _report_end(entry: NodeEntry) -> None:
