@@ -11,15 +11,21 @@ import click
 
 from dida.cli.down import STOP_TIMEOUT
 from dida.cli.output import warn
-from dida.client.locate import FOLDER, of_cluster
-from dida.client.project import CONFIG
+from dida.cli.settings import settings
+from dida.client.locate import FOLDER, MEMBERSHIP
+from dida.client.project import CONFIG, Project
 from dida.errors import UserError, shown
+from dida.security.machine import MachineFolder
 
+ENVIRONMENT = f"{FOLDER}/environment"
+NEEDED = ("AWS_", "DIDA_BACKUP_", "DIDA_ENGINES", "DIDA_OPERATOR_", "OTEL_")
+"""The beginnings of the variables that DIDA's own nodes read."""
 UNIT = """\
 [Unit]
 Description=DIDA in {directory}
 Wants=network-online.target
 After=network-online.target
+RequiresMountsFor={mounts}
 StartLimitIntervalSec=0
 
 [Service]
@@ -27,6 +33,8 @@ User={user}
 WorkingDirectory={directory}
 ExecStart={python} -m dida.cli.main up
 Environment={path}
+# Further variables, such as AWS_*, go into this file as NAME=value lines.
+EnvironmentFile=-{directory}/{environment}
 # dida up stops the nodes in order, and then exits with 130.
 KillMode=mixed
 TimeoutStopSec={stop:g}
@@ -59,7 +67,9 @@ def service() -> None:
         raise UserError(f"there is no {CONFIG} here: run dida init or dida join first")
     if not str(here).isprintable() or str(here) != str(here).rstrip("\\ "):
         raise UserError(f"a unit cannot name the directory {shown(str(here))}: rename it")
-    if of_cluster(here) is None and not _has_data(here):
+    project = settings({}, MachineFolder(here / FOLDER / MEMBERSHIP).read())
+    _warn_of_dropped_variables(here / ENVIRONMENT)
+    if not project.data:
         warn(f"this system is memory-only, so each restart loses its records: set data in {CONFIG}")
     path = os.pathsep.join(dict.fromkeys([os.path.dirname(sys.executable), "/usr/local/bin", "/usr/bin", "/bin"]))
     unit = UNIT.format(
@@ -67,16 +77,29 @@ def service() -> None:
         user=getpass.getuser(),
         python=_quoted(sys.executable),
         path=_quoted(f"PATH={path}"),
+        mounts=" ".join(map(_quoted, _directories(project))),
+        environment=ENVIRONMENT,
         stop=STOP_TIMEOUT,
     )
     click.echo(unit, nl=False)
 
 
-def _has_data(directory: Path) -> bool:
-    from dida.client.project import Project, load
+def _directories(project: Project) -> list[str]:
+    """Return the directories that must be mounted. Raises UserError."""
+    given = [each for each in (os.curdir, project.data, project.blobs) if each and "://" not in each]
+    paths = [os.path.realpath(os.path.expanduser(each)) for each in given]
+    for path in paths:
+        if not path.isprintable():
+            raise UserError(f"a unit cannot name the directory {shown(path)}: rename it")
+    return paths
 
-    project = load(directory / CONFIG, Project)
-    return bool(project.data or project.cluster)
+
+def _warn_of_dropped_variables(file: Path) -> None:
+    lines = file.read_text(errors="replace").splitlines() if os.access(file, os.R_OK) else []
+    kept = {line.partition("=")[0].strip() for line in lines}
+    dropped = sorted(name for name in os.environ if name.startswith(NEEDED) and name not in kept)
+    if dropped:
+        warn(f"the service does not get {', '.join(dropped)} from this shell: set them in {file}")
 
 
 def _quoted(word: str) -> str:
