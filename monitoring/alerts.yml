@@ -80,6 +80,14 @@ groups:
         expr: dida_disk_full == 1
         annotations:
           summary: "the disk of {{ $labels.node }} is full: it refuses writes until there is room"
+      - alert: DiskSlow
+        expr: dida_disk_slow == 1
+        annotations:
+          summary: "the disk of {{ $labels.node }} is slow: check or replace it; dida status says whether the node is left out"
+      - alert: BackupOverdue
+        expr: dida_backup_overdue == 1
+        annotations:
+          summary: "the scheduled backup is overdue: dida status says why"
       - alert: SchedulerFault
         expr: dida_scheduler_fault == 1
         for: 5m

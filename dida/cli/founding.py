@@ -28,7 +28,11 @@ MARKER = "cluster"
 """The file in a server's data directory that has the certificate of its cluster's authority."""
 SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
 """The limits of `certificate-lifetime`, in seconds."""
-PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"}
+PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"} | {
+    "public-name",
+    "public-certificate",
+    "public-key",
+}
 """Node options that describe one machine, so joining does not deliver them."""
 PROBE_TIMEOUT = 2.0
 JOIN = "run dida invite --role server on a running server, and the line that it prints here"

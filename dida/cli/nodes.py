@@ -38,7 +38,16 @@ def _table(nodes: Sequence[dict[str, Any]], page: Page) -> list[str]:
         for node in nodes
     ]
     groups = len({node["group"] for node in nodes if "group" in node}) > 1
-    return status_lines(states, page.width, page.paint, groups)
+    return [*status_lines(states, page.width, page.paint, groups), *_releases(nodes)]
+
+
+def _releases(nodes: Sequence[dict[str, Any]]) -> list[str]:
+    ids: dict[str, list[str]] = {}
+    for node in nodes:
+        if "pid" in node:
+            ids.setdefault(node.get("release", "0.3.0 or earlier"), []).append(node["id"])
+    lines = (f"  release {name} on {' '.join(some) if len(ids) > 1 else 'all nodes'}" for name, some in ids.items())
+    return [escape_controls(line) for line in lines]
 
 
 def _verdict(health: Health, page: Page) -> str:

@@ -84,10 +84,17 @@ class Running:
     def supervised(self, layout: Layout, member: Member | None, browser: bool) -> None:
         """Start the nodes through a PCS, and keep them running."""
         project = self._project
-        if layout.of_role("storage"):
-            _warn_of_vanished_data(project.data, self._folder)
-        words = ["--metrics=0", f"--restart={project.restart}", "--serves=dida up", "--max-nodes=256"]
+        own_storage = layout.of_role("storage")
+        has_vanished = bool(own_storage) and _warn_of_vanished_data(project.data, self._folder)
+        words = [
+            f"--metrics={'url' if member else 0}",
+            f"--restart={project.restart}",
+            "--serves=dida up",
+            "--max-nodes=256",
+        ]
         words += [f"--data={project.data}"] if project.data else []
+        if has_vanished and len(own_storage) == len(layout.storage):  # otherwise the other servers have the records
+            words.append(f"--vanished={project.data}")
         if member is not None:
             self._as_member(member, words, browser)
             return
@@ -268,14 +275,16 @@ def _stop(supervisor: Supervisor, hurry: float | None) -> list[str]:
     return errors
 
 
-def _warn_of_vanished_data(data: str | None, folder: Path) -> None:
-    """Warn if the data directory of the previous system is empty now, as when its disk is not mounted."""
+def _warn_of_vanished_data(data: str | None, folder: Path) -> bool:
+    """Warn and return True if the previous system's data directory is empty now, as when its disk is not mounted."""
     from dida.disk.folder import storage_folders
 
     record = folder / LAST_DATA
     if data and record.exists() and record.read_bytes() == os.fsencode(data) and not storage_folders(Path(data)):
         what = f"{data} has no records, although the previous system here used it"
         report(f"{what}: if its disk is not mounted, run dida down and mount it", error=True)
+        return True
+    return False
 
 
 def _report_data(data: str | None, folder: Path) -> None:

@@ -293,10 +293,13 @@ class Conversation:
             return {**node, "state": "silent", "problem": "its machine does not answer"}
         if role == "http":  # it speaks no lines
             return {**node, "state": "see /healthz"}
+        asked = self._now()
         try:
             found = expect_ok((yield Ask(address, Status(deadline=seconds), seconds))).object
         except DidaError as problem:
             return {**node, "state": "silent", "problem": " ".join(problem.words)}
+        if "time" in found and self._now() < asked + 1:  # on this client's clock, the nodes' times can be compared
+            found = {**found, "clock": round(found["time"] - self._now(), 1)}
         return {**found, **node, "state": "ready" if found.get("ready") else "starting"}
 
     def workers(self) -> Call[list[WorkerInfo]]:

@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Literal
+from collections.abc import Iterator, Sequence
+from typing import Literal
 
 from msgspec import Struct
 
-from dida.addresses import Address
-
-Node = Mapping[str, Any]
+from dida.client.disagreements import (
+    Node,
+    differing_clocks,
+    failed_election,
+    host_of,
+    last_majority,
+    located,
+    split_storage,
+)
 
 KEEPS_DYING = 3
 """Failures in a row from which a node is said to keep dying."""
 MAX_REASONS = 20
+LOW_SPACE = 5 * 2**30
+"""A disk is nearly full with fewer free bytes than this, and less than a tenth of its size."""
 _ROLES = ("storage", "worker", "scheduler", "pcs", "http")
 _ESSENTIAL = {
     "storage": "no storage node is serving",
     "scheduler": "no scheduler is ready",
     "worker": "no worker is ready",
 }
+_UNTIMELY = ("not yet valid", "not valid yet", "has expired", "certificate expired")
+"""What TLS says about a certificate that one side's clock rules out."""
 _FAULTS = {"runs": "cannot save runs", "history": "cannot write its history", "blobs": "cannot sweep the blob store"}
 
 
@@ -86,6 +96,8 @@ def _outages(nodes: Sequence[Node]) -> Iterator[str]:
     serving = {node.get("group") for node in storage if node["state"] == "ready"}
     for group in sorted({node["group"] for node in storage if "group" in node} - serving) if serving else ():
         yield f"no storage node of group {group} is serving"
+    yield from split_storage(nodes)
+    yield from failed_election(nodes)
 
 
 def _problems(nodes: Sequence[Node]) -> Iterator[str]:
@@ -93,23 +105,24 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
     members = [node for node in machines if "servers" in node]
     absent = [name for node in members[:1] for name in node["servers"] if all(name in it["absent"] for it in members)]
     yield from (f"the server {name} has not joined" for name in absent)
-    hosts = {_host(node) for node in nodes if node["role"] == "pcs" and members}
-    off = hosts - {_host(node) for node in nodes if "pid" in node and node["role"] != "http"}
+    hosts = {host_of(node) for node in nodes if node["role"] == "pcs" and members}
+    off = hosts - {host_of(node) for node in nodes if "pid" in node and node["role"] != "http"}
     yield from (f"the machine {name} does not answer" for name in sorted(off))
+    for node in nodes:
+        if any(text in node.get("problem", "") for text in _UNTIMELY):
+            yield f"the certificate of {host_of(node)} is not valid at this time: check its clock, and this machine's"
     observers = [node for node in nodes if node["role"] in ("storage", "scheduler")]
     presumed_dead = dict.fromkeys(id for node in observers for id in (*node.get("dead", ()), *node.get("awaited", ())))
     for node in nodes:
-        if _host(node) not in (*off, *absent):
+        if host_of(node) not in (*off, *absent):
             yield from _problems_of(node, node["id"] in presumed_dead)
     if not members:  # the workers of a cluster come and go with their machines
         known = {node["id"] for node in nodes} | _retired(machines)
         yield from (f"{id} is dead" for id in presumed_dead if id not in known)
     if (leaders := [node for node in nodes if "leading" in node]) and not any(node["leading"] for node in leaders):
-        yield "no scheduler leads"
-
-
-def _host(node: Node) -> str:
-    return Address.parse(node["url"]).host
+        yield from list(failed_election(nodes)) or ["no scheduler leads"]
+    yield from differing_clocks(nodes)
+    yield from last_majority(nodes)
 
 
 def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
@@ -118,19 +131,32 @@ def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
         yield f"{id} is dead ({problem})"
     elif state == "silent":
         yield f"{id} is dead" if is_presumed_dead else f"{id} does not answer"
-    elif state == "starting":
+    elif state == "starting" and not node.get("disk", {}).get("left_out"):
         problem = problem or ("it waits for " + ", ".join(node["waits_for"]) if node.get("waits_for") else "")
         yield f"{id} is not ready" + f" ({problem})" * bool(problem)
     if node.get("nearly_full"):
         yield f"{id} is nearly out of memory"
-    if node.get("disk", {}).get("full"):
-        yield f"the disk of {id} is full"
+    yield from _disk_problems(node)
     yield from (f"{id} {_FAULTS.get(part, f'has a problem with {part}')}" for part in node.get("faults", ()))
     if node.get("app_problem"):
         yield f"{id} cannot import its application"
     if node["role"] == "worker" and node.get("schedulers") and "registered" not in node["schedulers"].values():
         yield f"{id} is registered at no scheduler"
     yield from node.get("data_loss", ())
+    yield from node.get("problems", ())
+
+
+def _disk_problems(node: Node) -> Iterator[str]:
+    disk = node.get("disk", {})
+    if disk.get("missing"):
+        yield f"the data of {located([node])} has vanished from {disk['folder']}: mount its disk, and restart it"
+    if disk.get("full"):
+        yield f"the disk of {node['id']} is full: make room on {host_of(node)}"
+    elif "size" in disk and disk["free"] < min(LOW_SPACE, disk["size"] / 10):
+        yield f"the disk of {located([node])} is nearly full, with {disk['free'] >> 20:,} MiB free: make room on it"
+    if "slow" in disk:
+        effect = ", so the node is left out for now" if disk["left_out"] else ""
+        yield f"the disk of {located([node])} is slow ({disk['slow']:.2g} s for a sync){effect}: check or replace it"
 
 
 def _retired(machines: Sequence[Node]) -> set[str]:

@@ -358,7 +358,11 @@ def list_targets(request: Exchange) -> Call[Response]:
         for node in found
         if "metrics" in node
     ]
-    if "host" in request.headers:  # where Prometheus has found this list
+    if any("servers" in node for node in found):  # a cluster has a gateway on every server
+        for node in (node for node in found if node["role"] == "http"):
+            labels = {"node": node["id"], "role": "http", **scheme}
+            targets.append({"targets": [node["url"].removeprefix("http://")], "labels": labels})
+    elif "host" in request.headers:  # where Prometheus has found this list
         labels = {"node": "", "role": "http", **scheme}
         if prefix := prefix_of(request.headers):
             labels["__metrics_path__"] = f"{prefix}/metrics"

@@ -106,6 +106,8 @@ class Leadership:
         self.leader: Leader | None = None
         self.problem = ""
         """Why the storage does not take the current request."""
+        self.heard = environment.now()
+        """When it last saw any leader commit."""
         self._url = url
         self._life = life
         self._environment = environment
@@ -152,6 +154,8 @@ class Leadership:
                 return
             if self.leader != before or now - asked > HEARTBEAT:  # if the storage stalled, so did the leader
                 since = now
+            if self.leader != before:
+                self.heard = now
             alive |= before not in (None, self.leader)
             if now - since >= TAKEOVER + self.leader.busy and not (alive and self._environment.splittable):
                 return
@@ -288,6 +292,7 @@ class Leadership:
             row, steps = own
         self.leader, self._confirmed = row, sent
         self._certain_until = lease
+        self.heard = self._environment.now()
         self._durations = (self._durations[1], self._environment.now() - sent)
         return steps
 

@@ -127,6 +127,12 @@ class Schedules:
             return [self._shown(one) | {"input": one.spec.input}] if (one := self._all.get(name)) else []
         return [self._shown(schedule) for _, schedule in sorted(self._all.items())]
 
+    def blocked(self) -> list[str]:
+        """Return a sentence for each of the first schedules that cannot start their runs."""
+        active = (each for each in self._jobs.table[Schedule].values() if each.next is not None)
+        problems = ((each.id, self._problems.get(each.id) or self._setback(each)) for each in active)
+        return [f"the schedule {name} is blocked: {problem}" for name, problem in problems if problem][:10]
+
     def _setback(self, schedule: Schedule) -> str | None:
         """Say so if the cursor is far ahead of the clock. Moving it back could repeat runs, so a person must do it."""
         soon = self._jobs.environment.wall() + MAX_SETBACK

@@ -143,6 +143,7 @@ class LineServer(Protocol):
         """Who is at the other side, where the port has TLS; None: whoever it is may do all."""
         self.on_gone: Callable[[], None] | None = None
         """Called once when the other side has closed, or is lost."""
+        self._scrape: Any = None
         self._shaken = False
         self._buffer = grammar.LineBuffer(max_line)
         self._lines: list[bytes] = []
@@ -186,6 +187,8 @@ class LineServer(Protocol):
                 self._fast_reply = self.node.fast_reply
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
+        if self._scrape is not None:
+            self._scrape.connectionLost(reason)
         self._gone()
         self.factory.forget(self)
         if self.visit is not None:
@@ -202,6 +205,9 @@ class LineServer(Protocol):
         self.node.reads += 1
         if self.visit is not None and not self.visit.take(len(data)):
             self.turn_away()
+            return
+        if self._begun == b"" and self._is_scrape(data):
+            self._scrape.dataReceived(data)
             return
         lines = self._buffer.take(data)
         lines.reverse()
@@ -224,6 +230,13 @@ class LineServer(Protocol):
         transport = cast(Any, self.transport)
         transport.pauseProducing()  # what else it sends nobody reads
         self._linger = self.clock.callLater(FAREWELL, transport.abortConnection)
+
+    def _is_scrape(self, data: bytes) -> bool:
+        """Return True if the connection has begun by asking for metrics. None of its lines is then executed."""
+        if self._scrape is None and self.factory.scrapes is not None and data.startswith(b"GET /metrics "):
+            self._scrape = self.factory.scrapes.buildProtocol(None)
+            self._scrape.makeConnection(self.transport)
+        return self._scrape is not None
 
     def _is_ours(self, data: bytes) -> bool:
         """Return True if the first line may be served; if False, more bytes or a short time will tell."""
@@ -596,6 +609,8 @@ class LineServerFactory(Factory):
         self._looking: IDelayedCall | None = None
         self._lack_logged = float("-inf")
         self.refusals = Refusals(clock)
+        self.scrapes: Factory | None = None
+        """It takes over the connections that ask for `/metrics`, if this port serves those."""
 
     def count(self, kind: type[Request], reply: Reply, since: float | None = None) -> None:
         """Count a reply; `since`: when its request came, if it did not come at once."""

@@ -105,6 +105,10 @@ class Election:
         """Return the members of `status` about the election."""
         leader = self.state.leader
         members = {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
+        if self._active and not self.state.certain:
+            members["leader_silent"] = round(self.environment.now() - self.state.heard, 1)
+        if self.state.ledger is not None and (blocked := self.state.ledger.schedules.blocked()):
+            members["problems"] = blocked
         return members | {"format": LEDGER_FORMAT}
 
     def ledger(self) -> Ledger:

@@ -23,6 +23,7 @@ from dida.errors import UserError
 from dida.security.authority import CA, cluster_named_by, identity_of, issuers_of, key_hash, load_all, load_key
 from dida.security.files import Watched
 from dida.security.identity import Identity
+from dida.security.public_certificate import PublicCertificate
 
 
 class Credentials:
@@ -35,6 +36,8 @@ class Credentials:
         """
         self.folder = folder
         self.name = name
+        self.public: PublicCertificate | None = None
+        """It is presented to the clients that ask for its name."""
         self._server: SSL.Context | None = None
         self._trusted = Watched(folder / f"{CA}.pem", self._take_authorities)
         self._chain = self._trusted if name is None else Watched(folder / f"{name}.pem", self._take)
@@ -69,7 +72,7 @@ class Credentials:
     @property
     def problem(self) -> str:
         """Return why the newest certificate or CA bundle is not used; empty if they are."""
-        return self._chain.problem or self._trusted.problem
+        return self._chain.problem or self._trusted.problem or (self.public.files.problem if self.public else "")
 
     @property
     def revoked(self) -> frozenset[str] | None:
@@ -99,7 +102,7 @@ class Credentials:
         """When the certificate, or the first of its issuers, expires."""
         return _expiry(*self._chain.value(), *self._trusted.value())
 
-    def _context(self, chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> SSL.Context:
+    def _context(self, chain: list[x509.Certificate], trusted: list[x509.Certificate], key: Any = None) -> SSL.Context:
         context = SSL.Context(SSL.TLS_METHOD)
         context.set_min_proto_version(SSL.TLS1_3_VERSION)
         context.set_options(SSL.OP_NO_TICKET)
@@ -111,7 +114,7 @@ class Credentials:
         for authority in trusted:
             store.add_cert(crypto.X509.from_cryptography(authority))
         if self.name is not None:
-            _present(context, chain, self._key)
+            _present(context, chain, key or self._key)
         return context
 
     def server(self) -> SSL.Context:
@@ -120,7 +123,16 @@ class Credentials:
         if self._server is None:
             self._server = self._context(chain, trusted)
             self._server.set_verify(SSL.VERIFY_PEER, _trusted)
+            if self.public is not None:
+                self._server.set_tlsext_servername_callback(self._choose_certificate)
         return self._server
+
+    def _choose_certificate(self, connection: SSL.Connection) -> None:
+        if self.public is not None and (connection.get_servername() or b"").lower() == self.public.name.encode():
+            chain, key = self.public.files.value()
+            context = self._context(chain, self._trusted.value(), key)
+            context.set_verify(SSL.VERIFY_PEER, _trusted)
+            connection.set_context(context)
 
     def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
         """Return the context for a connection to `host`; `refuse` gets the reason if the server is wrong."""

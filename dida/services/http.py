@@ -13,14 +13,16 @@ from dida.addresses import Address, StorageAddress
 from dida.client.conversation import Conversation
 from dida.client.system_client import Connections
 from dida.console.application import Application
-from dida.errors import NO_SUCH_OPERATOR, DidaError
+from dida.errors import NO_SUCH_OPERATOR, DidaError, UserError
 from dida.http.guard import Guard
 from dida.http.idempotency import new_session
 from dida.http.server import Gateway
+from dida.protocols import tls
 from dida.protocols.clock import steady
 from dida.protocols.gate import gate_of
 from dida.services import security
 from dida.services.node import NodeOptions, Port, ProcessService, default_reactor, metrics_port
+from dida.services.ports import fail
 from dida.services.stock import stock_folder
 
 
@@ -31,7 +33,10 @@ class Options(NodeOptions):
     synopsis = "--id g1 --url http://localhost:8080 --scheduler http://localhost:2000 [options]"
     longdesc = "Runs and records over HTTP; /v1/openapi.json describes them."
     optParameters = [
-        ["files", None, None, "directory of application files (default: ./pmscripts, or the bundled ones)"]
+        ["files", None, None, "directory of application files (default: ./pmscripts, or the bundled ones)"],
+        ["public-name", None, None, "a separate host name for browsers, for which --public-certificate is presented"],
+        ["public-certificate", None, None, "PEM file with an ordinary certificate for that name, and its chain"],
+        ["public-key", None, None, "PEM file with the key of that certificate"],
     ]
 
     def __init__(self) -> None:
@@ -60,6 +65,13 @@ class Options(NodeOptions):
         if not self.system:
             raise DidaError("bad-request", "missing --scheduler: name the one that starts runs")
         self["files"] = self["files"] or stock_folder("pmscripts")
+        public = [self[f"public-{name}"] for name in ("name", "certificate", "key")]
+        if any(public) and not all(public):
+            raise UserError("give all of --public-name, --public-certificate and --public-key, or none")
+        if any(public):
+            if self["public-name"].lower() == self.address.host.lower():
+                raise UserError("--public-name is the name by which the cluster knows this machine: choose another")
+            self["host"].append(self["public-name"])
 
 
 class _Port(Port):
@@ -74,6 +86,8 @@ class _Port(Port):
         files = partial(_application, Path(options["files"]))
         super().__init__(reactor, options, Gateway(reactor, talk, self._connections.drive, files, self._status, guard))
         self._options = options
+        if options["public-name"]:
+            _use_public_certificate(options)
         self.metrics = metrics_port(options, reactor, self.factory.metrics)
 
     def startService(self) -> None:
@@ -98,6 +112,19 @@ class _Port(Port):
     def stopService(self) -> Deferred[None]:
         super().stopService()
         return Deferred.fromCoroutine(self._stop())
+
+
+def _use_public_certificate(options: Options) -> None:
+    credentials = tls.mine()
+    if credentials is None:
+        fail(options.command, "--public-certificate needs TLS: add --tls")
+    from dida.security.public_certificate import PublicCertificate
+
+    certificate, key = (Path(options[f"public-{name}"]).expanduser().absolute() for name in ("certificate", "key"))
+    try:
+        credentials.public = PublicCertificate(options["public-name"], certificate, key)
+    except UserError as problem:
+        fail(options.command, str(problem))
 
 
 def _application(folder: Path, name: str) -> tuple[str, ...]:

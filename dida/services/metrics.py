@@ -19,6 +19,7 @@ from dida.errors import UserError
 from dida.permissions import Permission
 from dida.protocols.exposition import TEXT, Exposition
 from dida.protocols.gate import gate_of
+from dida.protocols.lines import LineServerFactory
 from dida.protocols.tls import close, secured
 
 MAX_OPEN = 50
@@ -27,10 +28,14 @@ MOST = 8192
 """The longest request, in bytes."""
 PATIENCE = 10.0
 """Seconds for a request to come."""
+OWN_PORT = "url"
+"""The value of --metrics with which a node serves them on its own port."""
 
 
-def metrics_address(text: str) -> Address:
-    """Return the address in `--metrics`."""
+def metrics_address(text: str) -> Address | str:
+    """Return the address in `--metrics`, or OWN_PORT."""
+    if text == OWN_PORT:
+        return text
     host, _, port = text.rpartition(":")
     if not (port.isascii() and port.isdigit() and int(port) < 65_536):
         raise UserError(f"invalid [HOST:]PORT {text!r}: write a port, as in 9100")
@@ -101,6 +106,26 @@ class _Scrapes(Factory):
         self.gate = gate_of(reactor)
         self.open: dict[_Scrape, None] = {}
         """Connections, the oldest first."""
+
+
+class SharedPort(Service):
+    """Serves a node's metrics on the port of its line protocol, which is fixed, open and protected already."""
+
+    def __init__(self, reactor: Any, lines: LineServerFactory, metrics: Exposition) -> None:
+        self._metrics = metrics
+        lines.scrapes = _Scrapes(reactor, metrics)
+
+    def address(self, node: Address) -> str:
+        """Return where others find it."""
+        return str(node)
+
+    def startService(self) -> None:
+        super().startService()
+        self._metrics.start()
+
+    def stopService(self) -> None:
+        super().stopService()
+        self._metrics.stop()
 
 
 class MetricsPort(Service):

@@ -18,12 +18,13 @@ from twisted.python.failure import Failure
 from dida import __version__
 from dida.addresses import Address, StorageAddress, host_and_port, node_id
 from dida.errors import UserError
+from dida.protocols.clock import time_of_day
 from dida.protocols.exposition import Exposition
 from dida.protocols.lines import LineServerFactory, NodeCommands
 from dida.protocols.tls import secured
 from dida.services import security
 from dida.services.logs import log_format
-from dida.services.metrics import MetricsPort, metrics_address
+from dida.services.metrics import OWN_PORT, MetricsPort, SharedPort, metrics_address
 from dida.services.own_process import OwnProcess, shared_reactor
 from dida.services.ports import bind, bound_accepts, fail
 from dida.wire import grammar
@@ -198,7 +199,7 @@ class NodeOptions(Options):
             "metrics",
             None,
             None,
-            "[HOST:]PORT for Prometheus (default host 127.0.0.1; port 0 picks a free one)",
+            "[HOST:]PORT for Prometheus (default host 127.0.0.1; port 0 picks a free one); url: at --url",
             metrics_address,
         ],
         ["log-format", None, "text", "text or json", log_format],
@@ -324,13 +325,21 @@ class NodeService(ProcessService):
 
     def __init__(self, node: NodeCommands, options: NodeOptions, reactor: Any) -> None:
         port = Listening(node, options, reactor)
-        metrics = metrics_port(options, reactor, Exposition(reactor, port.factory.metrics))
+        exposition = Exposition(reactor, port.factory.metrics)
+        metrics: MetricsPort | SharedPort | None = metrics_port(options, reactor, exposition)
+        if options["metrics"] == OWN_PORT:
+            metrics = SharedPort(reactor, port.factory, exposition)
         super().__init__(options, port, metrics)
         self.node = node
         extra = {"project": options["project"]} if options["project"] else {}
         if metrics is not None:
             extra["metrics"] = metrics.address(options.address)
-        node.about_port = lambda: {**security.status(), **extra}
+        node.about_port = lambda: {
+            **security.status(),
+            **extra,
+            "release": __version__,
+            "time": round(time_of_day(), 3),
+        }
 
     def startService(self) -> None:
         super().startService()
@@ -348,9 +357,9 @@ class NodeService(ProcessService):
 
 def metrics_port(options: NodeOptions, reactor: Any, metrics: Exposition) -> MetricsPort | None:
     """The port of `--metrics`; None without that, and the end of the process in one line if it is taken."""
-    where: Address | None = options["metrics"]
+    where = options["metrics"]
     try:
-        if where is None:
+        if not isinstance(where, Address):
             return None
         security.check_exposed(options.command, where.host, f"--metrics {where}")
         return MetricsPort(reactor, where, metrics)

@@ -82,6 +82,7 @@ class Options(NodeOptions):
         ],
         ["serves", None, "", "name of the only puppetmaster that this PCS serves"],
         ["cluster", None, None, "directory of this machine's membership in a cluster; set by dida up"],
+        ["vanished", None, None, "data directory that has lost its records, for status; set by dida up"],
     ]
     optFlags = [
         ["keep", None, "leave nodes running at the end"],
@@ -105,8 +106,10 @@ class Options(NodeOptions):
 
 def _shared(options: Options) -> list[str]:
     """Return the options that this PCS has and all its nodes get; their ports for metrics are free ones."""
-    metrics: Address | None = options["metrics"]
-    words = [] if metrics is None else [f"--metrics={metrics.host}:0"]
+    metrics = options["metrics"]
+    if isinstance(metrics, Address):
+        metrics = f"{metrics.host}:0"
+    words = [f"--metrics={metrics}"] if metrics else []
     return words if options["log-format"] == "text" else [*words, f"--log-format={options['log-format']}"]
 
 
@@ -156,7 +159,10 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
             cluster = ClusterPort(reactor, Path(options["cluster"]))
         except UserError as problem:
             fail(options.command, str(problem))
-    return NodeService(PcsNode(options["id"], processes, options["serves"], options.address, cluster), options, reactor)
+    node = PcsNode(options["id"], processes, options["serves"], options.address, cluster)
+    if options["vanished"]:
+        node.table.data_loss.on_vanished(options["vanished"], options.address.host)
+    return NodeService(node, options, reactor)
 
 
 def _attach(reactor: Any) -> None:

@@ -1,0 +1,77 @@
+"""The troubles that no node sees by itself, because they show only when the replies to `status` are compared."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from statistics import median, median_low
+from typing import Any
+
+from dida.addresses import Address
+
+Node = Mapping[str, Any]
+
+ELECTION = 10.0
+"""The seconds without a leader after which an election counts as failed."""
+MAX_CLOCK_OFFSET = 5.0
+"""The seconds by which a machine's clock may differ from the others'."""
+
+
+def host_of(node: Node) -> str:
+    """Return the name of a node's machine."""
+    return Address.parse(node["url"]).host
+
+
+def located(nodes: Iterable[Node]) -> str:
+    """Return the ids of nodes, each with its machine."""
+    return ", ".join(f"{node['id']} on {host_of(node)}" for node in nodes)
+
+
+def split_storage(nodes: Sequence[Node]) -> Iterator[str]:
+    """Describe each group whose nodes serve different histories."""
+    groups: dict[int, dict[str, list[Node]]] = {}
+    for node in nodes:
+        if node.get("lineage") and node["state"] == "ready":
+            groups.setdefault(node["group"], {}).setdefault(node["lineage"], []).append(node)
+    for lineages in groups.values():
+        if len(lineages) > 1:
+            sides = " against ".join(map(located, lineages.values()))
+            yield f"the storage is split ({sides}): stop one side, move its data away, and start it again"
+
+
+def failed_election(nodes: Sequence[Node]) -> Iterator[str]:
+    """Say so if several schedulers lead, or if none has for longer than an election takes."""
+    leaders = [node for node in nodes if node.get("leading")]
+    silence = min((node["leader_silent"] for node in nodes if "leader_silent" in node), default=0.0)
+    if len(leaders) > 1:
+        yield f"{len(leaders)} schedulers lead ({located(leaders)}): stop all but one side"
+    elif not leaders and silence > ELECTION:
+        yield f"no scheduler has led for {silence:.0f} s: check the storage, and the schedulers' logs"
+
+
+def differing_clocks(nodes: Sequence[Node]) -> Iterator[str]:
+    """Name the machines whose clocks differ from the median."""
+    readings: dict[str, list[float]] = {}
+    for node in nodes:
+        if "clock" in node:
+            readings.setdefault(host_of(node), []).append(node["clock"])
+    if not readings:
+        return
+    clocks = {host: median(values) for host, values in readings.items()}
+    usual = median_low(clocks.values())
+    reference = next(host for host, clock in clocks.items() if clock == usual)
+    for host, clock in sorted(clocks.items()):
+        if abs(clock - usual) > MAX_CLOCK_OFFSET:
+            difference = f"{abs(clock - usual):,.0f} s {'ahead of' if clock > usual else 'behind'}"
+            yield f"the clock of {host} is {difference} that of {reference}: synchronize them with NTP"
+
+
+def last_majority(nodes: Sequence[Node]) -> Iterator[str]:
+    """Say so if a group has lost members, and would stop if it lost one more."""
+    for node in nodes:
+        if (
+            node.get("membership") == "majority"
+            and node["state"] == "ready"
+            and node["dead"]
+            and len(node["alive"]) < 3
+        ):
+            yield f"no further loss is tolerated: keep {' and '.join(node['alive'])} running"
