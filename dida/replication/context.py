@@ -15,6 +15,7 @@ from dida.replication.slow_disks import SlowDisks
 from dida.replication.streams import COMMITS
 from dida.timestamps import Timestamp
 from dida.wire.messages import Concern, Error, Reply, Request
+from dida.wire.servers import ServerList
 
 
 @define
@@ -59,6 +60,12 @@ class ReplicaContext:
     """Without a view: the one that this node's former life was in, for which it answers."""
     lineage: str = ""
     """That of its view, or of the ghost's."""
+    machine_servers: ServerList | None = None
+    """In a cluster, the list of servers as this node's machine knows it."""
+    leaver: str = ""
+    """The member whose server is being removed, if any."""
+    is_retired: bool = False
+    """True if this node was the leaver of its last view."""
     _members: dict[str, Member] = Factory(dict)
     _by_number: dict[str, Member] = Factory(dict)
     """Replica number, as the ring has it, to the member."""
@@ -69,6 +76,11 @@ class ReplicaContext:
     @property
     def incarnation(self) -> str:
         return self.me.component
+
+    @property
+    def servers(self) -> ServerList | None:
+        """The list of servers that holds here, or None outside a cluster."""
+        return (self.view.servers if self.view is not None else None) or self.machine_servers
 
     @property
     def leaves(self) -> bool:
@@ -82,6 +94,8 @@ class ReplicaContext:
         """
         if incarnation in self.stops:
             return 2
+        if incarnation == self.leaver:
+            return 1
         if incarnation == self.me.component:
             return int(self.is_full or self.speeds.is_slow)
         return int(incarnation in self.full or incarnation in self.speeds.slow_peers)
@@ -110,6 +124,9 @@ class ReplicaContext:
         """Take `view` as the one in force; None: there is none."""
         self.view = view
         self.base = dict(base)
+        self.leaver = view.leaver.component if view is not None and view.leaver is not None else ""
+        if view is not None:
+            self.is_retired = self.leaver == self.incarnation
         self.view_name = view.name if view is not None else ""
         self.lineage = view.lineage if view is not None else ""
         self._disks = view is not None and view.disks > 0

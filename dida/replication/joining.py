@@ -24,6 +24,7 @@ from dida.replication.losses import Losses, beyond
 from dida.replication.messages import Heartbeat, Install, Join, Load, Member, Record, View
 from dida.replication.outputs import GivenUp, Send
 from dida.replication.recovery import Ghost
+from dida.replication.servers import refusal_of_joiner
 from dida.replication.snapshot import Snapshot, parts_of
 from dida.timestamps import merged
 from dida.wire.messages import Epoch, Error, Ok, Reply
@@ -116,7 +117,9 @@ class Joining:
 
     def _addresses(self) -> list[str]:
         """Return the URLs of storage nodes: of named ones, and of those met since."""
-        known = [str(named.address) for named in self.named] + list(self._urls)
+        known = [str(named.address) for named in self.named]
+        if self.context.view is None or self.context.view.servers is None:
+            known += self._urls
         return [url for url in dict.fromkeys(known) if url != self.context.me.url]
 
     @property
@@ -152,7 +155,7 @@ class Joining:
             for url in self._addresses():
                 me, loaded, (giver, copy) = self.context.me, self.loaded, self._given
                 message = Join(**stamp, member=me, heard=heard, loaded=loaded, giver=giver, copy=copy, told=self._told)
-                message = replace(message, transactions=True)
+                message = replace(message, transactions=True, follows_list=self.context.servers is not None)
                 if self.hides:
                     message = replace(message, hides=True)
                 if self.damaged:
@@ -232,6 +235,9 @@ class Joining:
             return Ok((), {"heard": [m for m, _ in self.waiting.values()]})
         if view.member(member.component) is not None:
             return self.context.other_view()
+        refusal = refusal_of_joiner(view, message)
+        if refusal:
+            return Error(BAD_REQUEST, (refusal,), {"view": view.name})
         old = next((m for m in view.members if m.replica == member.replica), None)
         if old is not None and old.url != member.url:
             return self._same_number(member, old, view.name)

@@ -23,12 +23,12 @@ Sources: virtual synchrony (Birman and Joseph, 1987); ballots as in Paxos (Lampo
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from attrs import Factory, define, field
 from msgspec.structs import replace
 
-from dida.addresses import StorageAddress
+from dida.addresses import Address, StorageAddress
 from dida.replication.context import ReplicaContext
 from dida.replication.detection import STALL, Detection
 from dida.replication.entries import Entered, Promised
@@ -40,10 +40,12 @@ from dida.replication.messages import Alive, Flush, Found, Has, Install, Level, 
 from dida.replication.next_view import NextView
 from dida.replication.outputs import CHANGING
 from dida.replication.recovery import Ghost
+from dida.replication.servers import ServerChanges
 from dida.replication.streams import successor
 from dida.replication.view_change import ViewChange
 from dida.timestamps import Timestamp, merged
 from dida.wire.messages import Error, Ok, Reply
+from dida.wire.servers import ServerList
 
 
 @define
@@ -58,6 +60,7 @@ class Membership:
     joining: Joining = field(init=False)
     leaving: Leaving = field(init=False)
     next_view: NextView = field(init=False)
+    servers: ServerChanges = field(init=False)
     entered: bool = False
     """True if a view was entered: the owner restarts the transactions, and resets this."""
     fenced: str | None = None
@@ -85,6 +88,20 @@ class Membership:
         self.joining = Joining(self.context, self.state, self.detection, self.named, self.losses)
         self.leaving = Leaving(self.context, self.state, self.detection, self.joining)
         self.next_view = NextView(self.context, self.named, self.detection, self.joining, self.leaving)
+        self.servers = ServerChanges(self.context, self.detection)
+
+    def follow(self, servers: ServerList, address_of: Callable[[str], Address]) -> None:
+        """Take the list of servers that this node's machine has. `address_of` locates a server's storage node."""
+        self.context.machine_servers = servers
+        self.servers.address_of = address_of
+        self._name_servers()
+
+    def _name_servers(self) -> None:
+        named = self.servers.named()
+        if named:
+            self.named = self.joining.named = self.next_view.named = named
+            listed = {each.replica for each in named}
+            self.departed = {replica: member for replica, member in self.departed.items() if replica in listed}
 
     def begin_with(self, state: ReplicaState) -> None:
         """Use this state from now on."""
@@ -159,7 +176,8 @@ class Membership:
         halts = [*self.halted.values(), *([self.changing_since] if self.changing_since is not None else [])]
         stuck = any(now - since > self.context.reply_time for since in halts)
         stuck = stuck or (self.changing_since is not None and self.promised[1] in self.context.stops)
-        return self.next_view.members(stuck or self.wants_transactions or self._ballot is not None, now)
+        needed = stuck or self.wants_transactions or self._ballot is not None or self.servers.is_due(now)
+        return self.next_view.members(needed, now)
 
     def _lead(self, now: float) -> None:
         wanted = self._wanted(now)
@@ -209,6 +227,8 @@ class Membership:
         if not ballot.advance(now, self._heirs(ballot, now)):
             return
         assert ballot.base is not None
+        self.servers.outdated = ballot.outdated
+        old = self.joining.ghost.view if self.joining.ghost is not None else self.context.view
         view = View(
             ballot.number,
             self.context.incarnation,
@@ -219,6 +239,7 @@ class Membership:
             ballot.era,
             self.context.lineage if self._state_of else self.context.incarnation,
             ballot.supports_transactions and (self.wants_transactions or self.state.transactions),
+            self.servers.for_next_view(old, ballot.members, now),
         )
         self._ballot = None
         self._enter(view, with_found(ballot.base, ballot.found), now, (*ballot.others, *ballot.leaving))
@@ -251,6 +272,8 @@ class Membership:
             ballot.have[peer] = has.have
             ballot.prepared[peer] = set(has.prepared)
             ballot.supports_transactions &= has.transactions
+            if not has.follows_list:
+                ballot.outdated.add(peer)
             self.detection.listen_to_all(peer, now)
             self._push_on(ballot, now)
 
@@ -315,7 +338,8 @@ class Membership:
         """Report what is logged and prepared here."""
         prepared = [each.name for each in self.state.prepared.values()]
         has = {"have": self.state.log.have, "component": self.context.incarnation, "prepared": prepared}
-        return Ok((), has | {"transactions": True} | self.context.completeness())
+        follows = {"follows_list": True} if self.context.servers is not None else {}
+        return Ok((), has | {"transactions": True} | follows | self.context.completeness())
 
     def on_changing(self, peer: str, number: int, now: float) -> None:
         """Note that a member is in a change of the view; the next ballot here is higher than the one it follows."""
@@ -454,6 +478,8 @@ class Membership:
         agreed = self.promised == (view.number, view.leader)
         self.detection.enter(self.changing_since if agreed else None, now)
         self.joining.enter()
+        self.servers.enter()
+        self._name_servers()
         self.halted.clear()
         self._bound.clear()
         self.leaving.forget_heirs()

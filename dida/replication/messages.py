@@ -16,6 +16,7 @@ from dida.permissions import Permission
 from dida.replication.keys import LEDGER
 from dida.versions import MAX_REPLICA, Version
 from dida.wire.messages import FIRST, Concern, Counter, Epoch, Journal, Name, Request, Timestamp, UpdateId
+from dida.wire.servers import ServerList
 
 Found = tuple[str, int, int]
 """The name of a prepared record: home, transaction, round."""
@@ -164,6 +165,16 @@ class View(Struct, frozen=True):
     """Names the group, from its first view on; a group restored from a backup has another."""
     transactions: bool = False
     """True if it accepts `commit`: its first member then coordinates all keys."""
+    servers: ServerList | None = None
+    """A cluster's list of servers, once that has changed."""
+
+    @property
+    def leaver(self) -> Member | None:
+        """The member whose server is being removed. It has no vote in this view."""
+        if self.servers is None or not self.servers.leaving:
+            return None
+        number = self.servers.number_of(self.servers.leaving)
+        return next((m for m in self.members if m.replica == number), None)
 
     @property
     def name(self) -> str:
@@ -186,7 +197,8 @@ class View(Struct, frozen=True):
         They are its own and, until all its members are known to have entered it (`complete`), those of the views
         before.
         """
-        own = tuple(m.vote for m in self.members)
+        leaver = self.leaver
+        own = tuple(m.vote for m in self.members if m is not leaver)
         return (own, *(() if complete else (each for each in self.before if each != own)))
 
     def member(self, incarnation: str) -> Member | None:
@@ -440,6 +452,8 @@ class Join(PeerMessage, frozen=True):
     """The seconds that its syncs take, if it has stepped out because of them."""
     transactions: bool = False
     """True if its release supports `commit`."""
+    follows_list: bool = False
+    """True if it belongs to a cluster, and its release keeps the list of servers in views."""
 
 
 class Load(PeerMessage, frozen=True):
@@ -493,6 +507,8 @@ class Has(Struct, frozen=True):
 
     transactions: bool = False
     """True if its release supports `commit`."""
+    follows_list: bool = False
+    """True if it belongs to a cluster, and its release keeps the list of servers in views."""
 
 
 class Alive(Struct, frozen=True):

@@ -29,6 +29,10 @@ DAMAGED = (
     "its folder was damaged, and it waits for a node that has the records; if there is none, "
     "begin with a backup (dida restore), or without records by removing the new folder"
 )
+NEVER_EMPTY = (
+    "it has no records, and a cluster's server never starts an empty group: it waits for the other servers "
+    "(if its disk is not mounted, mount it; if all records are lost, see dida recover)"
+)
 FRESH = 1.0
 """Seconds for which a node that asked to join counts as present before the first view."""
 
@@ -48,6 +52,12 @@ class NextView:
     """The ids of members of the last view without which this node does not begin yet."""
     _outranked: float = -FOREVER
     """When a node with a newer view on its disk was last present."""
+
+    @property
+    def listed(self) -> int:
+        """The number of listed servers that have had the data, or else that of the named nodes."""
+        servers = self.context.servers
+        return len(self._others_named) + 1 if servers is None else len(servers.names) - len(servers.joining)
 
     def members(self, needed: bool, now: float) -> tuple[Member, ...] | None:
         """Return the members of the view after the one in force.
@@ -106,6 +116,7 @@ class NextView:
         if slow := [m for m in leavers if self.context.is_only_slow(m.component)]:
             leavers = [m for m in leavers if m not in slow]
             leavers += slow[: max(0, len(living) - len(leavers) - self.joining.majority)]
+        leavers.sort(key=lambda m: m.component != self.context.leaver)
         for go in range(len(leavers), 0, -1):
             stay = tuple(m for m in living if m not in leavers[:go])
             if self.may_change((*stay, *returning)):
@@ -136,6 +147,10 @@ class NextView:
             return self._former_members(self.joining.ghost, waited, now)
         if self.joining.hides and not self.joining.loaded:
             self.context.note_once("restart this node: its disk has records, and no other node is running")
+            return None
+        if self.context.servers is not None:
+            if waited >= PATIENCE:
+                self.context.note_once(NEVER_EMPTY)
             return None
         if self.joining.damaged:
             if waited >= PATIENCE:

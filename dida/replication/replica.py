@@ -84,6 +84,7 @@ from dida.wire.messages import (
     Write,
     verb_of,
 )
+from dida.wire.servers import ChangeServers
 
 ANOTHER_GROUP = (
     "one of them was restored, forced, or began with --begin or without --data; "
@@ -176,6 +177,10 @@ class Replica:
             self.directory.on_watch(token, request, now)
         elif isinstance(request, WatchKey):
             self._watch(token, request, now)
+        elif isinstance(request, ChangeServers):
+            self.context.answer(
+                token, self.membership.servers.on_request(request, now), deadline=now + request.deadline
+            )
         elif isinstance(request, Retain):
             self.context.answer(token, Ok((), {"ttl": self.state.executed.retain(request.session, now)}), 0)
         elif isinstance(request, Forget):
@@ -603,5 +608,5 @@ class Replica:
     VERBS: ClassVar[tuple[type[Request], ...]] = (
         *(Read, Write, UpdateIf, Replace, Create, Delete, Commit),
         *(ListRecords, Versions, WatchKey, Home, Forget, Retain, Watch),
-        *(Note, Fence, LedgerCommit, LedgerRead, LedgerList),
+        *(Note, Fence, LedgerCommit, LedgerRead, LedgerList, ChangeServers),
     )

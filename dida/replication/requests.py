@@ -159,7 +159,7 @@ class Requests:
 
     def accept(self, waiting: PendingRequest, now: float) -> None:
         """Take a new request of a client; a node that leaves refuses it."""
-        if self.context.leaves:
+        if self.context.leaves or self.context.is_retired:
             refusal = Error(errors.UNAVAILABLE, ("this node is shutting down: send the request to another node",))
             self.context.answer(waiting.token, refusal)
         elif self._sharded and waiting.op.transaction and (error := self._across_shards(waiting.op.transaction)):

@@ -55,6 +55,8 @@ class ViewChange:
     """Of those that may be in a view without this node, which leaves: who has promised to enter none, or cannot."""
     supports_transactions: bool = True
     """False if a member has answered the FLUSH with a release that has none."""
+    outdated: set[str] = Factory(set)
+    """The members that have answered the FLUSH without saying that they keep the list of servers."""
     lost: bool = False
     """True if it can never be completed: one of its members has gone to another view."""
 

@@ -16,6 +16,7 @@ from msgspec import Struct
 from dida.errors import UserError
 from dida.security.files import alone_in, write
 from dida.wire.cluster import WITH_NODES, ClusterSettings, Enrolment, Role, Roster
+from dida.wire.servers import ServerList
 
 STATE = "machine.json"
 KEY = "machine.key"
@@ -64,6 +65,11 @@ class Machine(Struct, frozen=True):
         """The id of the certificate that commands use."""
         return f"{self.name}-admin" if self.role == "server" else self.own_id
 
+    @property
+    def is_unlisted(self) -> bool:
+        """True if it has joined as a server, and the list no longer has it."""
+        return self.role == "server" and self.name not in self.settings.servers
+
     def entry_points(self) -> list[str]:
         """Return the addresses through which it finds the cluster, with its own first."""
         nodes = [node for role in ("pcs", "scheduler", "storage") for _, node in self.settings.on_servers(role)]
@@ -97,9 +103,30 @@ class MachineFolder:
         return self.path / f"{id}.pem"
 
     def change(self, **changes: object) -> None:
-        """Change some members of `machine.json`."""
+        """Change some members of `machine.json`. A newer list of servers stays."""
         with alone_in(self.path):
-            write(self.path / STATE, msgspec.json.encode(msgspec.structs.replace(self.machine, **changes)), 0o600)
+            old = self.machine
+            self._write(msgspec.structs.replace(old, **changes), old.settings.server_list)
+
+    def learn(self, servers: ServerList) -> None:
+        """Keep a committed list of servers, if it is newer than this machine's."""
+        if servers.version > self.machine.settings.version:
+            with alone_in(self.path):
+                self._write(self.machine, servers)
+
+    def make_only_server(self, generation: tuple[int, str]) -> int:
+        """Make this stopped machine the cluster's only listed server, and return its permanent number N.
+
+        Its data directory must have a forced or restored `sN`. `generation` is the recovery's number and tie-break.
+        """
+        machine = self.machine
+        servers = machine.settings.with_only_server(machine.name, generation).server_list
+        self.learn(servers)
+        return servers.number_of(machine.name)
+
+    def _write(self, machine: Machine, servers: ServerList) -> None:
+        machine = msgspec.structs.replace(machine, settings=machine.settings.with_servers(servers))
+        write(self.path / STATE, msgspec.json.encode(machine), 0o600)
 
     def store(self, machine: Machine, enrolment: Enrolment, workers: int, now: float) -> None:
         """Keep new certificates. `machine.json` is written last, so a machine that has it has all the rest."""

@@ -96,6 +96,7 @@ class Cluster(Events):
         self.failpoint: Callable[[str, Node], str | None] | None = None
         """Called at every failpoint for its action, if any; it kills and pauses nodes on its own."""
         self.on_reply: Callable[[Any, Reply, Node], None] = lambda token, reply, node: None
+        self.on_start: Callable[[Node], None] = lambda node: None
         self.on_crash: Callable[[Node], None] = lambda node: None
         self.on_left: Callable[[Node, bool], None] = lambda node, kept: None
         """Called when a node has shut down; with whether it reports that others have its state."""
@@ -148,6 +149,7 @@ class Cluster(Events):
             ghost = replay(node.disk, config, member, self.time(node))
             node.promised = node.bound
         node.replica = Replica(config, member, self.named, self.time(node), ghost=ghost)
+        self.on_start(node)
         self.say(f"{node.name} STARTS as {member.component}")
         self._tick(node, node.epoch)
 

@@ -17,6 +17,7 @@ from dida.replication import failpoints
 from dida.replication.config import Config
 from dida.replication.failpoints import ACTIONS, FAILPOINTS
 from dida.simulate.network import Network
+from dida.wire.servers import MAX_SERVERS
 
 FULL = 8_000
 """Bytes that some tens of updates take."""
@@ -112,6 +113,14 @@ class Plan:
     """The first transaction switches the group to one coordinator."""
     durable: int = _option("number of durable runs, with a leader and a standby, in place of --runs", 0, 1000)
     """The leader and the standby die, pause and are cut off."""
+    resize: float = _fault("between requests to add or remove a server, in one group with majority and disks")
+
+    @property
+    def resizes(self) -> bool:
+        """True if servers are added and removed, which needs the settings of a cluster."""
+        return (
+            self.resize < NEVER and self.majority and self.disks and self.shards == 1 and self.replicas <= MAX_SERVERS
+        )
 
     @property
     def allows_runs(self) -> bool:
@@ -125,6 +134,8 @@ class Plan:
     @property
     def steady(self) -> bool:
         """True if no living node is ever silent for long: then none may be removed."""
+        if self.resizes:
+            return False
         pauses = self.pause < NEVER or any(armed.action == "pause" for armed in self.armed)
         return not pauses and not self.spare and min(self.clog, self.cut, self.turn, self.full, self.slow) >= NEVER
 
@@ -134,7 +145,9 @@ class Plan:
         the others lack is given to them before."""
         means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
         late = self.power < NEVER and self.away > SOON
-        return self.disks and not (self.lazy or self.armed or self.spare or late) and min(means) >= NEVER
+        return (
+            self.disks and not (self.lazy or self.armed or self.spare or late or self.resizes) and min(means) >= NEVER
+        )
 
     @property
     def forks(self) -> bool:
@@ -192,6 +205,7 @@ class Plan:
             deletes=False,
             tellers=0,
             durable=0,
+            resize=NEVER,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:
             plan = evolve(plan, replicas=20)

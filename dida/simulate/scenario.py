@@ -15,6 +15,8 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from attrs import evolve
+
 from dida.replication.replica import Replica
 from dida.simulate.bank import Bank
 from dida.simulate.clients import Clients
@@ -26,9 +28,11 @@ from dida.simulate.network import Beside, Cluster, Network
 from dida.simulate.node import Node
 from dida.simulate.plan import NEVER, Plan
 from dida.simulate.runs import SimulatedRuns
+from dida.simulate.servers import Admins
 from dida.simulate.verdict import Verdict, check_note, goes_on, invariants, quiet
 from dida.timestamps import covers, merged
 from dida.wire.messages import Reply
+from dida.wire.servers import MAX_SERVERS
 
 START_WITHIN = 10.0
 ANSWER_WITHIN = 30.0
@@ -41,6 +45,8 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     """Return the plan of the seed, with the given parts overridden."""
     rng, given = Random(f"{seed} plan"), given or {}
     plan = Plan.draw(rng)
+    if plan.majority and plan.disks and plan.shards == 1 and plan.replicas <= MAX_SERVERS:
+        plan = evolve(plan, resize=Random(f"{seed} resize").choice([0.2, 0.6, NEVER, NEVER]))
     free = plan.allows_runs and plan.session_ttl > 100 and not plan.runs and "runs" not in given
     durable = plan.but(given).durable if "durable" in given else free and rng.random() < 0.75
     return (plan.with_ledger() if durable else plan).but(given)
@@ -62,6 +68,7 @@ class Simulation:
         self.bank = Bank(self.cluster, self.plan, Random(f"{seed} bank"))
         self.faults = [Faults(self.cluster, self.plan, Random(f"{seed} faults"))]
         self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
+        self.admins = Admins(self.faults[0], Random(f"{seed} servers"))
         self.runs = (DurableRuns if self.plan.durable and self.plan.allows_runs else SimulatedRuns)(
             self.clusters,
             self.plan,
@@ -95,6 +102,9 @@ class Simulation:
             )
 
     def _replied(self, token: Any, reply: Reply, node: Node) -> None:
+        if token[0] == "servers":
+            self.admins.on_reply(token, reply, node)
+            return
         asker = self.runs if token[0] == "run" else self.bank if token[0] == "bank" else self.clients
         asker.on_reply(token, reply, node)
 
@@ -147,6 +157,8 @@ class Simulation:
         self.runs.begin()
         for faults in self.faults:
             faults.begin()
+        if self.plan.resizes:
+            self.admins.begin()
         cluster.run(cluster.now + self.plan.faults)
         self.bank.stopping = True
         clients.stop()
@@ -179,6 +191,8 @@ class Simulation:
         self.wrong += self.bank.judge(next(n.replica for n in cluster.nodes.values() if n.replica).state.store)
 
     def _all_serve(self) -> bool:
+        if self.plan.resizes and self.admins.is_changing:
+            return False
         return all(_serve([node.replica for node in each.nodes.values()]) for each in self.clusters)
 
     def _quiet(self) -> bool:

@@ -30,6 +30,8 @@ def invariants(cluster: Cluster, node: Node) -> None:
     replica = node.replica
     if replica is None or replica.context.view is None or replica.ended:
         return
+    servers = replica.context.view.servers
+    assert servers is None or node.name in servers.names, f"{node.name} is a member, though it is not in {servers}"
     state = replica.state
     have = state.log.have
     assert covers(have, state.value_ts), f"{node.name} shows what it does not have"

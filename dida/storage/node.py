@@ -383,7 +383,7 @@ class StorageNode(NodeCommands):
 
     cmd_write = cmd_updateif = cmd_list = cmd_versions = cmd_home = cmd_forget = cmd_watch = cmd_read
     cmd_note = cmd_retain = cmd_fence = cmd_replace = cmd_create = cmd_delete = cmd_watch_key = cmd_read
-    cmd_commit = cmd_ledger_commit = cmd_ledger_read = cmd_ledger_list = cmd_read
+    cmd_commit = cmd_ledger_commit = cmd_ledger_read = cmd_ledger_list = cmd_servers = cmd_read
 
     def peer_request(self, request: Any, connection: LineServer) -> LineAnswer:
         """Handle `peer`, or a message of another storage node: its connection has proved which node it is."""

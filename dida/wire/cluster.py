@@ -6,10 +6,12 @@ import re
 from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from dida.addresses import Address
 from dida.permissions import Permission
 from dida.wire.messages import Request
+from dida.wire.servers import FOUNDING, ListVersion, ServerList
 
 Role = Literal["server", "worker", "admin", "runner", "viewer"]
 ROLES: tuple[Role, ...] = ("server", "worker", "admin", "runner", "viewer")
@@ -47,12 +49,30 @@ class ClusterSettings(Struct, frozen=True):
     """Of certificates, in seconds."""
     defaults: dict[str, Any] = {}
     """Settings of `dida.toml`, for machines whose own file lacks them."""
+    numbered: tuple[str, ...] = ()
+    """Every name that has been a server, in the order of their numbers. It is empty until the list changes."""
+    version: ListVersion = FOUNDING
+
+    @property
+    def server_list(self) -> ServerList:
+        """The machine's copy of the list that the storage has committed."""
+        return ServerList(self.servers, self.numbered or self.servers, self.version)
+
+    def with_servers(self, servers: ServerList) -> ClusterSettings:
+        """Return the settings with that list, if it is newer than their own."""
+        if servers.version <= self.version:
+            return self
+        return replace(self, servers=servers.names, numbered=servers.numbered, version=servers.version)
+
+    def with_only_server(self, name: str, generation: tuple[int, str]) -> ClusterSettings:
+        """Return the settings after a recovery. Their list outranks all lists of lower generations."""
+        return replace(self, servers=(name,), numbered=self.server_list.adding(name).numbered, version=(*generation, 1))
 
     def nodes_of(self, name: str, role: Role, workers: int) -> list[tuple[str, str, Address]]:
         """Return the role, id and address of each node of a machine, with its PCS first."""
         nodes = [("pcs", f"{name}-pcs", self.ports.pcs)]
         if role == "server":
-            number = self.servers.index(name) + 1
+            number = self.server_list.number_of(name)
             nodes += [("storage", f"s{number}", self.ports.storage), ("scheduler", f"sc{number}", self.ports.scheduler)]
             nodes.append(("http", f"g{number}", self.ports.http))
         nodes += [("worker", f"{name}-w{each + 1}", self.ports.workers + each) for each in range(workers)]
@@ -82,6 +102,8 @@ class Roster(Struct, frozen=True):
     """With True if an admin has removed the key, and False if it has left."""
     tokens: dict[str, bool] = {}
     """The lines of the file of access tokens, with False for those that were revoked."""
+    upgraded: frozenset[str] = frozenset()
+    """The keys of the machines whose release follows changes to the list of servers."""
 
     def merged(self, other: Roster) -> Roster:
         """Return what the two know together."""
@@ -92,7 +114,7 @@ class Roster(Struct, frozen=True):
         members = dict(other.members)
         for key, member in self.members.items():
             members[key] = min(member, members.get(key, member), key=lambda each: (each.joined, each.invitation))
-        return Roster(members, removed, tokens)
+        return Roster(members, removed, tokens, (self.upgraded | other.upgraded).difference(removed))
 
     def active(self) -> dict[str, Member]:
         """Return the members that count. Of the machines with nodes, only the newest of each name does."""
@@ -141,6 +163,8 @@ class JoinCluster(Request, frozen=True, kw_only=True):
     """The machine's public key, in PEM."""
     workers: WorkerCount = 0
     signature: _Short
+    follows_list: bool = False
+    """True if its release follows changes to the list of servers."""
 
 
 class Renew(Request, frozen=True, kw_only=True):
@@ -161,6 +185,15 @@ class ShowRoster(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.NODE
     of_connection: ClassVar[bool] = True
     digest: _Short = ""
+    servers: ServerList | None = None
+    """The sender's list. Releases that cannot follow changes to it send none."""
+
+
+class UnlistServer(Request, frozen=True):
+    usage: ClassVar[str] = "unlist NAME"
+    about: ClassVar[str] = "take a server out of the storage's view and the list of servers, but leave it its keys"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    name: _Short
 
 
 class RemoveMember(Request, frozen=True):
@@ -177,4 +210,4 @@ class LeaveCluster(Request, frozen=True):
     of_connection: ClassVar[bool] = True
 
 
-CLUSTER = (Authority, JoinCluster, Renew, ShowRoster, RemoveMember, LeaveCluster)
+CLUSTER = (Authority, JoinCluster, Renew, ShowRoster, UnlistServer, RemoveMember, LeaveCluster)
