@@ -2,7 +2,8 @@
 FROM python:3.13-slim
 COPY . /src
 RUN pip install --no-cache-dir '/src[tls]' && rm -r /src \
-    && useradd --create-home --home-dir /var/lib/dida dida
+    && useradd --create-home --home-dir /var/lib/dida dida \
+    && install --directory --owner dida --mode 700 /run/invitation
 USER dida
 # The machine's key, its records, its logs and the environments of deployments are all here.
 WORKDIR /var/lib/dida

@@ -13,27 +13,39 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import click
-from msgspec import json
+from msgspec import convert, json
 
 from dida.addresses import Address
 from dida.cli import connection, founding, local
 from dida.cli.down import stop_system
+from dida.cli.join_token import cleaned
 from dida.cli.layout import in_cluster
 from dida.cli.output import emit, say, warn
 from dida.cli.settings import REMEMBERED, given_flags, options_of, settings
 from dida.cli.state import refuse_second_system, running_pid
+from dida.cli.unfinished_join import joining
 from dida.client import membership
 from dida.client.locate import FOLDER, MEMBERSHIP, of_profile, project_root
 from dida.client.project import CONFIG
 from dida.client.sockets import Connections
-from dida.errors import BadRequest, DidaError, Forbidden, Unavailable, UserError, plain
+from dida.errors import (
+    BadRequest,
+    DidaError,
+    Forbidden,
+    TimedOut,
+    Unavailable,
+    UnknownVerb,
+    UserError,
+    plain,
+)
 from dida.protocols.clock import utc
 from dida.security.client import Access, require_tls
 from dida.security.files import replace_file
 from dida.security.machine import Machine, MachineFolder
-from dida.wire.cluster import ROLES, WITH_NODES, ClusterSettings, LeaveCluster, RemoveMember, Role
-from dida.wire.messages import Ok, Ping, Request, expect_ok
+from dida.wire.cluster import ROLES, WITH_NODES, ClusterSettings, LeaveCluster, RemoveMember, Role, UnlistServer
+from dida.wire.messages import Ok, Ping, Request, System, expect_ok
 from dida.wire.runs import Drain
+from dida.wire.servers import ServerList
 from dida.wire.settings import parse_duration
 
 TOKEN = "DIDA_JOIN_TOKEN"  # noqa: S105 - the name of a variable
@@ -41,7 +53,7 @@ LONGEST = 365 * 86_400
 """The longest life of an invitation, in seconds."""
 DRAIN = 130.0
 """Seconds for the reply to `drain`."""
-ONE_SERVER_LESS = "the storage needs a majority of the listed servers: invite a server that joins as {}"
+TWO_SERVERS = "two servers tolerate no loss, since the cluster stops when either one does: add a third"
 
 
 def _membership() -> tuple[MachineFolder, Machine]:
@@ -68,7 +80,7 @@ def invite(role: Role, expires: str, form: str) -> None:
     folder, machine = _membership()
     if machine.role != "server":
         raise Forbidden(f"only a server can invite: run this on one of {', '.join(machine.settings.servers)}")
-    if machine.removed:
+    if machine.removed or machine.is_unlisted:
         raise Forbidden(f"{machine.name} {REMOVED}")
     if not 1 <= (seconds := parse_duration(expires, "--expires")) <= LONGEST:
         raise UserError("invalid --expires: choose a time from 1s to 365d")
@@ -80,7 +92,7 @@ def invite(role: Role, expires: str, form: str) -> None:
         warn(f"{machine.name} is not running: start it with dida up before a machine joins")
 
 
-@click.command()
+@click.command(context_settings={"allow_extra_args": True})
 @click.argument("server", metavar="HOST:PORT")
 @click.argument("token", required=False, envvar=TOKEN)
 @local.host
@@ -98,9 +110,15 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     require_tls()
     from dida.security.invitations import Invitation
 
+    token = cleaned("".join([token or "", *click.get_current_context().args]))  # a shell splits it at a line break
     flags, address, folder = given_flags(given), Address.parse(server), Path(FOLDER).absolute()
     own = MachineFolder(folder / MEMBERSHIP)
-    member = None if (known := own.read()) is None or known.removed else known
+    member = None if (known := own.read()) is None or known.removed or known.is_unlisted else known
+    client = MachineFolder(connection.PROFILE.expanduser().parent / MEMBERSHIP)
+    if not (token or flags or detach or role) and known is None and client.read() is not None:
+        membership.learn_servers(client, address)
+        say(f"the servers are {', '.join(client.machine.settings.servers)}")
+        return
     if not token and member is None:
         raise UserError(f"the token is missing: give it after {server}, or in {TOKEN}")
     invitation = Invitation.parse(token) if token else None
@@ -117,20 +135,24 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
         if not invitation.is_for((own.path / "ca.pem").read_bytes()) or invitation.role != member.role:
             raise UserError(f"this directory is the {member.role} {member.name} of a cluster: run dida leave first")
         member = None if _is_removed(own, address) else member
+    elif member is not None and address.host not in member.settings.servers:
+        with suppress(DidaError):  # the machine must also start while that server is off
+            membership.learn_servers(own, address)
     if member is None:
         assert token and invitation is not None
-        _join_with_nodes(own, address, token, invitation.role, flags)
+        with joining(folder):
+            _join_with_nodes(own, address, token, invitation.role, flags)
     _become_up(flags, detach)
 
 
 def _is_removed(folder: MachineFolder, server: Address) -> bool:
     """Return True if the cluster has removed the machine while it was off."""
     try:
-        membership.renew(folder)
+        membership.renew(folder, server=server)
         membership.RosterSync(folder, server).pull()
     except DidaError as problem:
         return isinstance(problem, membership.Removed)
-    return False
+    return folder.machine.is_unlisted
 
 
 def _join_with_nodes(folder: MachineFolder, server: Address, token: str, role: Role, flags: Mapping[str, Any]) -> None:
@@ -139,17 +161,23 @@ def _join_with_nodes(folder: MachineFolder, server: Address, token: str, role: R
     address = founding.listening_address(name, said.servers)
     project = settings(flags, defaults={"worker-nodes": said.workers})
     options_of(project, Path.cwd(), in_cluster=True)
-    if project.cluster is not None and founding.settings_of(project).servers != said.servers:
-        raise UserError(f"{CONFIG} [cluster]: the cluster's servers are {', '.join(said.servers)}: list the same")
+    if project.cluster is not None:
+        founding.settings_of(project)
     if role == "server":
         founding.check_data_of_joiner(Path(project.data or ""), said.authority)
-    if (role == "server") == (name in said.servers):  # else the server says what is wrong
-        cluster = ClusterSettings(said.servers, said.ports, 0)
+    is_new_server = role == "server" and name not in said.servers
+    if role == "server" or name not in said.servers:  # else the server says what is wrong
+        cluster = ClusterSettings(said.servers, said.ports, 0, numbered=said.numbered)
         founding.check_ports(in_cluster(cluster, name, role, project.worker_nodes), address)
     with _replacing(folder) as new:
-        membership.join(new, server, token, name, project.worker_nodes, said.authority)
+        machine = membership.join(new, server, token, name, project.worker_nodes, said.authority)
+        if is_new_server:
+            founding.set_old_records_aside(Path(project.data or ""))
         new.change(flags={name: value for name, value in flags.items() if name in REMEMBERED})
     say(f"joined   as the {role} {name}")
+    joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
+    if role == "server" and len(joined.intersection(machine.settings.servers)) == 2:
+        warn(TWO_SERVERS)
 
 
 @contextmanager
@@ -207,7 +235,8 @@ def _ask_servers(folder: MachineFolder, request: Request, but: str = "") -> dict
 
         def ask(server: Address) -> Ok | DidaError:
             try:
-                return expect_ok(connections.ask(server, request, membership.TIMEOUT))
+                connections.ask(server, Ping(), membership.TIMEOUT)  # a hung server gets less time than a change
+                return expect_ok(connections.ask(server, request, membership.LIST_TIMEOUT))
             except DidaError as problem:
                 return problem
 
@@ -216,44 +245,81 @@ def _ask_servers(folder: MachineFolder, request: Request, but: str = "") -> dict
 
 def _one_success(replies: Mapping[str, Ok | DidaError]) -> Ok:
     """Return a reply that is `ok`, or raise the error that says most."""
-    for reply in sorted(replies.values(), key=lambda it: (not isinstance(it, Ok), isinstance(it, Unavailable))):
+    problems = []
+    for reply in replies.values():
         if isinstance(reply, Ok):
             return reply
-        raise Unavailable(f"no server answers: {plain(reply)}") if isinstance(reply, Unavailable) else reply
-    raise BadRequest("the cluster has no other server")
+        problems.append(reply)
+    if not problems:
+        raise BadRequest("the cluster has no other server, so its majority needs this one: stop it with dida down")
+    problem = min(problems, key=lambda each: (_is_silence(each), isinstance(each, Unavailable)))
+    if _is_silence(problem):
+        advice = "start a majority of the servers, or see dida recover if they are lost"
+        raise Unavailable(f"no server answers ({plain(problem)}): {advice}")
+    raise problem
+
+
+def _is_silence(reply: Ok | DidaError) -> bool:
+    return isinstance(reply, TimedOut) or (isinstance(reply, Unavailable) and not reply.from_code)
+
+
+def _unlist(folder: MachineFolder, name: str) -> None:
+    """Have a server taken out of the view and the list. Raises DidaError if the cluster cannot do without it."""
+    try:
+        reply = _one_success(_ask_servers(folder, UnlistServer(name), but=name))
+    except UnknownVerb:
+        raise BadRequest("the servers cannot change until every machine is upgraded: upgrade them first") from None
+    servers = convert(reply.object["servers"], ServerList)
+    folder.learn(servers)
+    if len(servers.names) == 2:
+        warn(TWO_SERVERS)
+
+
+def _refresh_servers(folder: MachineFolder) -> None:
+    """Bring the machine's list up to date, so that a request reaches the servers that have been added."""
+    for reply in _ask_servers(folder, System()).values():
+        if isinstance(reply, Ok) and "servers" in reply.object:
+            folder.learn(convert(reply.object["servers"], ServerList))
 
 
 @click.command()
 @click.argument("name")
 def remove(name: str) -> None:
-    """Revoke the keys of a machine or client.
+    """Take a machine or client out of the cluster.
 
-    Every node refuses them within seconds, on open connections too.
+    Every node refuses its keys within seconds, on open connections too. A server that the majority needs is refused.
     """
     folder, machine = _membership()
     if (name := name.lower()) == machine.name:
         raise UserError(f"{name} is this machine: run dida leave, or remove it from another one")
+    _refresh_servers(folder)
+    if name in folder.machine.settings.servers:
+        _unlist(folder, name)
     replies = _ask_servers(folder, RemoveMember(name), but=name)
     roles = _one_success(replies).object["roles"]
-    say(f"removed {name} ({', '.join(roles)})")
-    if silent := [server for server, reply in replies.items() if isinstance(reply, Unavailable)]:
+    say(f"removed {name} ({', '.join(roles) or 'a server that had not joined'})")
+    if silent := [server for server, reply in replies.items() if _is_silence(reply)]:
         warn(f"{', '.join(silent)} did not answer, and will learn of it from another server")
     if "server" in roles:
-        warn(ONE_SERVER_LESS.format(name))
-        warn(f"{name} still has the cluster's CA key: if somebody else has that machine, move to a new cluster")
+        advice = "if you do not trust that machine, move to a new authority with dida recover --new-cluster"
+        warn(f"{name} still has the cluster's CA key: {advice}")
 
 
 @click.command()
 def leave() -> None:
     """Take this machine out of its cluster.
 
-    Its workers finish their steps, its nodes stop, and its key is revoked. The data directory stays.
+    Its workers finish their steps, its nodes stop, and its key is revoked. The data directory stays. A server that the
+    majority needs is refused.
     """
     folder, machine = _membership()
     other = machine.name if machine.role == "server" else ""
     if not machine.removed:
         with suppress(Forbidden):  # it has been removed meanwhile
-            _one_success(_ask_servers(folder, Ping(), but=other))
+            if machine.role == "server":
+                _unlist(folder, machine.name)
+            else:
+                _one_success(_ask_servers(folder, Ping()))
     if machine.role in WITH_NODES and running_pid(folder.path.parent) is not None:
         _drain(folder)
         stop_system(folder.path.parent)
@@ -265,8 +331,6 @@ def leave() -> None:
         profile.unlink()
     shutil.rmtree(folder.path)
     say(f"{machine.name} has left the cluster")
-    if other:
-        warn(ONE_SERVER_LESS.format(other))
 
 
 def _drain(folder: MachineFolder) -> None:

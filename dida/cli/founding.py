@@ -144,6 +144,14 @@ def check_data_of_joiner(data: Path, authority: str) -> None:
         raise UserError(f"{data} has the records of another system: move it away, or give --data another directory")
 
 
+def set_old_records_aside(data: Path) -> None:
+    """Let a former server begin without its old records, which may be from before a recovery."""
+    from dida.disk.folder import put_aside, storage_folders
+
+    for folder in storage_folders(data):
+        report(f"data     the records from its earlier membership are now in {put_aside(folder, 'old')}")
+
+
 def mark(data: Path, machine: MachineFolder) -> None:
     """Note in a server's data directory which cluster it belongs to."""
     if not (data / MARKER).exists():

@@ -87,7 +87,7 @@ class Layout:
             node.role,
             node.id,
             f"http://{node.address}",
-            storage=[str(StorageAddress(number, it.id, it.address)) for number, it in enumerate(self.storage, 1)],
+            storage=[str(StorageAddress(int(it.id.removeprefix("s")), it.id, it.address)) for it in self.storage],
             worker=[str(NodeAddress(each.id, each.address)) for each in self.expected_workers],
             options=own,
         )

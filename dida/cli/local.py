@@ -16,6 +16,7 @@ from dida.cli.review import review
 from dida.cli.scripted import PUPPETMASTER, check_after_nodes
 from dida.cli.settings import given_flags, options_of, settings
 from dida.cli.state import claim, refuse_second_system
+from dida.cli.unfinished_join import refuse_unfinished_join
 from dida.client.locate import FOLDER, MEMBERSHIP
 from dida.client.project import CONFIG, Project, app_config, load
 from dida.console.data_files import MAX_SIZE
@@ -64,6 +65,8 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
     refuse_second_system(folder)
     machine = MachineFolder(folder / MEMBERSHIP).read()
+    if machine is None:
+        refuse_unfinished_join(folder)
     project = settings(flags, machine)
     review(project, Path(CONFIG))
     check_data_root(project.data)

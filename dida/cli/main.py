@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 import click
 
 from dida import __version__
+from dida.cli.join_token import hidden
 from dida.cli.output import warn
 from dida.errors import BAD_REQUEST, Damaged, DidaError, exit_status, plain
 from dida.text import escape_controls
@@ -99,11 +100,11 @@ class _Main(click.Group):
         try:
             super().main(*arguments, **{**named, "prog_name": "dida", "standalone_mode": False})
         except click.ClickException as problem:
-            vars(problem)["message"] = escape_controls(problem.message)
+            vars(problem)["message"] = escape_controls(hidden(problem.message))
             problem.show()
             status = problem.exit_code
         except DidaError as problem:
-            warn(plain(problem))
+            warn(hidden(plain(problem)))
             status = 1 if isinstance(problem, Damaged) else exit_status(problem.code)
         except MemoryError:
             warn("out of memory: use a smaller input, or raise the limit (ulimit -v)")

@@ -34,6 +34,7 @@ class Member:
         if (machine := self.folder.read()) is None:
             self._settings = founding.settings_of(project)
             self.name = founding.own_name(flags.get("host"), self._settings.servers)
+            self._settings = structs.replace(self._settings, servers=self._settings.servers or (self.name,))
             founding.check_founder(self.name, self._settings, self._data, folder)
         else:
             self.name = machine.name
@@ -49,7 +50,7 @@ class Member:
 
     def _updated(self, machine: Machine) -> ClusterSettings:
         """Return the cluster's settings with the changes in `dida.toml`, if those are possible."""
-        if machine.removed:
+        if machine.removed or machine.is_unlisted:
             raise Removed(f"{machine.name} {REMOVED}")
         if founding.own_name(self._flags.get("host", machine.name), ()) != machine.name:
             raise UserError(f"this machine has joined as {machine.name}: leave out --host, or run dida leave first")
@@ -61,11 +62,13 @@ class Member:
         if project.cluster is None:
             return known
         wanted = founding.settings_of(project)
-        if wanted.servers != known.servers and not (is_alone and wanted.servers[0] == machine.name):
-            why = "the list cannot change once another machine has joined"
-            raise UserError(f"{CONFIG} [cluster]: the servers are {', '.join(known.servers)}: {why}")
+        if is_alone and not known.numbered and wanted.servers[:1] == (machine.name,):  # the founding is corrected
+            known = structs.replace(known, servers=wanted.servers)
+        strangers = [name for name in wanted.servers if name not in known.server_list.numbered]
+        if strangers:
+            warn(f"{CONFIG} [cluster]: servers only describes the founding: use dida join to add {strangers[0]}")
         defaults = wanted.defaults if machine.role == "server" else known.defaults
-        return structs.replace(wanted, ports=known.ports, defaults=defaults)
+        return structs.replace(known, lifetime=wanted.lifetime, defaults=defaults)
 
     def with_free_ports(self) -> Layout:
         """Return the layout. Raises UserError if one of its ports is taken."""

@@ -51,7 +51,7 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     if project.cluster is not None or defaults:
         return for_cluster(project, flags)
     if "host" in flags:
-        raise UserError(f"--host is for clusters: add [cluster] with its servers to {CONFIG}")
+        raise UserError(f"--host is for clusters: add [cluster] to {CONFIG}")
     return project
 
 

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 
+from dida.addresses import Address
 from dida.cli.output import report
-from dida.client.membership import Removed, RosterSync, renew
+from dida.client.membership import ListSync, Removed, RosterSync, renew
 from dida.errors import DidaError, plain
 from dida.protocols.clock import sleep, time_of_day
 from dida.security.machine import MachineFolder
@@ -25,6 +26,7 @@ class Upkeep:
         self._machine = folder.machine
         self._removed = self._machine.removed
         self._problem = ""
+        self._threads: dict[Address, Thread] = {}
 
     def check(self) -> None:
         """Raise Removed if the cluster has revoked this machine's key."""
@@ -53,21 +55,35 @@ class Upkeep:
 
     def start(self) -> None:
         """Start the threads, which end with the process."""
-        tasks: list[Callable[[], object]] = [self._own_part]
+        self._start(self._own_part)
+        self._start(self._follow_servers)
+        if self._machine.role == "server":
+            self._start(ListSync(self._folder).pull)
+
+    def _start(self, task: Callable[[], object], server: str = "") -> Thread:
+        thread = Thread(target=self._repeat, args=(task, server), daemon=True)
+        thread.start()
+        return thread
+
+    def _follow_servers(self) -> None:
+        """Give every other listed server a thread, which ends when that server is dropped from the list."""
+        self._machine = self._folder.machine
+        self._threads = {server: thread for server, thread in self._threads.items() if thread.is_alive()}
         for _, server in self._machine.settings.on_servers("pcs"):
-            if server.host != self._machine.name:
-                tasks.append(RosterSync(self._folder, server).pull)
-        for task in tasks:
-            Thread(target=self._repeat, args=(task,), daemon=True).start()
+            if server.host != self._machine.name and server not in self._threads:
+                self._threads[server] = self._start(self._task_for(server), server.host)
+
+    def _task_for(self, server: Address) -> Callable[[], object]:
+        return RosterSync(self._folder, server).pull
 
     def _own_part(self) -> None:
         self.certify(0)
         roster = self._folder.update_roster(lambda roster: roster)  # takes in what dida token has changed
         self._removed |= self._machine.key in roster.revoked()
 
-    def _repeat(self, task: Callable[[], object]) -> None:
+    def _repeat(self, task: Callable[[], object], server: str) -> None:
         reported = False
-        while not self._removed:
+        while not self._removed and (not server or server in self._machine.settings.servers):
             try:
                 task()
             except Removed:

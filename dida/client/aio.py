@@ -225,7 +225,7 @@ async def connect(
     """
     found = locate(urls, tls)
     talk = Conversation(found.urls, uuid.uuid4().hex[:16], monotonic, deadline)
-    connections = _Driver(talk.nodes.urls, renewing(Access.given(found.tls, token)))
+    connections = _Driver(talk.nodes.urls, renewing(Access.given(found.tls, token), talk.nodes.servers))
     try:
         await connections.drive(talk.find())
     except BaseException:

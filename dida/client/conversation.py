@@ -37,6 +37,7 @@ from dida.client.operations import (
 from dida.client.outcomes import Outcome, RunFailed, Started, may_have_begun
 from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.results import NodeInfo, OperatorInfo, RunInfo, RunPage, WorkerInfo
+from dida.client.servers import REFRESH, REFRESH_TIMEOUT, KnownServers
 from dida.client.sessions import CausalContext, RequestIds
 from dida.errors import (
     FORBIDDEN,
@@ -166,6 +167,7 @@ class Nodes(Struct, eq=False):
     """Role to the ids and URLs of all but the storage nodes."""
     unreachable: set[str] = set()
     """The hosts to which the last search could not connect at all."""
+    servers: KnownServers = field(default_factory=KnownServers)
 
 
 def _call_info(operators: Sequence[Operator], form: str) -> CallInfo | None:
@@ -228,6 +230,9 @@ class Conversation:
         Raises unavailable if none replies.
         """
         todo = [*self.nodes.urls, *(each.address for each in self.nodes.replicas.living), *self.nodes.schedulers]
+        servers = self.nodes.servers
+        servers.reload()
+        todo = [each for each in (*todo, *servers.pcs) if each.host not in servers.former]
         asked: set[Address] = set()
         silent: set[Address] = set()
         unreachable: set[str] = set()
@@ -248,6 +253,7 @@ class Conversation:
                 silent.add(address)
                 unreachable |= {address.host} if caught.object.get("host_is_down") else set()
                 continue
+            self._learn_servers(address, nodes)
             for member in nodes.storage:
                 self.nodes.replicas.add(StorageAddress(member.replica, member.id, Address.parse(member.url)))
             schedulers |= {Address.parse(node.url): None for node in nodes.schedulers}
@@ -256,6 +262,10 @@ class Conversation:
             todo += [*schedulers, *(each.address for each in self.nodes.replicas.living)]
             todo += [Address.parse(node.url) for node in nodes.pcs if everywhere and node.id]
         self.nodes.unreachable = unreachable
+        if servers.former:  # other nodes go on naming their nodes for a while
+            self.nodes.replicas.forget(servers.former)
+            gone = {str(each) for each in silent if each.host in servers.former}
+            others["schedulers"] = {id: url for id, url in others.get("schedulers", {}).items() if url not in gone}
         is_complete = everywhere and others.get("pcs")  # a PCS knows which nodes have gone for good
         for role, found in others.items():
             self.nodes.others[role] = found if is_complete else self.nodes.others.get(role, {}) | found
@@ -266,6 +276,26 @@ class Conversation:
             if isinstance(problem, DidaError) and problem.code in (FORBIDDEN, TLS_REQUIRED):
                 raise problem  # somebody is there
             raise Unavailable(f"cannot reach a DIDA node at {urls} ({problem}): is it running? try dida up")
+
+    def _learn_servers(self, source: Address, nodes: KnownNodes) -> None:
+        """Take the list of servers from a reply, unless that is from some worker machine."""
+        servers = self.nodes.servers
+        if nodes.servers is not None and source in (*self.nodes.urls, *servers.pcs):
+            servers.learn(nodes.servers, source.port)
+            servers.refresh_at = self._now() + REFRESH
+
+    def _refresh_servers(self) -> Call[None]:
+        """Ask for the list now and then, since it is too late for that once all known servers have gone."""
+        servers = self.nodes.servers
+        servers.refresh_at = self._now() + REFRESH
+        source = servers.pcs[0]
+        try:
+            reply = yield Ask(source, System(), min(REFRESH_TIMEOUT, self.deadline / 4))
+            self._learn_servers(source, structure(expect_ok(reply).object, KnownNodes))
+        except DidaError:
+            servers.ask_last(source)
+        if any(each.address.host in servers.former for each in self.nodes.replicas.living):
+            yield from self._find_again()
 
     def status(self) -> Call[list[NodeInfo]]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
@@ -708,6 +738,8 @@ class Conversation:
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
         """Return the scheduler's `ok`. While none can be reached, look for one, until `ends`."""
+        if self._now() >= self.nodes.servers.refresh_at:
+            yield from self._refresh_servers()
         token = self.token if request.permission is Permission.ADMIN else ""
         pauses = self._backoff(ends)
         while True:
@@ -837,6 +869,8 @@ class Conversation:
         return changes, seen
 
     def _storage(self, make: Callable[[float], ClientOperation[T]]) -> Call[T]:
+        if self._now() >= self.nodes.servers.refresh_at:
+            yield from self._refresh_servers()
         if self.nodes.replicas.unknown:
             yield from self.find()
             if self.nodes.replicas.unknown:

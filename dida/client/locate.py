@@ -86,7 +86,23 @@ def of_profile(path: Path) -> Location | None:
     if not os.path.isfile(path) or not (profile := load(path, Profile)).url:
         return None
     urls = [profile.url] if isinstance(profile.url, str) else profile.url
-    return Location(urls, str(path.parent / os.path.expanduser(profile.tls)) if profile.tls else "")
+    if not profile.tls:
+        return Location(urls)
+    certificate = path.parent / os.path.expanduser(profile.tls)
+    if certificate.parent == path.parent / MEMBERSHIP:
+        urls = _with_current_servers(urls, certificate.parent)
+    return Location(urls, str(certificate))
+
+
+def _with_current_servers(urls: list[str], membership: Path) -> list[str]:
+    """Apply the changes to the list of servers that a client has learned since its profile was written."""
+    from dida.security.machine import MachineFolder
+
+    machine = MachineFolder(membership).read()
+    if machine is None or not machine.settings.numbered:
+        return urls
+    own = [url for url in urls if entry_address(url).host not in machine.settings.numbered]
+    return [*own, *machine.entry_points()]
 
 
 def certificate_for(urls: Sequence[str], root: Path | None, profile: Path) -> str:

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 import msgspec
 
 from dida.addresses import Address
+from dida.client.servers import KnownServers
 from dida.client.sockets import Connection, Connections
-from dida.errors import DidaError, Forbidden, Unavailable, Unreachable, Untrusted, UserError, plain
+from dida.errors import DidaError, Forbidden, Unavailable, UnknownOutcome, Unreachable, Untrusted, UserError, plain
 from dida.protocols.clock import time_of_day, utc
 from dida.security.client import Access, require_tls
 from dida.security.machine import Machine, MachineFolder
-from dida.wire.cluster import Authority, Enrolment, Ports, Roster, ShowRoster
-from dida.wire.messages import Request, expect_ok
+from dida.wire.cluster import WITH_NODES, Authority, Enrolment, JoinCluster, Ports, Roster, ShowRoster
+from dida.wire.messages import Request, System, expect_ok
+from dida.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList
+from dida.wire.whole import KnownNodes
 
 TIMEOUT = 5.0
 """Seconds for a server's reply."""
+LIST_TIMEOUT = CHANGE_TIMEOUT + 2 * TIMEOUT
+"""Seconds for a reply that may have to wait for a change of the list of servers."""
 CONNECT_TIMEOUT = 1.5
 RETRY_AFTER = 10.0
 """Seconds after which a client tries again to renew a certificate that is still valid."""
@@ -36,6 +41,7 @@ class Introduction(msgspec.Struct, frozen=True):
     ports: Ports
     workers: int
     """The number that a machine runs unless it says otherwise."""
+    numbered: tuple[str, ...] = ()
 
 
 def introduction_of(server: Address, token: str) -> Introduction:
@@ -90,10 +96,16 @@ def _ask(server: Address, authority: str, request: Request) -> object:
     access = Access.by(authority, "")
     access.kinds = ("pcs",)
     with closing(Connection(server, access, CONNECT_TIMEOUT)) as connection:
-        return expect_ok(connection.ask(request, TIMEOUT)).object
+        if not isinstance(request, JoinCluster):
+            return expect_ok(connection.ask(request, TIMEOUT)).object
+        try:
+            reply = connection.ask(request, LIST_TIMEOUT)
+        except DidaError as problem:
+            raise UnknownOutcome(f"{plain(problem)}: run dida join again") from None
+        return expect_ok(reply).object
 
 
-def renew(folder: MachineFolder, workers: int | None = None) -> None:
+def renew(folder: MachineFolder, workers: int | None = None, server: Address | None = None) -> None:
     """Get new certificates, for so many workers or as many as before. Raises Removed, and other DidaErrors."""
     require_tls()
     from dida.security.registrar import Registrar, renew_request
@@ -101,12 +113,13 @@ def renew(folder: MachineFolder, workers: int | None = None) -> None:
     machine = folder.machine
     request = renew_request(folder, workers := machine.workers if workers is None else workers)
     problem: DidaError = Unavailable("the cluster has no servers")
-    for _, server in machine.settings.on_servers("pcs"):
+    listed = [address for _, address in machine.settings.on_servers("pcs")]
+    for address in [server] if server else listed:
         try:
             if machine.role == "server":
                 enrolment = Registrar(folder).renew(request, utc())
             else:
-                enrolment = msgspec.convert(_ask(server, (folder.path / "ca.pem").read_text(), request), Enrolment)
+                enrolment = msgspec.convert(_ask(address, (folder.path / "ca.pem").read_text(), request), Enrolment)
             issued = _time_of_issue(enrolment, server)
         except DidaError as caught:
             if caught.object.get("removed"):
@@ -131,11 +144,35 @@ def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
     return min(issued, now)
 
 
-def renewing(access: Access) -> Access:
-    """Let a client's certificate renew itself whenever it connects, if `dida join` has made it."""
+def renewing(access: Access, servers: KnownServers | None = None) -> Access:
+    """Let a client's certificate renew itself whenever it connects, if `dida join` has made it.
+
+    What the client learns of its `servers` is then saved beside the certificate.
+    """
     if access.files is not None and access.files.is_file() and os.path.isfile(access.files.with_name("machine.json")):
         access.before_connecting = partial(_renew_if_due, MachineFolder(access.files.parent), [0.0])
+        if servers is not None:
+            servers.exchange = partial(_exchange_servers, MachineFolder(access.files.parent))
     return access
+
+
+def _exchange_servers(folder: MachineFolder, servers: ServerList) -> ServerList:
+    with suppress(UserError, OSError):  # the directory may be read-only
+        if folder.machine.role not in WITH_NODES:  # otherwise that is up to dida up
+            folder.learn(servers)
+        return max(servers, folder.machine.settings.server_list, key=lambda each: each.version)
+    return servers
+
+
+def learn_servers(folder: MachineFolder, server: Address) -> None:
+    """Get the list of servers from one that this machine may never have heard of. Raises DidaError."""
+    renew(folder, server=server)
+    access = Access.given(folder.certificate(folder.machine.own_id))
+    access.kinds = ("pcs",)
+    with closing(Connection(server, access)) as connection:
+        servers = msgspec.convert(expect_ok(connection.ask(System(), TIMEOUT)).object, KnownNodes).servers
+    if servers is not None:
+        folder.learn(servers)
 
 
 def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
@@ -157,6 +194,23 @@ def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
                 ) from None
 
 
+class ListSync:
+    """Copies the committed list of servers from a server's own storage node."""
+
+    def __init__(self, folder: MachineFolder) -> None:
+        machine = folder.machine
+        self._folder = folder
+        self._storage = Address(machine.name, machine.settings.ports.storage)
+        access = Access.given(folder.certificate(machine.own_id))
+        access.token = None
+        self._connections = Connections(access)
+
+    def pull(self) -> None:
+        """Raises DidaError unless the node is serving."""
+        reply = expect_ok(self._connections.ask(self._storage, ChangeServers(), TIMEOUT))
+        self._folder.learn(msgspec.convert(reply.object["servers"], ServerList))
+
+
 class RosterSync:
     """Copies the roster from one server, unless that has been removed and does not know it yet."""
 
@@ -170,8 +224,9 @@ class RosterSync:
 
     def pull(self) -> None:
         """Merge what the server knows into this machine's copy. Raises Removed, and other DidaErrors."""
+        request = ShowRoster(self._digest, self._folder.machine.settings.server_list)
         try:
-            reply = expect_ok(self._connections.ask(self._server, ShowRoster(self._digest), TIMEOUT))
+            reply = expect_ok(self._connections.ask(self._server, request, TIMEOUT))
         except DidaError as problem:
             if problem.object.get("removed"):
                 self._check_server(self._folder.roster())
@@ -179,6 +234,8 @@ class RosterSync:
             raise
         if reply.object:
             self._check_server(theirs := msgspec.convert(reply.object, Roster))
+            if "servers" in reply.object:
+                self._folder.learn(msgspec.convert(reply.object["servers"], ServerList))
             self._folder.update_roster(lambda roster: roster.merged(theirs))
         self._digest = reply.words[0]
 

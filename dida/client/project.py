@@ -34,7 +34,8 @@ CLUSTER_DATA = "data"
 class Cluster(Struct, frozen=True, rename="kebab"):
     """The `[cluster]` table."""
 
-    servers: Annotated[tuple[NonEmpty, ...], Meta(min_length=1, max_length=9)]
+    servers: Annotated[tuple[NonEmpty, ...], Meta(min_length=1, max_length=9)] = ()
+    """The servers at the founding. Without it, the founder is the only one."""
     certificate_lifetime: str | float = "90d"
 
 

@@ -8,7 +8,7 @@ other node replies.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from dida.addresses import StorageAddress
 from dida.placement import Ring, Shards
@@ -62,6 +62,11 @@ class ReplicaDirectory:
         if member not in self:
             self._put(member)
             self._place()
+
+    def forget(self, hosts: Collection[str]) -> None:
+        """Drop the nodes on machines that are no longer servers."""
+        self._members = {number: each for number, each in self._members.items() if each.address.host not in hosts}
+        self._place()
 
     @property
     def number(self) -> int:

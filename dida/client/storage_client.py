@@ -53,6 +53,7 @@ from dida.records import Committed, Page, Record
 from dida.timestamps import Timestamp, merged
 from dida.versions import Version
 from dida.wire import grammar
+from dida.wire.cluster import ClusterSettings
 from dida.wire.messages import (
     DEFAULT_DEADLINE,
     Commit,
@@ -336,6 +337,16 @@ class StorageClient(AsyncListableStorage):
     def add(self, member: StorageAddress) -> None:
         """Add a storage node."""
         self._changed(lambda: self.replicas.add(member))
+
+    def follow_servers(self, settings: ClusterSettings) -> None:
+        """Forget a cluster's former servers. The listed ones are added only if no view can name them."""
+        servers = settings.server_list
+        for name in servers.former:
+            self.replicas.dead.pop(f"s{servers.number_of(name)}", None)
+        self._changed(lambda: self.replicas.forget(servers.former))
+        if not self.replicas.unknown and not (self.replicas.living and any(self.replicas.views.values())):
+            for id, address in settings.on_servers("storage"):
+                self.add(StorageAddress(servers.number_of(address.host), id, address))
 
     def learn(self, number: int, storage: tuple[str, ...]) -> None:
         """Take note of what the meta record of a run says of the storage nodes."""

@@ -309,4 +309,4 @@ def unconnected(
     """Return a client that has not asked any node yet."""
     found = locate(urls, tls)
     talk = Conversation(found.urls, os.urandom(8).hex(), monotonic, deadline)
-    return Client(talk, renewing(Access.given(found.tls, token)))
+    return Client(talk, renewing(Access.given(found.tls, token), talk.nodes.servers))

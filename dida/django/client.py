@@ -153,7 +153,7 @@ def _connect(options: Options) -> tuple[Conversation, Driver]:
     if given and not options.tls and state and state.tls and os.environ.get(TLS) == os.path.dirname(state.tls):
         tls = state.tls  # the workers of `dida up` have the authority, but not this certificate
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, options.timeout)
-    drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(tls, options.token)))
+    drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(tls, options.token), talk.nodes.servers))
     try:
         drive(talk.find(timeout=options.timeout / min(len(urls), 2)))
         is_local = not (given or of_cluster(project)) and (state or not found.urls)

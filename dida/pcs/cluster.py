@@ -4,22 +4,26 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from hashlib import sha256
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
 from dida.addresses import Address
 from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
 from dida.pcs.processes import listens
+from dida.pcs.servers import change_servers
 from dida.protocols.clock import utc
 from dida.protocols.gate import Visit
 from dida.protocols.lines import ok
 from dida.security.machine import Machine, MachineFolder, encoded
 from dida.security.registrar import Registrar
-from dida.wire.cluster import Enrolment, JoinCluster, Renew, Roster
+from dida.wire.cluster import WITH_NODES, Enrolment, JoinCluster, Renew, Roster
 from dida.wire.messages import Ok
+from dida.wire.servers import ChangeServers, ServerList
 
 MAX_FAILURES = 10
 """Failed attempts to join or renew that one address may make in a row."""
@@ -45,7 +49,7 @@ class ClusterPort:
 
     @property
     def _machine(self) -> Machine:
-        """Read each time, since `dida restart` can change the list of servers."""
+        """Read each time, since the list of servers can change."""
         return self._folder.machine
 
     @property
@@ -54,18 +58,30 @@ class ClusterPort:
             raise BadRequest(f"this machine is not a server: ask one of {', '.join(self._machine.settings.servers)}")
         return self._registrar
 
+    @property
+    def servers(self) -> ServerList:
+        """This machine's copy of the list of servers."""
+        return self._machine.settings.server_list
+
+    def _absent(self) -> list[str]:
+        """Return the listed servers that have no valid key."""
+        joined = {each.name for each in self._folder.roster().active().values() if each.role == "server"}
+        return [name for name in self.servers.names if name not in joined]
+
     def status(self) -> dict[str, object]:
         """Return the members that it adds to the PCS's status."""
-        joined = {each.name for each in self._folder.roster().active().values() if each.role == "server"}
         servers = (machine := self._machine).settings.servers
-        return {"machine": machine.name, "servers": servers, "absent": [it for it in servers if it not in joined]}
+        return {"machine": machine.name, "servers": servers, "absent": self._absent()}
 
     def other_nodes(self) -> list[tuple[str, str, Address]]:
         """Return the role, id and address of the other servers' nodes, and of the present worker machines' PCSs."""
         machine, active, now = self._machine, self._folder.roster().active(), self._reactor.seconds()
         self._present = {key: time for key, time in self._present.items() if key in active and now < time + PRESENT_FOR}
         members = (
-            it for key, it in active.items() if it.role == "server" or (it.role == "worker" and key in self._present)
+            it
+            for key, it in active.items()
+            if (it.role == "server" and it.name in machine.settings.servers)
+            or (it.role == "worker" and key in self._present)
         )
         others = (it for it in members if it.name != machine.name)
         return [node for it in others for node in machine.settings.nodes_of(it.name, it.role, 0)]
@@ -76,6 +92,7 @@ class ClusterPort:
         return ok(
             self._server.certificate,
             servers=settings.servers,
+            numbered=settings.numbered,
             ports=msgspec.to_builtins(settings.ports),
             workers=settings.defaults["worker-nodes"],
         )
@@ -98,38 +115,78 @@ class ClusterPort:
         return Ok((), msgspec.to_builtins(enrolment))
 
     async def _join(self, request: JoinCluster) -> Enrolment:
-        _, replaced = self._server.check(request, utc())
+        invitation, replaced = self._server.check(request, utc())
         if replaced and await self._is_running(replaced.name):
             raise BadRequest(f"the {replaced.role} {replaced.name} is running: give another --host, or stop it first")
+        if invitation.role == "server" and request.name not in self.servers.names:
+            await self._change(add=request.name)
         enrolment = self._server.admit(request, utc())
         _log.info("{name} has joined as a {role}", name=request.name, role=enrolment.role)
         return enrolment
+
+    async def _change(self, add: str = "", remove: str = "") -> None:
+        """Change the list of servers, provided that all other machines can follow.
+
+        A machine that is off does not prevent the removal of another one that is off, or neither could ever go.
+        """
+        roster = self._folder.roster()
+        names = {it.name for key, it in roster.active().items() if it.role in WITH_NODES and key not in roster.upgraded}
+        outdated = sorted(names - {self._machine.name, add, remove})
+        if outdated and remove and not await self._is_running(remove):
+            running = await gatherResults([Deferred.fromCoroutine(self._is_running(name)) for name in outdated])
+            outdated = list(compress(outdated, running))
+        if outdated:
+            advice = f"upgrade and start {', '.join(outdated[:20])}, or use dida remove for a machine that is gone"
+            raise BadRequest(f"the servers cannot change until every machine is upgraded: {advice}")
+        request = ChangeServers(add=add, remove=remove, absent=tuple(self._absent()))
+        await change_servers(self._reactor, self._folder, request)
 
     async def _is_running(self, name: str) -> bool:
         machine = self._machine
         return name == machine.name or await listens(self._reactor, Address(name, machine.settings.ports.pcs), 1.5)
 
-    def roster(self, digest: str, visit: Visit | None) -> Ok:
-        """Answer `roster`."""
+    def roster(self, digest: str, visit: Visit | None, servers: ServerList | None = None) -> Ok:
+        """Answer `roster`. The asker's `servers` reach a server that was off while all that it knew were replaced."""
+        roster = self._folder.roster()
         if visit is not None and visit.key:
             self._present[visit.key] = self._reactor.seconds()
-        text = encoded(self._folder.roster())
-        return Ok((own := sha256(text).hexdigest()[:32],), {} if own == digest else msgspec.json.decode(text))
+            if servers is not None and visit.key not in roster.upgraded:
+                news = Roster(upgraded=frozenset({visit.key}))
+                roster = self._folder.update_roster(lambda known: known.merged(news))
+            is_server = visit.identity is not None and visit.identity.kind == "pcs"
+            if servers is not None and is_server and servers.version[:2] == self.servers.version[:2]:
+                self._folder.learn(servers)
+        text = encoded(roster)
+        listed = self.servers
+        own = sha256(text + msgspec.json.encode(listed)).hexdigest()[:32]
+        return Ok((own,), {} if own == digest else msgspec.json.decode(text) | {"servers": msgspec.to_builtins(listed)})
 
-    def remove(self, name: str) -> Ok:
-        """Answer `remove`."""
+    async def unlist(self, name: str) -> Ok:
+        """Answer `unlist`."""
+        self._server  # noqa: B018 - it raises on a worker machine
+        if name in self.servers.names:
+            await self._change(remove=name)
+        return ok(servers=self.servers)
+
+    async def remove(self, name: str) -> Ok:
+        """Answer `remove`. A server's keys are revoked last, since the storage may need its vote."""
         if name == self._machine.name:
             raise BadRequest(f"{name} cannot remove itself: run dida leave there, or ask another server")
-        if not (removed := self._server.remove(name)):
+        await self.unlist(name)
+        removed = self._server.remove(name)
+        if not removed and name not in self.servers.former:
             names = sorted({each.name for each in self._folder.roster().active().values()})
             raise BadRequest(f"there is no member {name}: the members are {', '.join(names[:20])}")
         _log.info("{name} was removed", name=name)
-        return ok(roles=sorted({each.role for each in removed}))
+        return ok(roles=sorted({each.role for each in removed}), servers=self.servers)
 
-    def leave(self, visit: Visit | None) -> Ok:
+    async def leave(self, visit: Visit | None) -> Ok:
         """Answer `leave`."""
         self._server  # noqa: B018 - it raises on a worker machine
-        if visit is None or visit.key not in self._folder.roster().members:
+        members = self._folder.roster().members
+        if visit is None or visit.key not in members:
             raise Forbidden("leave needs the certificate of a member")
+        if members[visit.key].role == "server":
+            await self.unlist(members[visit.key].name)
         self._folder.update_roster(lambda roster: roster.merged(Roster(removed={visit.key: False})))
         return ok()

@@ -31,7 +31,7 @@ from dida.pcs.messages import (
 from dida.pcs.table import Processes
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.wire import grammar
-from dida.wire.cluster import CLUSTER, Authority, JoinCluster, RemoveMember, Renew, ShowRoster
+from dida.wire.cluster import CLUSTER, Authority, JoinCluster, RemoveMember, Renew, ShowRoster, UnlistServer
 from dida.wire.messages import (
     Crash,
     Debug,
@@ -127,13 +127,14 @@ class PcsNode(NodeCommands):
         others = dict.fromkeys(Address.parse(node.pcs) for node in self.table.elsewhere)
         pcs = [NodeAddress(self.id, self.url)] if self.url is not None else []
         pcs += [NodeAddress(id, url) for role, _, id, url in known if role == "pcs"]
-        return whole(
+        reply = whole(
             [StorageAddress(replica, id, url) for role, replica, id, url in known if role == "storage"],
             [NodeAddress(id, url) for role, _, id, url in known if role == "scheduler"],
             [NodeAddress(id, url) for role, _, id, url in known if role == "worker"],
             [*pcs, *(NodeAddress("", url) for url in others if url != self.url)],
             [NodeAddress(id, url) for role, _, id, url in known if role == "http"],
         )
+        return reply if self._cluster is None else ok(**reply.object, servers=self._cluster.servers)
 
     def cmd_debug(self, request: Debug) -> Answer:
         """There is no more to log: each node's output is in its file."""
@@ -172,15 +173,18 @@ class PcsNode(NodeCommands):
         return self._membership.authority()
 
     def cmd_remove(self, request: RemoveMember) -> Answer:
-        return self._membership.remove(request.name)
+        return Deferred.fromCoroutine(self._membership.remove(request.name))
+
+    def cmd_unlist(self, request: UnlistServer) -> Answer:
+        return Deferred.fromCoroutine(self._membership.unlist(request.name))
 
     def peer_request(self, request: Request, connection: LineServer) -> Answer:
         if isinstance(request, JoinCluster | Renew):
             host = str(getattr(cast(Any, connection.transport).getPeer(), "host", ""))
             return Deferred.fromCoroutine(self._membership.enrol(request, host))
         if isinstance(request, ShowRoster):
-            return self._membership.roster(request.digest, connection.visit)
-        return self._membership.leave(connection.visit)
+            return self._membership.roster(request.digest, connection.visit, request.servers)
+        return Deferred.fromCoroutine(self._membership.leave(connection.visit))
 
     def cmd_pause(self, request: Pause) -> Answer:
         self.table.pause(request.id)

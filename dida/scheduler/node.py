@@ -54,6 +54,7 @@ from dida.scheduling.election import LEADER_CHANGED, NotLeading
 from dida.scheduling.ended import Ended
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire import grammar
+from dida.wire.cluster import ClusterSettings
 from dida.wire.messages import NODE, Debug, Ok, Request, Status, System, vocabulary
 from dida.wire.runs import Run
 from dida.wire.whole import whole
@@ -311,6 +312,10 @@ class SchedulerNode(ClientVerbs):
     def on_workers(self) -> None:
         """Look at the requests that wait for workers."""
         self._admission.on_workers()
+
+    def follow_servers(self, settings: ClusterSettings) -> None:
+        """Use the storage nodes of the listed servers."""
+        self.storage_client.follow_servers(settings)
 
     def on_storage(self, addresses: object) -> None:
         """Use the storage nodes that a worker knows, if this scheduler knows none (an earlier one may have)."""

@@ -33,6 +33,7 @@ from dida.wire.cluster import (
     Roster,
     is_host_name,
 )
+from dida.wire.servers import FOUNDING
 
 CLUSTER = "dida"
 REMOVED = "has been removed from the cluster: join again with a new invitation"
@@ -51,7 +52,7 @@ def join_request(key: Any, token: str, name: str, workers: int) -> JoinCluster:
     """Return the request with which the holder of a key joins."""
     public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     signature = sign(key, _JOIN, token.encode(), name.encode())
-    return JoinCluster(token=token, name=name, key=public, workers=workers, signature=signature)
+    return JoinCluster(token=token, name=name, key=public, workers=workers, signature=signature, follows_list=True)
 
 
 def renew_request(folder: MachineFolder, workers: int) -> Renew:
@@ -69,7 +70,7 @@ def found(folder: MachineFolder, name: str, settings: ClusterSettings, workers: 
             stale.unlink()
     authority.create(folder.path, CLUSTER, now)
     machine = Machine(name, "server", settings, authority.key_hash(key))
-    roster = Roster({machine.key: Member(name, "server", now.timestamp())})
+    roster = Roster({machine.key: Member(name, "server", now.timestamp())}, upgraded=frozenset({machine.key}))
     certificates = _certificates(folder.path, settings, name, "server", workers, key, now)
     folder.store(machine, Enrolment("server", certificates, settings.lifetime, roster=roster), workers, now.timestamp())
 
@@ -105,10 +106,10 @@ class Registrar:
         servers = self._folder.machine.settings.servers
         if not is_host_name(name) or name in ("ca", "machine"):
             raise BadRequest(f"invalid name {shown(name)}: give --host a host name or an IP address")
-        if invitation.role == "server" and name not in servers:
-            raise BadRequest(
-                f"{name} is not one of the servers ({', '.join(servers)}): give --host, or join as a worker"
-            )
+        is_new_server = invitation.role == "server" and name not in servers
+        has_changed = self._folder.machine.settings.version != FOUNDING
+        if invitation.role in WITH_NODES and not request.follows_list and (is_new_server or has_changed):
+            raise BadRequest(f"the release on {name} needs a fixed list of servers: upgrade it, and join again")
         if invitation.role == "worker" and name in servers:
             raise Forbidden(f"{name} is a server, but the token is for a worker: use dida invite --role server")
         own = roster.members.get(hashed := authority.key_hash(key))
@@ -126,9 +127,13 @@ class Registrar:
         def add(roster: Roster) -> Roster:
             earlier = (it.joined + 1 for it in roster.members.values() if it.name == request.name)
             member = Member(request.name, role, max([now.timestamp(), *earlier]), invitation.id)
-            return roster.merged(Roster({authority.key_hash(key): member}))
+            members = {authority.key_hash(key): member}
+            upgraded = frozenset(members if request.follows_list and role in WITH_NODES else ())
+            return roster.merged(Roster(members, upgraded=upgraded))
 
         settings = self._folder.machine.settings
+        if role == "server" and request.name not in settings.servers:
+            raise BadRequest(f"{request.name} is not one of the servers ({', '.join(settings.servers)}): join again")
         certificates = _certificates(self._folder.path, settings, request.name, role, request.workers, key, now)
         roster = self._folder.update_roster(add)
         secret = (self._folder.path / "ca.key").read_text() if role == "server" else ""
@@ -151,6 +156,8 @@ class Registrar:
         if (member := roster.members.get(hashed)) is None:
             raise UserError("this server does not know that key yet: ask another one")
         settings = self._folder.machine.settings
+        if member.role == "server" and member.name not in settings.server_list.numbered:
+            raise UserError(f"this server does not know the number of {member.name}: ask another one")
         certificates = _certificates(self._folder.path, settings, member.name, member.role, request.workers, key, now)
         return Enrolment(member.role, certificates, settings.lifetime)
 

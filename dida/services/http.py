@@ -23,7 +23,9 @@ from dida.protocols.gate import gate_of
 from dida.services import security
 from dida.services.node import NodeOptions, Port, ProcessService, default_reactor, metrics_port
 from dida.services.ports import fail
+from dida.services.servers import following_servers
 from dida.services.stock import stock_folder
+from dida.wire.cluster import ClusterSettings
 
 
 class Options(NodeOptions):
@@ -86,9 +88,14 @@ class _Port(Port):
         files = partial(_application, Path(options["files"]))
         super().__init__(reactor, options, Gateway(reactor, talk, self._connections.drive, files, self._status, guard))
         self._options = options
+        self._servers = talk.nodes.servers
         if options["public-name"]:
             _use_public_certificate(options)
         self.metrics = metrics_port(options, reactor, self.factory.metrics)
+
+    def follow_servers(self, settings: ClusterSettings) -> None:
+        """Look for the system at the listed servers."""
+        self._servers.learn(settings.server_list, settings.ports.pcs)
 
     def startService(self) -> None:
         self.factory.doStart()
@@ -137,5 +144,6 @@ def _application(folder: Path, name: str) -> tuple[str, ...]:
 
 def makeService(options: Options, reactor: Any = None) -> ProcessService:
     """The service that the options describe; its port is bound already."""
-    port = _Port(default_reactor(reactor, options), options)
-    return ProcessService(options, port, port.metrics)
+    reactor = default_reactor(reactor, options)
+    port = _Port(reactor, options)
+    return following_servers(ProcessService(options, port, port.metrics), reactor, port.follow_servers)

@@ -18,6 +18,7 @@ from dida.scheduler.blobs import GRACE
 from dida.scheduler.node import SchedulerNode
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
 from dida.services.ports import fail
+from dida.services.servers import following_servers
 from dida.services.traces import tracing
 from dida.wire.settings import parse_duration
 
@@ -130,7 +131,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         archive=_archive(options) if options["data"] is not None and options["history-days"] else None,
         blob_grace=options["blob-grace"],
     )
-    return NodeService(node, options, reactor)
+    return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)
 
 
 def _archive(options: Options) -> Archive:

@@ -29,6 +29,7 @@ from dida.services.node import (
     number,
 )
 from dida.services.ports import fail
+from dida.services.servers import following_servers
 from dida.storage.node import StorageNode
 
 if TYPE_CHECKING:
@@ -209,7 +210,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         debug=bool(options["debug"]),
         disk=disk,
     )
-    return NodeService(node, options, reactor)
+    return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)
 
 
 def _disk(options: Options, reactor: Any, me: Member, config: Config) -> tuple[DiskLog, Ghost]:

@@ -32,6 +32,7 @@ from dida.services.node import (
     number,
 )
 from dida.services.ports import fail
+from dida.services.servers import following_servers
 from dida.services.stock import stock_folder
 from dida.services.traces import node_provider
 from dida.wire.app import APP, App
@@ -246,4 +247,4 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         on_end=reactor.stop,
         app=options.app,
     )
-    return NodeService(node, options, reactor)
+    return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)

@@ -35,6 +35,7 @@ from dida.replication.replica import Replica
 from dida.storage.fast_path import FastPath, Token
 from dida.storage.rescue import rescue
 from dida.wire import grammar
+from dida.wire.cluster import ClusterSettings
 from dida.wire.messages import (
     NODE,
     Debug,
@@ -169,6 +170,13 @@ class StorageNode(NodeCommands):
         if self._disk is not None:
             self._disk.start()
         self._ticks.start(TICK, now=True)
+
+    def follow_servers(self, settings: ClusterSettings) -> None:
+        """Give the replica its machine's list of servers, and stop connecting to former servers."""
+        servers = settings.server_list
+        self.replica.membership.follow(servers, lambda name: Address(name, settings.ports.storage))
+        for url in [url for url in self._links if Address.parse(url).host in servers.former]:
+            self._links.pop(url).stop()
 
     def leave(self) -> Deferred[Any] | None:
         """Shut down in order; the Deferred fires when another node has the state, or after `drain` seconds."""
@@ -416,7 +424,7 @@ class StorageNode(NodeCommands):
     def _forged(self, message: PeerMessage, id: str) -> str:
         """Return why a message is not from the node with this id; empty if it may be."""
         view = self.replica.context.view
-        ids = {str(each.replica): each.id for each in self._named}
+        ids = {str(each.replica): each.id for each in (*self._named, *self.replica.membership.named)}
         ids |= {str(each.replica): each.id for each in view.members} if view is not None else {}
         claimed = {ids.get(message.sender.partition(":")[0], id)}  # an incarnation begins with its replica's number
         if isinstance(message, Join):

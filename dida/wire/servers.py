@@ -13,6 +13,8 @@ from dida.wire.messages import Request
 MAX_SERVERS = 9
 MAX_NUMBER = 200
 """The most names that a cluster's servers can have over its life. The list must fit on a line."""
+CHANGE_TIMEOUT = 15.0
+"""Seconds for which a PCS tries to change the list."""
 ListVersion = tuple[int, str, int]
 """The number and the tie-break of the last recovery, and the number of changes since then."""
 FOUNDING: ListVersion = (0, "", 0)

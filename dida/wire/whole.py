@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from dida.addresses import NodeAddress, StorageAddress
 from dida.wire.messages import Member, Ok
+from dida.wire.servers import ServerList
 
 MAX_SCHEDULERS = 10
 """The most schedulers that a node knows."""
@@ -34,6 +35,8 @@ class KnownNodes(Struct, frozen=True):
     workers: tuple[KnownNode, ...] = ()
     pcs: tuple[KnownNode, ...] = ()
     http: tuple[KnownNode, ...] = ()
+    servers: ServerList | None = None
+    """The list of servers, if the reply is from a PCS of a cluster."""
 
 
 def whole(

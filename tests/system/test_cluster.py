@@ -1,6 +1,7 @@
 """A cluster whose machines are loopback addresses: founding, joining, roles, removal, and every way to be refused."""
 
 import re
+import shlex
 import socket
 import ssl
 import subprocess
@@ -243,8 +244,14 @@ def test_the_command_lines_of_the_compose_file(tmp_path):
         return re.sub(r"host\d", lambda name: all[name[0]].name, text).replace(":10000", f":{port + 3}")
 
     def start(name):
-        words = [*DIDA, *map(localized, compose["services"][name]["command"]), "--host", all[name].name]
-        started.append(all[name].popen(words, {"DIDA_JOIN_TOKEN": token}, stdout=subprocess.DEVNULL))
+        service = compose["services"][name]
+        assert "environment" not in service and "invitation:/run/invitation" in service["volumes"]
+        shell, flag, script, *rest = service["entrypoint"]
+        script = script.replace("$$", "$").replace("exec dida", f"exec {shlex.join(DIDA)}")
+        script = script.replace("/run/invitation", str(tmp_path))
+        (tmp_path / "token").write_text(f"{token}\r\n")
+        words = [shell, flag, script, *rest, *map(localized, service["command"]), "--host", all[name].name]
+        started.append(all[name].popen(words, stdout=subprocess.DEVNULL))
         until(f"{name} has started", (all[name].folder / ".dida/system.json").exists, 60)
         all[name](" ".join(compose["services"][name]["healthcheck"]["test"][2:]))
 
@@ -278,6 +285,8 @@ def test_a_server_that_leaves_loses_its_key_and_no_client_takes_its_name(tmp_pat
         assert "has left" in second("leave")
         roster = MachineFolder(first.folder / ".dida/cluster").roster()
         assert [each.name for each in roster.active().values()] == [first.name]
+        first("put alone 1")
+        assert "majority" in first.refused("leave")
     finally:
         for each in (first, second):
             each.power_off()

@@ -40,6 +40,7 @@ from dida.protocols.link_pool import ConnectionPool
 from dida.runner.code.loading import FolderMissing
 from dida.runner.printing import Streams
 from dida.wire import grammar
+from dida.wire.cluster import ClusterSettings
 from dida.wire.deployments import Build, Inspect
 from dida.wire.flows import SEMANTICS, Turn
 from dida.wire.live import LEDGER_FORMAT
@@ -360,6 +361,12 @@ class WorkerNode(NodeCommands):
 
     def cmd_inspect(self, request: Inspect) -> Answer:
         return Deferred.fromCoroutine(self.bundles.inspect(request))
+
+    def follow_servers(self, settings: ClusterSettings) -> None:
+        """Use the schedulers and the storage nodes of the listed servers."""
+        listed = [address for _, address in settings.on_servers("scheduler")]
+        self.registration.follow(listed, settings.server_list.former)
+        self.storage_client.follow_servers(settings)
 
     def cmd_scheduler(self, request: SchedulerAt) -> Answer:
         self._schedulers.note(request.where, self._reactor.seconds())

@@ -6,7 +6,7 @@ The worker also retries at a scheduler that refuses: another worker with the sam
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from twisted.internet.task import LoopingCall
@@ -58,8 +58,9 @@ class Registration:
     """The registration of the worker `me` at all of `schedulers`, repeated every `every` seconds."""
 
     def __init__(self, reactor: Any, me: NodeAddress, schedulers: Iterable[Address], every: float) -> None:
-        request = Register(me.id, str(me.address))
-        self._schedulers = [_Scheduler(reactor, each, request) for each in dict.fromkeys(schedulers)]
+        self._reactor = reactor
+        self._request = Register(me.id, str(me.address))
+        self._schedulers = [_Scheduler(reactor, each, self._request) for each in dict.fromkeys(schedulers)]
         self._every = every
         self._repeating = LoopingCall(self._register_again)
         self._repeating.clock = reactor
@@ -75,6 +76,18 @@ class Registration:
             scheduler.link.start()
         if self._schedulers:
             self._repeating.start(self._every, now=False)
+
+    def follow(self, listed: Iterable[Address], former: Collection[str]) -> None:
+        """Register at the `listed` schedulers too, and no longer at those on the `former` hosts."""
+        for scheduler in [each for each in self._schedulers if each.address.host in former]:
+            self._schedulers.remove(scheduler)
+            scheduler.link.stop()
+        for address in listed:
+            if str(address) not in self.states:
+                scheduler = _Scheduler(self._reactor, address, self._request)
+                self._schedulers.append(scheduler)
+                if self._repeating.running:
+                    scheduler.link.start()
 
     def leave(self) -> list[Address]:
         """Stop registering; return the schedulers that may still send operators."""
