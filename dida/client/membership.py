@@ -120,7 +120,7 @@ def renew(folder: MachineFolder, workers: int | None = None, server: Address | N
                 enrolment = Registrar(folder).renew(request, utc())
             else:
                 enrolment = msgspec.convert(_ask(address, (folder.path / "ca.pem").read_text(), request), Enrolment)
-            issued = _time_of_issue(enrolment, server)
+            issued = _time_of_issue(enrolment, address)
         except DidaError as caught:
             if caught.object.get("removed"):
                 folder.change(removed=True)

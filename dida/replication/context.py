@@ -88,7 +88,7 @@ class ReplicaContext:
         return self.me.component in self.stops
 
     def rank(self, incarnation: str) -> int:
-        """Return 0 for a member that stays, 1 for one whose disk is full or slow, 2 for one that shuts down.
+        """Return 0 for a member that stays, 1 if its disk is full or slow or it is being removed, 2 if it shuts down.
 
         The lowest of the lowest rank leads; those of a higher rank than the leader go, if enough others stay.
         """
@@ -102,6 +102,8 @@ class ReplicaContext:
 
     def is_only_slow(self, incarnation: str) -> bool:
         """Return True if another member has no reason to leave but the speed of its disk."""
+        if incarnation == self.leaver:
+            return False
         return incarnation in self.speeds.slow_peers and incarnation not in self.full and incarnation not in self.stops
 
     @property

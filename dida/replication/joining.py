@@ -139,7 +139,10 @@ class Joining:
 
     @property
     def majority(self) -> int:
-        """The fewest members that are more than half of the listed ones."""
+        """The fewest members that are more than half of the listed ones. A new server counts once it has the data."""
+        servers = self.context.servers
+        if servers is not None:
+            return (len(servers.names) - len(servers.joining)) // 2 + 1
         members = self.context.view.members if self.context.view is not None else ()
         return len({each.replica for each in self.named} | {each.replica for each in members}) // 2 + 1
 

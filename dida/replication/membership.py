@@ -272,7 +272,7 @@ class Membership:
             ballot.have[peer] = has.have
             ballot.prepared[peer] = set(has.prepared)
             ballot.supports_transactions &= has.transactions
-            if not has.follows_list:
+            if self.context.servers is not None and not has.follows_list:
                 ballot.outdated.add(peer)
             self.detection.listen_to_all(peer, now)
             self._push_on(ballot, now)

@@ -53,12 +53,6 @@ class NextView:
     _outranked: float = -FOREVER
     """When a node with a newer view on its disk was last present."""
 
-    @property
-    def listed(self) -> int:
-        """The number of listed servers that have had the data, or else that of the named nodes."""
-        servers = self.context.servers
-        return len(self._others_named) + 1 if servers is None else len(servers.names) - len(servers.joining)
-
     def members(self, needed: bool, now: float) -> tuple[Member, ...] | None:
         """Return the members of the view after the one in force.
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from twisted.application.internet import TimerService
-from twisted.application.service import MultiService
+from twisted.application.service import MultiService, Service
+from twisted.internet.task import LoopingCall
 
 from dida.protocols import tls
 
 if TYPE_CHECKING:
     from dida.wire.cluster import ClusterSettings
+    from dida.wire.servers import ServerList
 
 INTERVAL = 0.25
 """Seconds between two looks at the file."""
@@ -34,16 +35,31 @@ def following_servers(service: S, reactor: Any, follow: Callable[[ClusterSetting
     if folder.read() is None:
         return service
     file = Watched(folder.path / STATE, lambda _: folder.machine.settings)
-    followed = None
-
-    def look() -> None:
-        nonlocal followed
-        settings = file.value()
-        if settings.server_list != followed:
-            followed = settings.server_list
-            follow(settings)
-
-    timer = TimerService(INTERVAL, look)
-    timer.clock = reactor
-    timer.setServiceParent(service)
+    _Follower(reactor, file.value, follow).setServiceParent(service)
     return service
+
+
+class _Follower(Service):
+    def __init__(
+        self, reactor: Any, read: Callable[[], ClusterSettings], follow: Callable[[ClusterSettings], None]
+    ) -> None:
+        self._read = read
+        self._follow = follow
+        self._followed: ServerList | None = None
+        self._timer = LoopingCall(self._look)
+        self._timer.clock = reactor
+
+    def startService(self) -> None:
+        super().startService()
+        self._timer.start(INTERVAL, now=True)
+
+    def stopService(self) -> None:
+        super().stopService()
+        if self._timer.running:
+            self._timer.stop()
+
+    def _look(self) -> None:
+        settings = self._read()
+        if settings.server_list != self._followed:
+            self._followed = settings.server_list
+            self._follow(settings)

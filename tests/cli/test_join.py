@@ -1,0 +1,73 @@
+"""Pasted tokens, interrupted joins, and a machine's copy of the list of servers."""
+
+import pytest
+from click.testing import CliRunner
+
+from dida.cli import cluster, local
+from dida.cli.main import main
+from dida.client import membership
+from dida.errors import Forbidden, UnknownOutcome
+from dida.protocols.clock import utc
+from dida.security import registrar
+from dida.security.machine import MachineFolder
+from dida.wire.cluster import ClusterSettings, Ports
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    folder = MachineFolder(tmp_path / "server")
+    registrar.found(folder, "b", ClusterSettings(("a", "b"), Ports(), 60), 1, utc())
+    return folder
+
+
+@pytest.fixture
+def token(server):
+    return registrar.Registrar(server).invite("server", utc())
+
+
+def join_until(monkeypatch, problem, *words):
+    """Return the tokens that `dida join` has used when it meets the problem."""
+    used = []
+
+    def introduction_of(server, token):
+        used.append(token)
+        raise problem
+
+    monkeypatch.setattr(membership, "introduction_of", introduction_of)
+    CliRunner().invoke(cluster.join, ["localhost:1", *words])
+    return used
+
+
+def test_a_token_survives_pasting(token, monkeypatch, tmp_path):
+    for words in ([f'"{token}"'], [f"'{token[:50]}\r\n  {token[50:]}'\n"], [token[:50], token[50:]]):
+        assert join_until(monkeypatch, Forbidden("no"), "--", *words) == [token]
+    assert not (tmp_path / ".dida").exists()
+
+
+@pytest.mark.parametrize("line", ["join|{}", "join|{}|localhost:1", "join|localhost:1 {}", "join|--role|{}", "join {}"])
+def test_a_misplaced_token_is_not_echoed(token, line, capsys):
+    with pytest.raises(SystemExit):
+        main(line.format(token).split("|"))
+    said = "".join(capsys.readouterr())
+    assert said and not any(token[at : at + 12] in said for at in range(len(token) - 12))
+
+
+@pytest.mark.parametrize("problem", [KeyboardInterrupt(), UnknownOutcome("no reply")])
+def test_an_interrupted_join_starts_no_system(token, monkeypatch, problem):
+    join_until(monkeypatch, problem, token)
+    join_until(monkeypatch, Forbidden("no"), token)
+    monkeypatch.setattr(local, "claim", lambda folder: pytest.fail("it starts"))
+    assert "run dida join again" in str(CliRunner().invoke(local.up).exception)
+
+
+def test_a_machine_keeps_the_newest_list_and_a_recovery_outranks_it(server):
+    founding = server.machine.settings
+    grown = founding.server_list.adding("c")
+    server.learn(grown)
+    server.change(settings=founding)
+    assert server.machine.settings.servers == ("a", "b", "c")
+    assert server.make_only_server((1, "x")) == 2
+    server.learn(grown.adding("d"))
+    assert [id for id, _ in server.machine.settings.on_servers("storage")] == ["s2"]
