@@ -75,7 +75,7 @@ def test_one_server_becomes_three_five_one_and_three(machines):
 
 
 def test_a_cluster_with_a_fixed_list_upgrades_and_grows(machines, tmp_path):
-    archive = subprocess.run(["git", "archive", FIXED_LIST_RELEASE, "dida", "twisted"], cwd=ROOT, capture_output=True)
+    archive = subprocess.run(["git", "archive", FIXED_LIST_RELEASE], cwd=ROOT, capture_output=True)
     if archive.returncode:
         pytest.skip("this checkout lacks the earlier release")
     subprocess.run(["tar", "x"], input=archive.stdout, cwd=tmp_path, check=True)
