@@ -114,16 +114,6 @@ class MachineFolder:
             with alone_in(self.path):
                 self._write(self.machine, servers)
 
-    def make_only_server(self, generation: tuple[int, str]) -> int:
-        """Make this stopped machine the cluster's only listed server, and return its permanent number N.
-
-        Its data directory must have a forced or restored `sN`. `generation` is the recovery's number and tie-break.
-        """
-        machine = self.machine
-        servers = machine.settings.with_only_server(machine.name, generation).server_list
-        self.learn(servers)
-        return servers.number_of(machine.name)
-
     def _write(self, machine: Machine, servers: ServerList) -> None:
         machine = msgspec.structs.replace(machine, settings=machine.settings.with_servers(servers))
         write(self.path / STATE, msgspec.json.encode(machine), 0o600)

@@ -68,6 +68,6 @@ def test_a_machine_keeps_the_newest_list_and_a_recovery_outranks_it(server):
     server.learn(grown)
     server.change(settings=founding)
     assert server.machine.settings.servers == ("a", "b", "c")
-    assert server.make_only_server((1, "x")) == 2
+    server.change(settings=founding.with_only_server("b", (1, "x")))
     server.learn(grown.adding("d"))
     assert [id for id, _ in server.machine.settings.on_servers("storage")] == ["s2"]
