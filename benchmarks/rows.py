@@ -10,6 +10,7 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 
 from benchmarks import crashes, ledger, peers, scripts
+from benchmarks.backup import backup
 from benchmarks.bench import Bench
 from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
@@ -365,6 +366,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "pool": pool,
     "live": live,
     "history": history,
+    "backup": backup,
     "blobs": blobs,
     "children": ledger.children,
     "sleeping": ledger.sleeping,

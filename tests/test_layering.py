@@ -25,6 +25,9 @@ CLOCKS = {"time", "datetime"}
 CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
 TIME_OF_DAY = {
+    "dida.backup.creation",
+    "dida.backup.schedule",
+    "dida.pcs.backups",
     "dida.cli.runs",
     "dida.cli.upkeep",  # certificates are due for renewal at a time of day
     "dida.client.membership",
@@ -41,6 +44,7 @@ TIME_OF_DAY = {
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
 DATES = {
+    "dida.backup.summary",
     "dida.functions.live",  # the types that `once` records
     "dida.blobs.objects",  # the durations that obstore takes, its retries, and the exact time in a lease
     "dida.client.filters",  # the dates that searches take

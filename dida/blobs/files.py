@@ -10,12 +10,15 @@ from typing import BinaryIO, Protocol
 
 from dida.blobs.references import SETTING
 from dida.errors import StorageFull, Unavailable
+from dida.file_modes import private
 from dida.fsync import sync_file
 
 PARTIAL = "partial-"
 """The prefix of files that are being written."""
 MARKER = "dida-blobs"
 """The file with a directory's random id, by which a process knows that it sees the same one as the scheduler."""
+LAST_STORE = "blob-store"
+"""The file in a scheduler's data directory with the path of the store that it has used last."""
 HEADROOM = 256 * 2**20
 """The bytes that blobs leave free, or a quarter of a small disk. Records and logs are often on the same one."""
 SPARE_INODES = 10_000
@@ -69,6 +72,9 @@ class Files(Protocol):
     def listing(self) -> dict[str, float]:
         """Return the time of each file."""
 
+    def sizes(self) -> Iterator[tuple[str, int]]:
+        """Yield the name and size of each file, without holding them all in memory."""
+
     def delete(self, name: str) -> None:
         """Remove a file if it exists."""
 
@@ -91,11 +97,31 @@ def prepare_directory(path: str) -> str:
         return directory.found_id()
 
 
+def check_mounted(path: str) -> None:
+    """Raise Unavailable unless a directory that has been a blob store still is one."""
+    marker = os.path.join(path, MARKER)
+    if not os.path.exists(marker):
+        raise Unavailable(
+            f"the blob store {path} is empty or missing: mount it, or restore it with dida recover; to go on without"
+            f" its blobs, write any word into {marker}"
+        )
+
+
+def check_same_store(data: str, place: str) -> None:
+    """Call `check_mounted` if the scheduler with that data directory has used the place before."""
+    with suppress(OSError), open(os.path.join(data, LAST_STORE), "rb") as last:
+        if "://" not in place and os.fsdecode(last.read()) == os.path.abspath(place):
+            check_mounted(place)
+
+
 class Directory:
     """The files in a directory whose marker has that id."""
 
-    def __init__(self, path: str, id: str) -> None:
+    def __init__(self, path: str, id: str, what: str = "blob store", is_private: bool = False) -> None:
+        """`what` names it in errors. Only their owner can read the files of a private one."""
         self.where = path
+        self._what = what
+        self._opener = private if is_private else None
         self._id = id
 
     def found_id(self) -> str:
@@ -117,17 +143,17 @@ class Directory:
             yield
         except OSError as problem:
             if problem.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
-                raise StorageFull(f"the disk of the blob store {self.where} is full: free some space") from None
+                raise StorageFull(f"the disk of the {self._what} {self.where} is full: free some space") from None
             why = (problem.strerror or str(problem)).lower()
-            raise Unavailable(f"cannot use the blob store {self.where}: {why}") from None
+            raise Unavailable(f"cannot use the {self._what} {self.where}: {why}") from None
 
     def check_room(self, size: int) -> None:
         """Raise StorageFull if so many more bytes would use up the headroom."""
         space = os.statvfs(self.where)
         headroom = min(HEADROOM, space.f_blocks * space.f_frsize // 4)  # 0 if the file system reports no size
-        if self._id and headroom and space.f_bavail * space.f_frsize - size < headroom:
+        if (self._id or self._opener) and headroom and space.f_bavail * space.f_frsize - size < headroom:
             raise StorageFull(
-                f"the disk of the blob store {self.where} is full, but for the {headroom >> 20} MiB that blobs leave"
+                f"the disk of the {self._what} {self.where} is full, but for the {headroom >> 20} MiB that blobs leave"
                 " free: free some space, or delete runs"
             )
         if self._id and 0 < space.f_favail < min(SPARE_INODES, space.f_files // 4):  # some file systems always say 0
@@ -141,7 +167,8 @@ class Directory:
     @contextmanager
     def draft(self) -> Iterator[Draft]:
         with self.errors():
-            file = open(self._path(PARTIAL + os.urandom(8).hex()), "xb")  # noqa: SIM115 - closing it may fail too
+            path = self._path(PARTIAL + os.urandom(8).hex())
+            file = open(path, "xb", opener=self._opener)  # noqa: SIM115 - closing it may fail too
         try:
             yield _Draft(self, file)
         finally:
@@ -193,6 +220,12 @@ class Directory:
                 with suppress(FileNotFoundError):
                     times[entry.name] = entry.stat().st_mtime
         return times
+
+    def sizes(self) -> Iterator[tuple[str, int]]:
+        with self.errors(), os.scandir(self.where) as entries:
+            for entry in entries:
+                with suppress(FileNotFoundError):
+                    yield entry.name, entry.stat().st_size
 
     def delete(self, name: str) -> None:
         with self.errors(), suppress(FileNotFoundError):

@@ -67,12 +67,14 @@ _SERVER = re.compile(r"https?://([\w.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?(/[\w./-]*
 class Bucket:
     """The objects under `s3://BUCKET/PREFIX`. Making one sends no request, and raises UserError if it cannot work."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, what: str = "blob store") -> None:
+        """`what` names it in errors."""
+        self._what = what
         if (found := _URL.fullmatch(url)) is None:
             shown = escape_controls(re.sub(r"//.*@", "//…@", url))
-            raise UserError(f"{shown} is not a blob store: give a directory, or s3://BUCKET/PREFIX")
+            raise UserError(f"{shown} is not a {what}: give a directory, or s3://BUCKET/PREFIX")
         if find_spec("obstore") is None:
-            raise UserError(f"the blob store {url} needs obstore: pip install '.[s3]' in DIDA's source directory")
+            raise UserError(f"the {what} {url} needs obstore: pip install '.[s3]' in DIDA's source directory")
         self.where = url
         self._bucket, self._prefix = found[1], found[2].lstrip("/")
         self._stores: dict[tuple[timedelta, timedelta | None, bool], S3Store] = {}
@@ -83,13 +85,13 @@ class Bucket:
 
         if not any(all(map(os.environ.get, names)) for names in CREDENTIALS):
             raise Unavailable(
-                f"there are no credentials for the blob store {self.where}: set AWS_ACCESS_KEY_ID and"
+                f"there are no credentials for the {self._what} {self.where}: set AWS_ACCESS_KEY_ID and"
                 " AWS_SECRET_ACCESS_KEY, or AWS_METADATA_ENDPOINT for an instance role, and give an isolated operator"
                 ' pass_env=["AWS_*"]'
             )
         name = next(filter(os.environ.__contains__, ENDPOINTS), "")
         if name and not _SERVER.fullmatch(os.environ[name]):
-            raise Unavailable(f"cannot use the blob store {self.where}: {name} must be like https://HOST:PORT")
+            raise Unavailable(f"cannot use the {self._what} {self.where}: {name} must be like https://HOST:PORT")
         return S3Store(
             self._bucket,
             prefix=self._prefix or None,
@@ -118,7 +120,7 @@ class Bucket:
 
         if _first_process() != os.getpid():
             raise Unavailable(
-                f"cannot use the blob store {self.where} in a fork of a process that has used it: start processes"
+                f"cannot use the {self._what} {self.where} in a fork of a process that has used it: start processes"
                 ' with "spawn", or connect through the gateway'
             )
         try:
@@ -127,7 +129,7 @@ class Bucket:
                 self._stores[settings] = self._connect(*settings)
             yield self._stores[settings]
         except (BaseError, OSError, ValueError) as problem:
-            raise Unavailable(f"cannot use the blob store {self.where}: {reason(problem)}") from None
+            raise Unavailable(f"cannot use the {self._what} {self.where}: {reason(problem)}") from None
 
     @contextmanager
     def draft(self) -> Iterator[Draft]:
@@ -219,6 +221,11 @@ class Bucket:
             found = client.list_with_delimiter()["objects"]
         # No draft is in the bucket, so an object that is named like one is somebody else's.
         return {it["path"]: it["last_modified"].timestamp() for it in found if not it["path"].startswith(PARTIAL)}
+
+    def sizes(self) -> Iterator[tuple[str, int]]:
+        with self._client(RETRY_TIMEOUT) as client:
+            for page in client.list(chunk_size=1000):
+                yield from ((it["path"], it["size"]) for it in page if "/" not in it["path"])
 
     def delete(self, name: str) -> None:
         with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):

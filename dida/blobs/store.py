@@ -13,6 +13,7 @@ A writer renews the lease and then looks for `doomed`; the sweep does the revers
 from __future__ import annotations
 
 import io
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -41,8 +42,17 @@ LEASE, PARTS, KEPT, DOOMED = ".lease", ".parts", ".kept.", ".doomed"
 DOOMED_SECONDS = 60.0
 """The age from which a `doomed` marker counts as left behind. Until then, writers wait for the sweep."""
 POLL = 0.25
+HOLD = "dida-backup-"
+"""The prefix of the file by which a running backup keeps every blob from being deleted."""
+HOLD_SECONDS = 180.0
+"""The age from which such a file counts as left behind."""
 
 Source = bytes | bytearray | memoryview | BinaryIO
+
+
+def is_content(name: str) -> bool:
+    """Return True for the files that a copy of a store needs: blobs, and their `parts` and `kept` files."""
+    return re.fullmatch(r"[0-9a-f]{64}(\.parts|\.kept\.[0-9a-f]{16})?", name) is not None
 
 
 class MissingBlob(Damaged):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from dida.blobs.files import PARTIAL, RESOLUTION, Files
-from dida.blobs.store import DOOMED, DOOMED_SECONDS, KEPT, LEASE, PARTS
+from dida.blobs.store import DOOMED, DOOMED_SECONDS, HOLD, HOLD_SECONDS, KEPT, LEASE, PARTS
 from dida.errors import DidaError
 
 RENEWAL = 0.25
@@ -62,6 +62,7 @@ def sweep(
         return 0
     for name, when in times.items():
         abandoned = name.startswith(PARTIAL) and when < now - max(grace, MIN_PARTIAL_AGE)
+        abandoned |= name.startswith(HOLD) and when < now - HOLD_SECONDS
         if abandoned or (name.endswith(DOOMED) and _OF_BLOB.match(name) and when < now - DOOMED_SECONDS):
             with problems.deferred():
                 files.delete(name)
@@ -117,6 +118,8 @@ def _delete(
     def is_fresh(digest: str) -> bool:
         return digest not in expiries or max(times.get(digest + end, 0.0) for end in ("", LEASE)) > expiries[digest]
 
+    if any(name.startswith(HOLD) for name in times):  # a backup is being made
+        expiries = {}
     wholes = (name.removesuffix(PARTS) for name in times if name.endswith(PARTS))
     spared = live | _with_parts(files, filter(is_fresh, wholes), times)
     spared |= {name[:64] for name in times if name[64:].startswith(KEPT)}

@@ -91,6 +91,10 @@ class TimedFiles:
     def modified(self, name: str) -> float | None:
         return self.call(partial(self._files.modified, name))
 
+    def sizes(self) -> Iterator[tuple[str, int]]:
+        files = self._files.sizes()
+        return iter(lambda: self.call(lambda: next(files, None)), None)
+
     def listing(self) -> dict[str, float]:
         return self.call(self._files.listing)
 

@@ -12,6 +12,7 @@ from dida.chains.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Pos
 from dida.permissions import Permission
 from dida.versions import Version
 from dida.wire import messages
+from dida.wire.backups import BackupBlobs, BackupHistory
 from dida.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
@@ -454,6 +455,8 @@ SCHEDULER = (
     Cancel,
     *DURABLE,
     *HISTORY,
+    BackupHistory,
+    BackupBlobs,
     *LIVE,
     *DEPLOYMENT,
     ListWorkers,

@@ -18,6 +18,7 @@ from msgspec import convert, json
 from dida.addresses import Address
 from dida.cli import connection, founding, local
 from dida.cli.down import stop_system
+from dida.cli.generations import must_rejoin, on_joined
 from dida.cli.join_token import cleaned
 from dida.cli.layout import in_cluster
 from dida.cli.output import emit, say, warn
@@ -134,7 +135,7 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     if member is not None and invitation is not None:
         if not invitation.is_for((own.path / "ca.pem").read_bytes()) or invitation.role != member.role:
             raise UserError(f"this directory is the {member.role} {member.name} of a cluster: run dida leave first")
-        member = None if _is_removed(own, address) else member
+        member = None if must_rejoin(own, address) or _is_removed(own, address) else member
     elif member is not None and address.host not in member.settings.servers:
         with suppress(DidaError):  # the machine must also start while that server is off
             membership.learn_servers(own, address)
@@ -173,6 +174,7 @@ def _join_with_nodes(folder: MachineFolder, server: Address, token: str, role: R
         machine = membership.join(new, server, token, name, project.worker_nodes, said.authority)
         if is_new_server:
             founding.set_old_records_aside(Path(project.data or ""))
+        on_joined(new, folder, server, Path(project.data or ""))
         new.change(flags={name: value for name, value in flags.items() if name in REMEMBERED})
     say(f"joined   as the {role} {name}")
     joined = {each.name for each in folder.roster().active().values() if each.role == "server"}

@@ -11,6 +11,8 @@ import click
 from dida.cli.output import say, warn
 from dida.errors import UserError
 
+SERVING_TIMEOUT = 2.5
+"""Seconds in which a node that serves shows that in its directory."""
 _FOLDER = click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 
 
@@ -31,9 +33,26 @@ def backup(folder: Path, file: Path) -> None:
     saved = archive.backup(folder, file)
     say(f"saved {saved.records:,} records of {saved.id} in {file}")
     _also(saved.ledger)
-    _warn(saved.id, saved.older)
+    _warn(saved.id, saved.older or _not_serving(folder))
     if any((blobs := folder.parent / "blobs").glob("*.lease")):
         warn(f"the backup does not have the large values and files in {blobs}: copy that directory too")
+
+
+def _not_serving(folder: Path) -> str:
+    """Return a warning unless the node goes on serving."""
+    from dida.disk.folder import SERVED
+    from dida.protocols.clock import monotonic, sleep
+
+    mark = folder / SERVED
+    if not mark.exists():
+        return ""
+    before = mark.stat().st_mtime
+    ends = monotonic() + SERVING_TIMEOUT
+    while monotonic() < ends:
+        if mark.stat().st_mtime != before:
+            return ""
+        sleep(0.05)
+    return "it is stopped or cut off, so the others may have newer ones; dida backup create checks that"
 
 
 def _also(ledger: tuple[str, ...]) -> None:

@@ -57,6 +57,7 @@ def settings_of(project: Project, file: str = CONFIG) -> ClusterSettings:
     if project.blobs and "://" not in project.blobs and not os.path.isabs(project.blobs):
         raise UserError(f"{file}: a cluster's blobs must be at the same path on every machine: make it absolute")
     defaults |= {"blobs": project.blobs} if project.blobs else {}
+    defaults |= {"backup": structs.asdict(project.backup)} if project.backup else {}
     for table in ("storage", "worker", "scheduler", "gateway"):
         defaults[table] = {key: value for key, value in getattr(project, table).items() if key not in PER_MACHINE}
     return ClusterSettings(servers, structs.replace(ports, http=project.http or ports.http), lifetime, defaults)

@@ -12,7 +12,7 @@ import click
 
 from dida.cli.inputs import read_input
 from dida.cli.layout import FreePorts, on_one_machine
-from dida.cli.review import review
+from dida.cli.review import check_blob_store, review
 from dida.cli.scripted import PUPPETMASTER, check_after_nodes
 from dida.cli.settings import given_flags, options_of, settings
 from dida.cli.state import claim, refuse_second_system
@@ -58,18 +58,21 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
 
     State and logs are kept in .dida.
     """
+    from dida.cli.generations import check_startable
     from dida.cli.running import Running, go_on_in_background
     from dida.cli.supervisor import end_leftovers, refuse_copy
     from dida.pcs.data_root import check_data_root
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
     refuse_second_system(folder)
+    check_startable(folder)
     machine = MachineFolder(folder / MEMBERSHIP).read()
     if machine is None:
         refuse_unfinished_join(folder)
     project = settings(flags, machine)
     review(project, Path(CONFIG))
     check_data_root(project.data)
+    check_blob_store(project, MachineFolder(folder / MEMBERSHIP))
     member = None
     if project.tls:
         require_tls()

@@ -35,7 +35,8 @@ COMMANDS = {
     "queues": ("queue", "schedule"),
     "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),
     "nodes": ("status", "workers", "operators", "drain", "top"),
-    "data": ("backup", "restore", "data"),
+    "backup": ("backup", "recover"),
+    "data": ("restore", "data"),
     "start": ("init", "completion"),
     "protect": ("ca", "token", "shell"),
 }
@@ -46,7 +47,7 @@ SECTIONS = {
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Cluster": ("cluster",),
-    "Administration": ("data", "protect"),
+    "Administration": ("backup", "data", "protect"),
 }
 """The headings of `--help`, and the modules whose commands they list."""
 

@@ -7,13 +7,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from dida.cli.output import warn
+from dida.client.locate import FOLDER, MEMBERSHIP
 from dida.client.project import Project, located, looks_like_no_directory
 from dida.errors import UserError
+from dida.security.machine import MachineFolder
 from dida.wire.app import APP
 
 
 def review(project: Project, config: Path) -> None:
-    """Print notes and warnings about a project. Raises UserError if its `blobs` cannot be what was meant."""
+    """Print notes and warnings about a project. Raises UserError if its `blobs` or `[backup]` is invalid."""
     blobs = project.blobs or ""
     if looks_like_no_directory(blobs) and not (blobs.startswith("s3://") and "$" not in blobs):
         if "://" in blobs or not os.path.isdir(config.parent / os.path.expanduser(blobs)):
@@ -22,9 +24,28 @@ def review(project: Project, config: Path) -> None:
         _warn_of_directory("blobs", config)  # an earlier release has stored blobs there
     if looks_like_no_directory(project.data or ""):
         _warn_of_directory("data", config)
+    if project.backup is not None:
+        from dida.backup.schedule import plan_of
+
+        plan_of(
+            project.backup, project.cluster is not None or (config.parent / FOLDER / MEMBERSHIP).is_dir(), str(config)
+        )
     if project.app and project.app.env_file:
         with suppress(UserError):  # the import reports it
             _review_env_file(project.app.env_file, config)
+
+
+def check_blob_store(project: Project, membership: MachineFolder) -> None:
+    """Raise Unavailable if the directory in which the project's schedulers have kept blobs is no store any more."""
+    from dida.blobs.files import check_mounted, check_same_store
+
+    machine = membership.read()
+    shared = machine.settings.defaults.get("blobs") if machine and machine.role == "server" else None
+    if shared and shared == project.blobs and "://" not in shared and len(membership.roster().members) > 1:
+        check_mounted(shared)
+    if project.data:
+        for scheduler in Path(project.data).glob("sc[0-9]"):
+            check_same_store(str(scheduler), os.path.expanduser(project.blobs or os.path.join(project.data, "blobs")))
 
 
 def _warn_of_directory(setting: str, config: Path) -> None:

@@ -18,6 +18,7 @@ import click
 from msgspec import json
 
 import dida
+from dida.backup.encryption import PASSPHRASE
 from dida.cli.control import START, start_timeout
 from dida.cli.down import DISCARDED
 from dida.cli.layout import Layout, issue_certificates
@@ -36,6 +37,7 @@ from dida.file_modes import private
 from dida.pcs.messages import HURRIED
 from dida.protocols.clock import sleep
 from dida.security.files import write
+from dida.security.generations import generation_of
 from dida.security.machine import TOKENS
 
 if TYPE_CHECKING:
@@ -59,6 +61,7 @@ class Running:
         self._options = options
         self._declared = Declared(project)
         self._started = False
+        self._passphrase = os.environ.pop(PASSPHRASE, "")  # the nodes, and the code that they run, must not get it
         if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
             os.environ.setdefault("MALLOC_ARENA_MAX", "2")  # else glibc reserves 64 MiB for each thread of a worker
 
@@ -91,6 +94,7 @@ class Running:
             f"--restart={project.restart}",
             "--serves=dida up",
             "--max-nodes=256",
+            f"--project={self._folder.parent}",
         ]
         words += [f"--data={project.data}"] if project.data else []
         if has_vanished and len(own_storage) == len(layout.storage):  # otherwise the other servers have the records
@@ -223,9 +227,22 @@ class Running:
         if state.http:
             report(f"Dashboard: {state.http}")
         report("Ctrl-C stops the system." if absent is None else "Ctrl-C stops this machine's nodes.")
+        self._start_backups(state)
         self._record(state)
         if browser and state.http:
             webbrowser.open(state.http)
+
+    def _start_backups(self, state: SystemState) -> None:
+        from dida.backup.schedule import Schedule
+
+        table = self._project.backup
+        if table and not state.pcs:
+            warn("[backup] has no effect on the system of a script: use dida backup create")
+        if not (state.pcs and state.http):  # only servers have a gateway
+            return
+        if table and table.to in generation_of(self._folder).paused_backups:
+            warn(f"backups are paused, since {table.to} belongs to the original system: set another place in [backup]")
+        Thread(target=Schedule(self._folder, state, self._passphrase, report).run, daemon=True).start()
 
     def _first_steps(self, state: SystemState) -> list[tuple[str, str]]:
         url = state.http.removeprefix("http://")

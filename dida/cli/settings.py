@@ -15,6 +15,7 @@ from dida.cli.config import ROLES, node_options
 from dida.client.locate import FOLDER
 from dida.client.project import CLUSTER_DATA, CONFIG, Project, load, resolved
 from dida.errors import UserError
+from dida.security.generations import generation_of
 from dida.security.machine import Machine
 from dida.services.memory import cores
 
@@ -37,12 +38,18 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
         raise click.UsageError("--memory and --data are mutually exclusive")
     if machine is not None:
         flags, defaults = {**machine.flags, **flags}, machine.settings.defaults
-    project = load(Path(CONFIG), Project, {key: value for key, value in defaults.items() if key not in ROLES})
+    inherited = {key: value for key, value in defaults.items() if key not in (*ROLES, "backup")}
+    project = load(Path(CONFIG), Project, inherited)
     tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
     project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
     if "label" in flags:
         project = structs.replace(project, worker=project.worker | {"label": list(filter(None, flags["label"]))})
     data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
+    generation = generation_of(Path(FOLDER))
+    replaced = generation.replaced
+    if machine is None or machine.name == generation.server:
+        data = replaced.get("data", {}).get(data or "", data)
+    project = structs.replace(project, blobs=replaced.get("blobs", {}).get(project.blobs or "", project.blobs))
     if operators and not os.path.isdir(operators):
         raise UserError(f"{CONFIG}: invalid operators: {operators} is not a directory")
     project = structs.replace(

@@ -7,6 +7,7 @@ from contextlib import suppress
 from threading import Thread
 
 from dida.addresses import Address
+from dida.cli.generations import Exchange, check_startable
 from dida.cli.output import report
 from dida.client.membership import ListSync, Removed, RosterSync, renew
 from dida.errors import DidaError, plain
@@ -29,7 +30,8 @@ class Upkeep:
         self._threads: dict[Address, Thread] = {}
 
     def check(self) -> None:
-        """Raise Removed if the cluster has revoked this machine's key."""
+        """Raise Removed if the cluster has revoked this machine's key, and Forbidden if it is superseded."""
+        check_startable(self._folder.path.parent)
         if self._removed:
             with suppress(OSError):
                 self._folder.change(removed=True)
@@ -55,6 +57,9 @@ class Upkeep:
 
     def start(self) -> None:
         """Start the threads, which end with the process."""
+        self._exchange = Exchange(self._folder)
+        for task in self._exchange.tasks():
+            self._start(task)
         self._start(self._own_part)
         self._start(self._follow_servers)
         if self._machine.role == "server":
@@ -74,7 +79,7 @@ class Upkeep:
                 self._threads[server] = self._start(self._task_for(server), server.host)
 
     def _task_for(self, server: Address) -> Callable[[], object]:
-        return RosterSync(self._folder, server).pull
+        return self._exchange.guarding(server, RosterSync(self._folder, server).pull)
 
     def _own_part(self) -> None:
         self.certify(0)

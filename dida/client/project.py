@@ -39,6 +39,14 @@ class Cluster(Struct, frozen=True, rename="kebab"):
     certificate_lifetime: str | float = "90d"
 
 
+class Backup(Struct, frozen=True):
+    """The `[backup]` table."""
+
+    to: NonEmpty
+    every: str | float = "1d"
+    keep: Annotated[int, Meta(ge=1, le=10_000)] = 7
+
+
 class Project(Struct, frozen=True, rename="kebab"):
     """The settings in `dida.toml`: the flags of `dida up`, and a table of node options per role."""
 
@@ -54,6 +62,7 @@ class Project(Struct, frozen=True, rename="kebab"):
     restart: Literal["on-failure", "never"] = "on-failure"
     app: App | None = None
     cluster: Cluster | None = None
+    backup: Backup | None = None
     storage: dict[str, Any] = {}
     worker: dict[str, Any] = {}
     scheduler: dict[str, Any] = {}
@@ -83,6 +92,8 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
                 raise UserError(f"{path}: both operators and {APP} name the code: remove operators")
         if isinstance(cluster := settings.get("cluster"), dict):
             settings["cluster"] = known_settings(cluster, Cluster.__struct_encode_fields__, f"{path} [cluster]")
+        if isinstance(settings.get("backup"), dict):
+            settings["backup"] = known_settings(settings["backup"], Backup.__struct_fields__, f"{path} [backup]")
         for name in NODE_TABLES & settings.keys():  # a cluster stores and sends them as JSON
             settings[name] = _spell_infinity(with_floats(settings[name], but=""))
         return msgspec.convert({**defaults, **settings}, kind)

@@ -25,6 +25,7 @@ from dida.disk.folder import (
     FORMAT,
     IDENTITY,
     OF_THE_DISK,
+    SERVED,
     TRANSACTIONS_FORMAT,
     DataFolder,
     check_format,
@@ -121,7 +122,7 @@ def backup(folder: Path, file: Path) -> Saved:
     with explained(folder):
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
     older = _older(ghost)
-    _save(ghost, owner, file)
+    save(ghost, owner, file)
     return Saved(owner["id"], owner["replica"], len(ghost.state.store), older, ledger_of(ghost.state.store))
 
 
@@ -133,10 +134,11 @@ def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: fl
     ghost = Recovery(Config(), NOBODY, 0.0).ghost
     snapshot.install(ghost.state, 0.0)
     ghost.state.set_prepared(state.prepared.values())
-    _save(ghost, owner, file)
+    save(ghost, owner, file)
 
 
-def _save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
+def save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
+    """Write a state as the backup of the node that `owner` describes."""
     if ghost.state.transactions:  # `restore` copies this into the identity; so do older releases, which then refuse it
         owner = owner | {"format": TRANSACTIONS_FORMAT}
     new = file.with_name(f"{file.name}.new")
@@ -149,6 +151,22 @@ def _save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
         checkpoint.close()
         new.rename(file)
         sync_folder(file.absolute().parent)
+
+
+def settled(folder: Path) -> tuple[Ghost, str]:
+    """Return a stopped node's state as if all others had died, and any known reason why it may be out of date."""
+    _identity(folder)
+    with explained(folder):
+        ghost, _ = recover(folder, Config(), NOBODY, 0.0)
+    older = _older(ghost)
+    _settle(ghost)
+    return ghost, older
+
+
+def last_served(folder: Path) -> float:
+    """Return when a node last served, in seconds since 1970. Earlier releases only tell when they last wrote."""
+    files = list(folder.glob(SERVED)) or list(folder.glob("log-*"))
+    return max((file.stat().st_mtime for file in files), default=0.0)
 
 
 def _older(ghost: Ghost) -> str:

@@ -27,6 +27,8 @@ NEW = "identity.json.new"
 """Its name until it is complete."""
 FIRST = f"log-{0:016x}"
 """The beginning of a storage node's log."""
+SERVED = "served"
+"""An empty file, whose time says when a storage node last served."""
 OF_THE_DISK = "lost+found"
 """What an empty file system has."""
 FORMAT = 1

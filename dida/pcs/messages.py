@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from dida.permissions import Permission
 from dida.versions import MAX_REPLICA
+from dida.wire.backups import BackupSetup, ExchangeGeneration
 from dida.wire.cluster import CLUSTER
 from dida.wire.messages import NODE, Counter, Milliseconds, Name, Request, Seconds, vocabulary
 
@@ -175,5 +176,9 @@ class Tell(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.ADMIN
 
 
-PCS = vocabulary(*NODE, Start, Nodes, WatchNodes, CrashNode, Stop, Pause, Resume, Own, Know, Output, Tell, *CLUSTER)
+OF_PROJECT = (BackupSetup, ExchangeGeneration)
+"""The verbs that need the project of `dida up`."""
+PCS = vocabulary(
+    *NODE, Start, Nodes, WatchNodes, CrashNode, Stop, Pause, Resume, Own, Know, Output, Tell, *CLUSTER, *OF_PROJECT
+)
 """The verbs of a PCS; `crash` takes a node's id here."""

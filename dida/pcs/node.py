@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
@@ -12,6 +12,8 @@ from twisted.python.failure import Failure
 
 from dida.addresses import Address, NodeAddress, StorageAddress
 from dida.chains.messages import WorkerDebug
+from dida.errors import BadRequest
+from dida.metrics import Metric, gauge
 from dida.pcs.messages import (
     PCS,
     CrashNode,
@@ -29,8 +31,10 @@ from dida.pcs.messages import (
     WatchNodes,
 )
 from dida.pcs.table import Processes
+from dida.protocols.gate import Visit
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.wire import grammar
+from dida.wire.backups import BackupSetup, ExchangeGeneration
 from dida.wire.cluster import CLUSTER, Authority, JoinCluster, RemoveMember, Renew, ShowRoster, UnlistServer
 from dida.wire.messages import (
     Crash,
@@ -51,6 +55,7 @@ from dida.wire.runs import ListOperators, ListRuns, ListWorkers
 from dida.wire.whole import whole
 
 if TYPE_CHECKING:
+    from dida.pcs.backups import BackupPort
     from dida.pcs.cluster import ClusterPort
 
 RELAYED = vocabulary(
@@ -76,6 +81,8 @@ class PcsNode(NodeCommands):
         self._cluster = cluster
         if cluster is None:
             self.vocabulary = {verb: kind for verb, kind in PCS.items() if kind not in CLUSTER}
+        self.backups: BackupPort | None = None
+        """Set if it belongs to the project of a `dida up`."""
         self.id = id
         self.url = url
         self.table = table
@@ -110,6 +117,7 @@ class PcsNode(NodeCommands):
             restarts=sum(entry.restarts for entry in entries),
             **{name: value for name, value in troubles.items() if value},
             **(self._cluster.status() if self._cluster is not None else {}),
+            **(self.backups.status() if self.backups is not None else {}),
             serves=self.serves if self._owners or not self._was_owned else "",
             logs=self.table.logs,
             operators=self.table.operators,
@@ -179,12 +187,29 @@ class PcsNode(NodeCommands):
         return Deferred.fromCoroutine(self._membership.unlist(request.name))
 
     def peer_request(self, request: Request, connection: LineServer) -> Answer:
+        self.on_visit(connection.visit)
         if isinstance(request, JoinCluster | Renew):
             host = str(getattr(cast(Any, connection.transport).getPeer(), "host", ""))
             return Deferred.fromCoroutine(self._membership.enrol(request, host))
         if isinstance(request, ShowRoster):
             return self._membership.roster(request.digest, connection.visit, request.servers)
         return Deferred.fromCoroutine(self._membership.leave(connection.visit))
+
+    def cmd_backup_setup(self, request: BackupSetup) -> Answer:
+        return self.backups.setup(request.secrets) if self.backups is not None else ok()
+
+    def cmd_generation(self, request: ExchangeGeneration) -> Answer:
+        if self.backups is None or self._cluster is None:
+            raise BadRequest("this machine is in no cluster, so it has no generation")
+        return self.backups.exchange(request.mine)
+
+    def on_visit(self, visit: Visit | None) -> None:
+        if self.backups is not None:
+            self.backups.on_visit(visit)
+
+    def metrics(self) -> Iterator[Metric]:
+        is_overdue = self.backups is not None and bool(self.backups.overdue())
+        yield gauge("backup_overdue", "1 if the backup that [backup] asks for is overdue.", int(is_overdue))
 
     def cmd_pause(self, request: Pause) -> Answer:
         self.table.pause(request.id)

@@ -183,6 +183,7 @@ class LineServer(Protocol):
         self._shaken = True
         if self.visit is not None:
             self.visit.look()
+            self.node.on_visit(self.visit)
             if Permission.RUNNER in self.visit.granted:  # revoking a certificate cuts its connections
                 self._fast_reply = self.node.fast_reply
 
@@ -705,6 +706,9 @@ class NodeCommands:
     def fast_counts(self) -> Mapping[str, int]:
         """Return how many replies the fast path has given at once, by verb."""
         return {}
+
+    def on_visit(self, visit: Visit) -> None:
+        """Take note of a client that has completed the TLS handshake."""
 
     def metrics(self) -> Iterable[Metric]:
         """Return what this kind of node counts beside its requests."""

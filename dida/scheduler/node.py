@@ -37,6 +37,7 @@ from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
 from dida.scheduler.admission import Admission
 from dida.scheduler.archiving import Archiver
+from dida.scheduler.backups import BlobExport, history_page
 from dida.scheduler.blobs import GRACE, Sweeper
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import SHUTTING_DOWN, Driver
@@ -54,6 +55,7 @@ from dida.scheduling.election import LEADER_CHANGED, NotLeading
 from dida.scheduling.ended import Ended
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire import grammar
+from dida.wire.backups import BackupBlobs, BackupHistory
 from dida.wire.cluster import ClusterSettings
 from dida.wire.messages import NODE, Debug, Ok, Request, Status, System, vocabulary
 from dida.wire.runs import Run
@@ -134,6 +136,7 @@ class SchedulerNode(ClientVerbs):
         saved = keeping.saved if keeping is not None else lambda id: None
         self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
         self._history = History(self.machine, self.driver, ended, self._archiver, saved, self._sweeper)
+        self._blob_export = BlobExport(reactor)
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._ticking = LoopingCall(self._tick)
@@ -186,6 +189,12 @@ class SchedulerNode(ClientVerbs):
     def cmd_system(self, request: System) -> Answer:
         workers = [NodeAddress(worker.id, worker.address) for worker in self.workers if worker.there]
         return whole(self.storage_client.replicas.living, self.election.schedulers, workers)
+
+    def cmd_backup_history(self, request: BackupHistory) -> Answer:
+        return Deferred.fromCoroutine(history_page(self._archiver, request))
+
+    def cmd_backup_blobs(self, request: BackupBlobs) -> Answer:
+        return self._blob_export.answer(request, self.runs.catalog.blobs)
 
     def cmd_debug(self, request: Debug) -> Answer:
         self.machine.plain.debug = request.switch == "on"

@@ -64,13 +64,22 @@ def renew_request(folder: MachineFolder, workers: int) -> Renew:
 
 def found(folder: MachineFolder, name: str, settings: ClusterSettings, workers: int, now: datetime) -> None:
     """Make a new authority, and this machine the first server of its cluster."""
-    key = make_key(folder.path).public_key()
+    make_key(folder.path)
     for stale in folder.path.iterdir():  # of an attempt that was interrupted
         if stale.name != KEY:
             stale.unlink()
     authority.create(folder.path, CLUSTER, now)
+    enrol_first(folder, name, settings, workers, now, Roster())
+
+
+def enrol_first(
+    folder: MachineFolder, name: str, settings: ClusterSettings, workers: int, now: datetime, earlier: Roster
+) -> None:
+    """Make this machine a server under the authority in its directory. `earlier` has any recovered members."""
+    key = make_key(folder.path).public_key()
+    joined = max([now.timestamp(), *(it.joined + 1 for it in earlier.members.values() if it.name == name)])
     machine = Machine(name, "server", settings, authority.key_hash(key))
-    roster = Roster({machine.key: Member(name, "server", now.timestamp())}, upgraded=frozenset({machine.key}))
+    roster = Roster({machine.key: Member(name, "server", joined)}, upgraded=frozenset({machine.key})).merged(earlier)
     certificates = _certificates(folder.path, settings, name, "server", workers, key, now)
     folder.store(machine, Enrolment("server", certificates, settings.lifetime, roster=roster), workers, now.timestamp())
 
@@ -154,7 +163,7 @@ class Registrar:
         if (hashed := authority.key_hash(key)) in roster.revoked():
             raise Forbidden(f"this machine {REMOVED}", object={"removed": True})
         if (member := roster.members.get(hashed)) is None:
-            raise UserError("this server does not know that key yet: ask another one")
+            raise BadRequest("this server does not know that key yet: ask another one", object={"unknown": True})
         settings = self._folder.machine.settings
         if member.role == "server" and member.name not in settings.server_list.numbered:
             raise UserError(f"this server does not know the number of {member.name}: ask another one")

@@ -160,6 +160,10 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         except UserError as problem:
             fail(options.command, str(problem))
     node = PcsNode(options["id"], processes, options["serves"], options.address, cluster)
+    if options["project"]:
+        from dida.pcs.backups import BackupPort
+
+        node.backups = BackupPort(Path(options["project"], ".dida"))
     if options["vanished"]:
         node.table.data_loss.on_vanished(options["vanished"], options.address.host)
     return NodeService(node, options, reactor)

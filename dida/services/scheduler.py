@@ -5,17 +5,20 @@ from __future__ import annotations
 import os
 import secrets
 import string
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from twisted.python import usage
 
 from dida.addresses import NodeAddress, StorageAddress
+from dida.blobs.files import LAST_STORE, check_same_store
 from dida.chains.runs import Runs
 from dida.chains.scheduling import POLICIES
 from dida.errors import DidaError, UserError, plain
 from dida.scheduler.blobs import GRACE
 from dida.scheduler.node import SchedulerNode
+from dida.security.files import replace_file
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
 from dida.services.ports import fail
 from dida.services.servers import following_servers
@@ -131,6 +134,9 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         archive=_archive(options) if options["data"] is not None and options["history-days"] else None,
         blob_grace=options["blob-grace"],
     )
+    if options["blobs"] and options["data"]:
+        with suppress(OSError):  # a full disk is reported elsewhere
+            replace_file(Path(options["data"], LAST_STORE), os.fsencode(os.path.abspath(options["blobs"])), 0o600)
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)
 
 
@@ -148,6 +154,8 @@ def _blob_store(options: Options) -> str:
     if looks_like_no_directory(place) and not ("://" in place or os.path.isabs(place) or os.path.isdir(place)):
         fail(options.command, "--blobs: write a directory or s3://BUCKET/PREFIX, without variables")
     try:
+        if options["data"]:
+            check_same_store(options["data"], place)
         return prepare(place if "://" in place else os.path.abspath(place))
     except DidaError as problem:
         fail(options.command, f"--blobs: {plain(problem)}")

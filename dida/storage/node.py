@@ -34,7 +34,10 @@ from dida.replication.recovery import Ghost
 from dida.replication.replica import Replica
 from dida.storage.fast_path import FastPath, Token
 from dida.storage.rescue import rescue
+from dida.storage.served import ServedMark
+from dida.storage.snapshots import Snapshots
 from dida.wire import grammar
+from dida.wire.backups import BackupRecords
 from dida.wire.cluster import ClusterSettings
 from dida.wire.messages import (
     NODE,
@@ -68,7 +71,7 @@ class StorageNode(NodeCommands):
     """One replica and its connections."""
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(
-        *NODE, Slow, *Replica.VERBS, SchedulerAt, *INTRODUCTIONS, *PEER
+        *NODE, Slow, *Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER
     )
 
     def __init__(
@@ -110,6 +113,8 @@ class StorageNode(NodeCommands):
             self._disk.on_full = self.replica.on_full
             self._disk.on_timed = self.replica.context.speeds.on_sync
             self._disk.on_corrupt = self._on_corrupt
+        self._snapshots = Snapshots(self.replica)
+        self._served = ServedMark()
         self._corruption = ""
         self._views = 0
         self._view = ""
@@ -132,10 +137,14 @@ class StorageNode(NodeCommands):
             why = f"{problem}: this node refuses writes and cannot restart: let another one join, or use the backup"
             self._rescue(why, self._disk.path)
 
-    def _rescue(self, why: str, *preferred: Path) -> None:
+    @property
+    def _shard(self) -> str:
         me, config = self.replica.context.me, self.replica.context.config
         shards = Shards({me.replica, *(each.replica for each in self._named)}, config.replication_factor)
-        rescue(self.replica.state, shards.label(me.replica), why, self._reactor.seconds(), *preferred)
+        return shards.label(me.replica)
+
+    def _rescue(self, why: str, *preferred: Path) -> None:
+        rescue(self.replica.state, self._shard, why, self._reactor.seconds(), *preferred)
 
     # --- metrics --------------------------------------------------------------------------------
 
@@ -251,6 +260,10 @@ class StorageNode(NodeCommands):
             self._turn(lambda: self.replica.tick(self._reactor.seconds()))
             if self._disk is not None and self._reactor.seconds() < self.replica.state.memory_short_until:
                 self._disk.sync_within(1.0)  # unsynced updates and deletes hold memory
+            now = self._reactor.seconds()
+            self._snapshots.tick(now)
+            if self._disk is not None:
+                self._served.tick(self._disk.path, lambda: self.replica.status(now)["ready"], now)
             if self._corruption:
                 self._on_corrupt(self._corruption)
             if self.replica.context.view_name != self._view:
@@ -375,6 +388,9 @@ class StorageNode(NodeCommands):
 
     def cmd_system(self, request: System) -> LineAnswer:
         return whole(self.replica.directory.pool(), self._schedulers.living(self._reactor.seconds()))
+
+    def cmd_backup_records(self, request: BackupRecords) -> LineAnswer:
+        return self._snapshots.answer(request, self._shard, self._reactor.seconds())
 
     def cmd_debug(self, request: Debug) -> LineAnswer:
         self._debug = request.switch == "on"

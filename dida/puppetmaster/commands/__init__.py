@@ -60,7 +60,7 @@ COMMANDS: tuple[type[Command], ...] = tuple(
 BY_NAME = {name.lower(): kind for kind in COMMANDS for name in (kind.name(), *kind.aliases)}
 _IN_SHELL = (
     *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
-    *("drain", "top", "backup", "restore", "data", "init", "completion", "ca", "token", "shell"),
+    *("drain", "top", "backup", "recover", "restore", "data", "init", "completion", "ca", "token", "shell"),
     *("logs", "stream", "published", "ask", "upgrade"),
     *("service", "invite", "join", "remove", "leave"),
 )

@@ -1,0 +1,85 @@
+"""What goes on beside a long copy: lines of progress, and the renewal of leases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from threading import Event, Thread
+
+from dida.blobs.store import HOLD_SECONDS
+from dida.errors import DidaError, Unavailable
+from dida.protocols.clock import monotonic
+
+INTERVAL = 3.0
+"""Seconds between two lines of progress."""
+RENEWAL = 15.0
+"""Seconds between two renewals of a lease."""
+
+
+@contextmanager
+def _repeating(action: Callable[[], object], seconds: float) -> Iterator[None]:
+    ended = Event()
+
+    def repeat() -> None:
+        while not ended.wait(seconds):
+            with suppress(DidaError, OSError):  # the next attempt may succeed
+                action()
+
+    thread = Thread(target=repeat, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join(1)
+
+
+@contextmanager
+def leased(renew: Callable[[], object], release: Callable[[], object]) -> Iterator[Callable[[], None]]:
+    """Hold a lease during the block. Yield a function that raises Unavailable if it may ever have run out."""
+    renewed = monotonic()
+
+    def check() -> None:
+        if monotonic() > renewed + HOLD_SECONDS - RENEWAL:
+            raise Unavailable("the backup was suspended or cut off for minutes, so it may lack blobs: try again")
+
+    def extend() -> None:
+        nonlocal renewed
+        began = monotonic()
+        renew()
+        check()
+        renewed = began
+
+    extend()
+    try:
+        with _repeating(extend, RENEWAL):
+            yield check
+    finally:
+        with suppress(DidaError):  # it runs out by itself
+            release()
+
+
+class Progress:
+    """Reports now and then how many bytes the current stage has handled."""
+
+    def __init__(self, show: Callable[[str], None] = lambda line: None) -> None:
+        self._show = show
+        self._bytes = 0
+
+    @contextmanager
+    def stage(self, what: str, total: int = 0) -> Iterator[None]:
+        """Report on the block, which handles `total` bytes if that is known."""
+        self._bytes = 0
+        end = f"of {total / 2**20:,.1f} MiB" if total else "MiB so far"
+
+        def show() -> None:
+            self._show(f"{what}: {self._bytes / 2**20:,.1f} {end}" if self._bytes else what)
+
+        with _repeating(show, INTERVAL):
+            yield
+
+    def counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Pass chunks on, and count them."""
+        for chunk in chunks:
+            self._bytes += len(chunk)
+            yield chunk

@@ -1,0 +1,111 @@
+"""Turns a verified backup, or a survivor's records, into data directories and a blob store."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from math import inf
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+
+from dida.backup.progress import Progress
+from dida.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of
+from dida.blobs.store import LEASE, prepare, store_at
+from dida.disk import archive
+from dida.disk.folder import DataFolder
+from dida.disk.history import Archive
+from dida.errors import Damaged
+from dida.ledger.leadership import Leader
+from dida.ledger.rows import DEFAULT_QUEUE, RUNNING, Job, Queue, Schedule
+from dida.ledger.table import LEADER, STAGED, Table, Writes
+from dida.replication.config import Config
+from dida.replication.gossip import ReplicaState
+from dida.replication.keys import LEDGER
+from dida.replication.recovery import Ghost, Recovery
+from dida.replication.snapshot import Snapshot
+from dida.replication.store import Entry
+from dida.wire import history
+
+
+def load_records(repository: Repository, manifest: Manifest, group: int) -> Ghost:
+    """Return the state of a storage group, counted from 1."""
+    ghost = Recovery(Config(), archive.NOBODY, 0.0).ghost
+    ghost.state.store.keep(manifest.groups[group - 1].versions)
+    snapshot = Snapshot.for_state(ghost.state)
+    for part in repository.read_lines(f"{manifest.name}.records-{group}"):
+        snapshot.take(part, (), 0.0)  # held updates arrived after the backup had begun
+    snapshot.have = dict(snapshot.value_ts)
+    snapshot.install(ghost.state, 0.0)
+    return ghost
+
+
+def _rows(state: ReplicaState) -> dict[str, str]:
+    entries = ((key, state.store.current(key)) for key in state.store if key.startswith(LEDGER))
+    return {key.removeprefix(LEDGER): entry.value or "" for key, entry in entries if entry}
+
+
+def write_rows(state: ReplicaState, writes: Writes) -> None:
+    """Change rows of the ledger in a state that no node is using."""
+    for key, text in writes.items():
+        old = state.store.newest(LEDGER + key)
+        number = max(old.number if old else 0, state.highest_deleted_row) + 1
+        state.store.put(LEDGER + key, Entry(number, 1, text, None, None))
+
+
+def replace_leader(state: ReplicaState, url: str) -> None:
+    """Make the ledger name that scheduler, or none. Otherwise requests would be forwarded to the former leader."""
+    rows = _rows(state)
+    if LEADER not in rows:
+        return
+    old = msgspec.json.decode(rows[LEADER], type=Leader)
+    if old.staged:
+        write_rows(state, msgspec.json.decode("".join(rows[f"{STAGED}{number}"] for number in range(old.staged))))
+    write_rows(state, dict.fromkeys(key for key in rows if key.startswith(STAGED)))
+    new = msgspec.structs.replace(old, url=url, urls=(), staged=0, after={})
+    write_rows(state, {LEADER: msgspec.json.encode(new).decode() if url else None})
+
+
+def pause(state: ReplicaState) -> int:
+    """Pause all queues and schedules. Return the number of runs that have already left their queue."""
+    if not state.store.ledger_rows:
+        return 0
+    table = Table(_rows(state))
+    for queue in {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}.values():
+        queue.paused = True
+        table.put(queue)
+    for schedule in table[Schedule].values():
+        schedule.next = None
+        table.put(schedule)
+    write_rows(state, table.flush()[0])
+    return sum(job.phase == RUNNING for job in table[Job].values())
+
+
+def write_storage(ghost: Ghost, folder: Path, owner: dict[str, Any]) -> None:
+    """Create the directory of a storage node that begins a new lineage alone."""
+    with archive.explained(folder), TemporaryDirectory(dir=folder.parent) as between:
+        archive.save(ghost, owner, Path(between, "records"))
+        archive.restore(Path(between, "records"), folder)
+
+
+def write_history(repository: Repository, manifest: Manifest, folder: Path) -> None:
+    """Create the directory of the scheduler whose id is its name."""
+    with closing(DataFolder(str(folder), "scheduler", folder.name)), closing(Archive(folder, inf, 0)) as runs:
+        for page in filter(None, repository.read_lines(f"{manifest.name}.history")):
+            runs.put(msgspec.convert(page, list[history.Entry]))
+
+
+def write_blobs(repository: Repository, manifest: Manifest, place: str, progress: Progress) -> None:
+    """Add the backup's blobs to a store, unless it has them intact."""
+    store = store_at(prepare(place)).files
+    with progress.stage("restoring blobs", manifest.blob_bytes):
+        for name, digest, size in repository.read_lines(f"{manifest.name}.blobs"):
+            if name == digest:
+                store.touch(name + LEASE)
+            with suppress(MissingFile):
+                if hash_of(progress.counted(chunks_in(store, name))) == digest:
+                    continue
+            chunks = chunks_in(repository.contents, digest) if size else ()
+            if not copy_checked(progress.counted(chunks), store, name, digest):
+                raise Damaged(f"{repository.contents.where}/{digest} has changed since it was verified: try again")

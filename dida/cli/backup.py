@@ -1,0 +1,117 @@
+"""`dida backup` and `dida recover`."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dida.cli import connection, data
+from dida.cli.output import as_table, emit, warn
+from dida.errors import Damaged, plain
+
+
+class _Backup(click.Group):
+    """Also takes the form `dida backup FOLDER FILE`, even if a node's directory has the name of a subcommand."""
+
+    def resolve_command(self, context: click.Context, words: list[str]) -> Any:
+        """Return the command for one node unless the words begin with a subcommand."""
+        from dida.disk.folder import IDENTITY
+
+        if words[0] not in self.commands or os.path.isfile(os.path.join(words[0], IDENTITY)):
+            return "", data.backup, words
+        return super().resolve_command(context, words)
+
+
+@click.group(cls=_Backup, subcommand_metavar="COMMAND DEST | FOLDER FILE")
+def backup() -> None:
+    """Back up the whole system, or list its backups.
+
+    dida backup FOLDER FILE saves only the data FOLDER of one storage node, or the history of one scheduler.
+    """
+
+
+def show_progress(line: str) -> None:
+    """Print a line about a long copy."""
+    warn(line, prefix="")
+
+
+@backup.command()
+@click.argument("dest")
+@connection.asks
+def create(dest: str, url: str | None, form: str) -> None:
+    """Back up the running system to DEST, a directory or s3://BUCKET/PREFIX.
+
+    Keys and tokens are included, encrypted, if DIDA_BACKUP_PASSPHRASE is set.
+    """
+    from dida.backup.creation import Creation
+    from dida.backup.encryption import PASSPHRASE
+    from dida.backup.progress import Progress
+    from dida.backup.repository import Repository
+    from dida.backup.source import Source
+    from dida.backup.summary import contents, members
+    from dida.client.membership import renewing
+    from dida.client.sockets import Connections
+    from dida.security.client import Access
+
+    repository = Repository(dest)
+    urls = connection.urls_of(url)
+    with closing(Connections(renewing(Access.given()))) as connections:
+        creation = Creation(Source(connections, urls), repository, Progress(show_progress))
+        manifest = creation.run(os.environ.get(PASSPHRASE, ""))
+    line = f"saved {manifest.name} in {dest}: {contents(manifest)} ({creation.copied_bytes / 2**20:,.1f} MiB new)"
+    emit(form, members(manifest) | {"copied_bytes": creation.copied_bytes}, lambda page: [line], [manifest.name])
+    for warning in creation.warnings:
+        warn(warning)
+
+
+@backup.command("list")
+@click.argument("dest")
+@connection.with_form
+def list_backups(dest: str, form: str) -> None:
+    """List the complete backups in DEST, oldest first."""
+    from dida.backup.repository import Repository
+    from dida.backup.summary import members, moment
+
+    repository = Repository(dest)
+    manifests = []
+    for name in repository.names():
+        try:
+            manifests.append(repository.manifest(name))
+        except Damaged as problem:
+            warn(plain(problem))
+    rows = [("NAME", "TIME", "RECORDS", "RUNS", "BLOBS", "KEYS", "MADE", "SYSTEM")]
+    for it in manifests:
+        counts = f"{it.records:,}", f"{it.runs:,}", f"{it.blobs:,}"
+        made = "by hand" if it.scheduled is None else "on schedule"
+        rows.append((it.name, moment(it.time), *counts, "yes" if it.secrets else "no", made, it.setup.system))
+    found = {"backups": [members(it) for it in manifests]}
+    emit(form, found, as_table(rows, right=(2, 3, 4)), [it.name for it in manifests], rows="backups")
+
+
+@click.command()
+@click.argument("dest", required=False)
+@click.option("--at", metavar="NAME", help="the backup to use (default: the newest)")
+@click.option("--host", help="this machine's name in the cluster (default: its host name)")
+@click.option("--new-cluster", is_flag=True, help="make a separate system with new keys, for a drill or after a theft")
+def recover(dest: str | None, at: str | None, host: str | None, new_cluster: bool) -> None:
+    """Recover a system from a backup in DEST, or from its last server.
+
+    Run it in an empty directory or a stopped project, and then dida up. Existing data is set aside.
+    """
+    from dida.backup.progress import Progress
+    from dida.cli.recovery import from_backup, from_survivor
+    from dida.cli.state import FOLDER, refuse_second_system
+    from dida.errors import UserError
+
+    if dest is None and (at is not None or new_cluster):
+        raise UserError("--at and --new-cluster need a backup: give its directory or bucket, as in dida recover DEST")
+    folder = Path(FOLDER).absolute()
+    refuse_second_system(folder)
+    if dest is None:
+        from_survivor(folder, host)
+    else:
+        from_backup(folder, dest, at, host, new_cluster, Progress(show_progress))

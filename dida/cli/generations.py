@@ -1,0 +1,155 @@
+"""What `dida up` and `dida join` do about recoveries. `dida.security.generations` has the rules."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from threading import Lock
+
+import msgspec
+
+from dida.addresses import Address
+from dida.cli.output import report, say
+from dida.client.locate import MEMBERSHIP, STATE
+from dida.client.membership import TIMEOUT
+from dida.client.sockets import Connection, Connections
+from dida.disk.folder import put_aside
+from dida.errors import DidaError, Forbidden, UnknownVerb, UserError
+from dida.protocols.clock import sleep
+from dida.security.client import Access
+from dida.security.files import alone_in
+from dida.security.generations import Generations
+from dida.security.machine import ROSTER, TOKENS, MachineFolder
+from dida.wire.backups import ExchangeGeneration, Generation
+from dida.wire.messages import expect_ok
+
+RECOVERING = "recovering"
+"""The file in `.dida` that exists while a recovery is moving directories."""
+RESTART_TIMEOUT = 3600.0
+RESTART_PAUSE = 30.0
+"""Seconds after a restart that has failed until the next attempt."""
+
+
+def check_startable(folder: Path) -> None:
+    """Raise DidaError if the project with that `.dida` is half recovered, or is a server that has been superseded."""
+    if (folder / RECOVERING).exists():
+        raise UserError("a recovery was interrupted here: run the same dida recover command again")
+    machine = MachineFolder(folder / MEMBERSHIP).read()
+    generations = Generations(folder / MEMBERSHIP)
+    if machine is not None and machine.role == "server" and generations.is_behind():
+        server = generations.highest().server
+        raise Forbidden(
+            f"{machine.name} has stopped, because a newer generation of the cluster was recovered on {server}. Its data"
+            f" is kept. To rejoin, run dida invite --role server on {server}, and its dida join line here"
+        )
+
+
+def node_folders(data: Path) -> list[Path]:
+    """Return the directories of the storage nodes and schedulers in a project's data directory, even damaged ones."""
+    return sorted(path for path in data.glob("s*") if re.fullmatch(r"sc?[0-9]+", path.name))
+
+
+class Exchange:
+    """Compares this machine's generation with those of servers. Several threads may use it."""
+
+    def __init__(self, folder: MachineFolder) -> None:
+        self._folder = folder
+        self._generations = Generations(folder.path)
+        self._is_server = folder.machine.role == "server"
+        access = Access.given(folder.certificate(folder.machine.own_id))
+        access.kinds = ("pcs",)
+        access.token = None
+        self._connections = Connections(access)
+        self._lock = Lock()
+        self._roster_of = self._generations.own().rank
+
+    def tasks(self) -> list[Callable[[], object]]:
+        """Return what must be repeated, each in a thread of its own."""
+        return [self._follow, *(partial(self.ask, server) for server in self._former_servers())]
+
+    def guarding(self, server: Address, pull: Callable[[], object]) -> Callable[[], object]:
+        """Return a task that calls `pull` only if that server is of the current generation."""
+        return lambda: self._is_current(server) and pull()
+
+    def _former_servers(self) -> list[Address]:
+        """Return the servers of earlier generations. They may not know where this one is, so it must call them."""
+        machine = self._folder.machine
+        names = self._generations.own().former if self._is_server else ()
+        return [Address(name, machine.settings.ports.pcs) for name in names if name != machine.name]
+
+    def ask(self, server: Address) -> tuple[Generation, bool]:
+        """Tell a server of the highest generation. Return the highest that it knows, and whether that is its own."""
+        try:
+            request = ExchangeGeneration(self._generations.highest())
+            reply = expect_ok(self._connections.ask(server, request, TIMEOUT)).object
+        except UnknownVerb:  # an earlier release
+            return Generation(), True
+        theirs = msgspec.convert(reply["highest"], Generation)
+        self._generations.hear(theirs)
+        return theirs, not reply["behind"]
+
+    def _is_current(self, server: Address) -> bool:
+        """Return True if this machine may copy a server's roster. Those of two generations revoke each other's keys."""
+        theirs, is_own = self.ask(server)
+        if not is_own or theirs.rank != self._generations.highest().rank:
+            return False
+        if self._is_server:
+            return not self._generations.is_behind()
+        with self._lock:
+            if self._roster_of < theirs.rank:
+                with alone_in(self._folder.path):
+                    (self._folder.path / TOKENS).write_bytes(b"")
+                    (self._folder.path / ROSTER).unlink(missing_ok=True)
+                self._roster_of = theirs.rank
+        return True
+
+    def _follow(self) -> None:
+        """Restart a worker machine's nodes for a new generation, whose leader's term they might otherwise refuse."""
+        state = self._folder.path.parent
+        newest = self._generations.highest()
+        has_its_servers = self._folder.machine.settings.version[:2] == newest.rank
+        if self._is_server or not (self._generations.is_behind() and has_its_servers and (state / STATE).exists()):
+            return
+        report(f"cluster  was recovered on {newest.server}: restarting this machine's nodes")
+        command = [sys.executable, "-m", "dida.cli.main", "restart", "workers"]
+        ended = subprocess.run(command, cwd=state.parent, timeout=RESTART_TIMEOUT, check=False)  # noqa: S603
+        if ended.returncode == 0:
+            self._generations.adopt(newest)
+        else:
+            sleep(RESTART_PAUSE)
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._connections.close()
+
+
+def must_rejoin(folder: MachineFolder, server: Address) -> bool:
+    """Return True if a recovery has left out this member: a former server, or one that joined after the backup."""
+    from dida.security.registrar import renew_request
+
+    with suppress(DidaError):
+        access = Access.by((folder.path / "ca.pem").read_text(), "")  # its own certificate may have expired
+        with closing(Connection(server, access)) as connection:
+            reply = expect_ok(connection.ask(ExchangeGeneration(), TIMEOUT))
+            theirs = msgspec.convert(reply.object["highest"], Generation)
+            if folder.machine.role == "server" or not theirs.number:
+                return theirs.rank > Generations(folder.path).own().rank
+            return bool(connection.ask(renew_request(folder, 0), TIMEOUT).object.get("unknown"))
+    return False
+
+
+def on_joined(new: MachineFolder, old: MachineFolder, server: Address, data: Path) -> None:
+    """Give a machine that has just joined its server's generation, and set aside the data of any other."""
+    with closing(Exchange(new)) as exchange:
+        generation, _ = exchange.ask(server)
+    if not generation.number:
+        return
+    Generations(new.path).adopt(generation)
+    if new.machine.role == "server" and Generations(old.path).own().rank != generation.rank:
+        for path in node_folders(data):
+            say(f"kept     the data of an earlier generation as {put_aside(path, 'old')}")

@@ -1,0 +1,72 @@
+"""Gives a recovered machine its keys: under the cluster's old authority if its key is known, or else a new one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dida.cli import founding
+from dida.cli.output import say, warn
+from dida.cli.recovered_settings import Target
+from dida.client.locate import MEMBERSHIP
+from dida.file_modes import PRIVATE_DIRECTORY
+from dida.protocols.clock import utc
+from dida.security.files import write
+from dida.security.generations import Generations
+from dida.security.machine import TOKENS, MachineFolder
+from dida.wire.backups import Generation, Secrets, Setup
+from dida.wire.cluster import Roster
+
+
+def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secrets | None, new: Generation) -> int:
+    """Fill `folder`, whose entries will move up into `.dida`, and mark `data`. Return the number of the server."""
+    if target.cluster is None:
+        Generations(folder).adopt(new)
+        if setup.authority:
+            (folder / "tls").mkdir(PRIVATE_DIRECTORY)  # dida up creates an authority if this has none
+        if secrets is not None:
+            _write_authority(folder / "tls", setup, secrets)
+            if secrets.roster.tokens:
+                write(folder / "tls" / TOKENS, "".join(f"{line}\n" for line in secrets.roster.tokens).encode(), 0o600)
+        return 1
+    from dida.security import registrar
+
+    membership = MachineFolder(folder / MEMBERSHIP)
+    settings = target.cluster.with_only_server(target.name, new.rank)
+    if secrets is not None:
+        membership.path.mkdir(PRIVATE_DIRECTORY)
+        _write_authority(membership.path, setup, secrets)
+        servers = {key: False for key, it in secrets.roster.members.items() if it.role == "server"}
+        roster = secrets.roster.merged(Roster(removed=servers))
+        registrar.enrol_first(membership, target.name, settings, target.project.worker_nodes, utc(), roster)
+    else:
+        registrar.found(membership, target.name, settings, target.project.worker_nodes, utc())
+    earlier = MachineFolder(folder.parent / MEMBERSHIP).read()
+    membership.change(flags=earlier.flags if earlier else {})
+    Generations(membership.path).begin(new)
+    founding.mark(data, membership)
+    return settings.server_list.number_of(target.name)
+
+
+def _write_authority(folder: Path, setup: Setup, secrets: Secrets) -> None:
+    write(folder / "ca.pem", setup.authority.encode())
+    write(folder / "ca.key", secrets.authority_key.encode(), 0o600)
+
+
+def describe(target: Target, setup: Setup, secrets: Secrets | None) -> None:
+    """Say who has access to the recovered system."""
+    if secrets is None:
+        if setup.authority:
+            say("keys     there is a new authority: every machine and client must join again, and needs new tokens")
+        return
+    members = sorted(f"{it.name} ({it.role})" for it in secrets.roster.active().values() if it.role != "server")
+    lines = (line.split() for line, is_valid in secrets.roster.tokens.items() if is_valid)
+    tokens = sorted(f"{name} ({role})" for _, role, name, _ in lines)
+    if setup.cluster is not None:
+        say(f"members  {', '.join([f'{target.name} (server)', *members])}")
+    where = f"; they are in .dida/tls/{TOKENS}" if tokens and setup.cluster is None else ""
+    say(f"tokens   {', '.join(tokens) or 'none'}{where}")
+    say("         repeat any later revocation, with dida remove or dida token revoke")
+    if setup.cluster is not None and target.name not in setup.cluster.servers:
+        known = ", ".join(setup.cluster.servers)
+        how = f"run dida join {target.name}:{setup.cluster.ports.pcs} on each, or add a server under such a name"
+        warn(f"the members look for the cluster at {known}: {how}")

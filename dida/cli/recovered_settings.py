@@ -1,0 +1,149 @@
+"""Decides with which settings a backup is recovered: those of the project here, or else those in the backup."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from attrs import frozen
+from msgspec import json, structs
+
+from dida.addresses import Address
+from dida.backup.repository import Manifest
+from dida.blobs.objects import Bucket
+from dida.cli import founding
+from dida.cli.state import LAST_DATA
+from dida.client.locate import MEMBERSHIP
+from dida.client.project import CLUSTER_DATA, CONFIG, Project, load
+from dida.disk.folder import put_beside
+from dida.errors import UserError
+from dida.pcs.data_root import check_data_root
+from dida.security.client import require_tls
+from dida.security.machine import MachineFolder
+from dida.wire.backups import Setup
+from dida.wire.cluster import ClusterSettings, Ports
+
+SAVED_FLAGS = ("storage_nodes", "worker_nodes", "scheduler_nodes", "ports", "http", "tls", "restart")
+"""The flags of `dida up` that become settings in a recovered `dida.toml`."""
+
+
+@frozen
+class Target:
+    """Where a system is recovered."""
+
+    project: Project
+    data: Path
+    blobs: str
+    config: str
+    """The text of `dida.toml`, if it must be written."""
+    name: str
+    """That of this machine, in a cluster."""
+    cluster: ClusterSettings | None
+    replaced: dict[str, dict[str, str]]
+    paused_backups: tuple[str, ...]
+
+    @property
+    def scheduler(self) -> str:
+        """The address of its scheduler; empty on one machine, where `dida up` chooses the ports."""
+        return str(Address(self.name, self.cluster.ports.scheduler)) if self.cluster else ""
+
+
+def target_of(folder: Path, manifest: Manifest, host: str | None, is_new: bool, keeps_identity: bool) -> Target:
+    """Return the target in the project whose `.dida` is `folder`. It changes nothing, and raises UserError."""
+    setup = manifest.setup
+    cluster = setup.cluster
+    defaults = cluster.defaults if cluster else {}
+    config = _saved_config(setup)
+    with TemporaryDirectory() as between:
+        Path(between, CONFIG).write_bytes(config.encode())
+        saved = load(Path(between, CONFIG), Project, defaults)
+    project = load(Path(CONFIG), Project, defaults) if Path(CONFIG).exists() else saved
+    if cluster is None and project.cluster is not None:
+        raise UserError(f"this is the backup of a one-machine project: remove [cluster] from {CONFIG} until it runs")
+    if cluster is None and host is not None:
+        raise UserError("--host is for clusters, and this is the backup of a one-machine project: leave it out")
+    if setup.authority:
+        require_tls()
+    if (setup.system and _sharding(project) != _sharding(saved)) or (
+        len(manifest.groups) > 1 and not _sharding(project)
+    ):
+        raise UserError(f"{CONFIG}: set storage-nodes and replication-factor as in the system that was backed up")
+    machine = MachineFolder(folder / MEMBERSHIP).read()
+    replaced = {name: dict(setup.generation.replaced.get(name, {})) for name in ("data", "blobs")}
+    configured = os.path.expanduser(str(machine and machine.flags.get("data") or project.data or ""))
+    data = _data_directory(folder, configured, is_new)
+    replaced["data"] = {configured: data} if data != configured and (configured or not cluster) else {}
+    check_data_root(data)
+    own_blobs = os.path.abspath(os.path.join(data, "blobs"))
+    paused = set(setup.generation.paused_backups)
+    if is_new:
+        foreign = {saved.blobs, defaults.get("blobs"), *replaced["blobs"], *replaced["blobs"].values()}
+        if project.blobs and project.blobs not in foreign and not _is_empty(project.blobs):
+            foreign.add(project.blobs)
+        if is_elsewhere(Path(own_blobs)):
+            own_blobs = str(put_beside(Path(own_blobs)))
+            foreign.add("")  # the default place
+        replaced["blobs"] = {place: own_blobs for place in foreign if place is not None}
+        paused |= {each.backup.to for each in (saved, project) if each.backup}
+        paused |= {defaults["backup"]["to"]} if "backup" in defaults else set()
+    blobs = replaced["blobs"].get(project.blobs or "", project.blobs) or ("" if cluster else own_blobs)
+    if blobs and "://" not in blobs:
+        blobs = os.path.abspath(os.path.expanduser(blobs))
+    if manifest.blobs and not blobs:
+        raise UserError(f"the backup has blobs: set blobs in {CONFIG} to a bucket or a shared directory")
+    name = ""
+    if cluster is not None:
+        name = founding.own_name(host or (machine.name if machine else None), cluster.servers)
+        founding.listening_address(name, (name,))
+        cluster = structs.replace(cluster, ports=_ports(project, cluster.ports, keeps_identity))
+        if blobs:
+            cluster = structs.replace(cluster, defaults=defaults | {"blobs": blobs})
+    return Target(project, Path(os.path.abspath(data)), blobs, config, name, cluster, replaced, tuple(sorted(paused)))
+
+
+def is_elsewhere(path: Path) -> bool:
+    """Return True for a link or a mount point, whose contents another system may share."""
+    return path.is_symlink() or path.is_mount()
+
+
+def _saved_config(setup: Setup) -> str:
+    """Return the backup's `dida.toml`, with the flags that the system was started with."""
+    try:
+        present = {key.replace("-", "_") for key in tomllib.loads(setup.config)}
+    except tomllib.TOMLDecodeError:  # it was being edited
+        if Path(CONFIG).exists():
+            return ""
+        raise UserError(f"the {CONFIG} in this backup is not valid: put the project's own file here") from None
+    flags = {name: setup.flags[name] for name in SAVED_FLAGS if name in setup.flags and name not in present}
+    lines = (f"{name.replace('_', '-')} = {json.encode(value).decode()}\n" for name, value in flags.items())
+    return "".join(lines) + setup.config
+
+
+def _sharding(project: Project) -> tuple[int, object] | None:
+    factor = project.storage.get("replication-factor", project.storage.get("replication_factor"))
+    return (project.storage_nodes, factor) if factor else None
+
+
+def _data_directory(folder: Path, configured: str, is_new: bool) -> str:
+    """A new cluster takes no directory outside its project that has contents, which may be those of production."""
+    last = os.fsdecode((folder / LAST_DATA).read_bytes()) if (folder / LAST_DATA).exists() else ""
+    data = configured or last or CLUSTER_DATA
+    is_outside = not Path(data).resolve().is_relative_to(folder.parent.resolve())
+    return "recovered-data" if is_new and is_outside and not _is_empty(data) else data
+
+
+def _is_empty(place: str) -> bool:
+    if "://" in place:
+        return next(Bucket(place).sizes(), None) is None
+    path = os.path.expanduser(place)
+    return not (os.path.isdir(path) and set(os.listdir(path)) - {"lost+found"})
+
+
+def _ports(project: Project, saved: Ports, keeps_identity: bool) -> Ports:
+    ports = saved if project.ports in (None, saved.storage) else Ports(*range(project.ports or 0, 65_536)[:5])
+    ports = structs.replace(ports, http=project.http or ports.http)
+    if keeps_identity and ports != saved:
+        raise UserError(f"{CONFIG}: ports and http must stay as the cluster's other machines know them: remove them")
+    return ports

@@ -1,0 +1,154 @@
+"""What the PCS of `dida up` knows about backups and recoveries, from the files in the project's `.dida`."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from dida.errors import BadRequest, UserError
+from dida.protocols import tls
+from dida.protocols.clock import monotonic, time_of_day
+from dida.protocols.gate import Visit
+from dida.security.generations import Generations, generation_of
+from dida.security.machine import TOKENS, MachineFolder
+from dida.text import decode_text
+from dida.wire.backups import Generation, Secrets, Setup
+from dida.wire.cluster import MAX_MEMBERS, Roster
+from dida.wire.messages import Ok
+
+SCHEDULE_STATE = "backup.json"
+VISIBLE_FOR = 600.0
+"""Seconds after its last contact for which a machine that must rejoin is named."""
+ROSTER_DELAY = 5.0
+"""Seconds in which this server learns of a machine that has joined through another one."""
+
+
+class ScheduleState(Struct, frozen=True):
+    """What `dida up` records about its `[backup]` table. The PCS judges it, so a backup that hangs is noticed too."""
+
+    to: str
+    since: float
+    """The time of the newest backup, or at which backups were set up, in seconds since 1970."""
+    allowed: float
+    """The seconds after that from which the next backup is overdue."""
+    problem: str = ""
+    """Why the last attempt failed."""
+
+
+def schedule_state(folder: Path) -> ScheduleState | None:
+    """Return the state in a project's `.dida`; None if this machine makes no backups."""
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode((folder / SCHEDULE_STATE).read_bytes(), type=ScheduleState)
+    return None
+
+
+def system_name(folder: Path) -> str:
+    """Return the name by which the project with that `.dida` is known in backups."""
+    authority = _text(folder / "cluster" / "ca.pem")
+    origin = authority or ascii((socket.gethostname(), str(folder.resolve())))
+    return generation_of(folder).system or sha256(origin.encode()).hexdigest()[:12]
+
+
+def _text(path: Path) -> str:
+    try:
+        return decode_text(path.read_bytes(), str(path))
+    except FileNotFoundError:
+        return ""
+    except OSError as problem:
+        raise UserError(f"cannot read {path}: {problem.strerror}") from None
+
+
+class BackupPort:
+    """Its methods raise DidaError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._membership = MachineFolder(folder / "cluster")
+        self._generations = Generations(self._membership.path)
+        self._visitors: dict[str, tuple[str, float, float]] = {}
+        """For each key, the name of its machine, and the times of its first and last contact."""
+
+    def setup(self, secrets: bool) -> Ok:
+        """Answer `backup-setup`."""
+        machine = self._membership.read()
+        if machine is not None and machine.role != "server":
+            raise BadRequest("this machine is not a server: ask a server")
+        keys = self._membership.path if machine else self._folder / "tls"
+        if secrets:
+            if tls.mine() is None:
+                raise BadRequest("this system has no keys, since it does not use TLS")
+            roster = self._membership.update_roster(lambda same: same) if machine else self._own_tokens()
+            return Ok((), msgspec.to_builtins(Secrets(_text(keys / "ca.key"), roster)))
+        setup = Setup(
+            system_name(self._folder),
+            _text(self._folder.parent / "dida.toml"),
+            msgspec.json.decode(_text(self._folder / "system.json") or "{}").get("flags", {}),
+            _text(keys / "ca.pem") if tls.mine() else "",
+            machine.settings if machine else None,
+            generation_of(self._folder),
+        )
+        return Ok((), msgspec.to_builtins(setup))
+
+    def _own_tokens(self) -> Roster:
+        """Return the tokens of a project without a cluster."""
+        from dida.security.tokens import entries
+
+        path = Path(os.environ.get("DIDA_TOKENS") or self._folder / "tls" / TOKENS)
+        return Roster(tokens=dict.fromkeys(map(str, entries(path)), True))
+
+    def exchange(self, theirs: Generation) -> Ok:
+        """Answer `generation`."""
+        self._generations.hear(theirs)
+        highest = msgspec.to_builtins(self._generations.highest())
+        return Ok((), {"highest": highest, "behind": self._generations.is_behind()})
+
+    def on_visit(self, visit: Visit | None) -> None:
+        """Note who has shown a certificate."""
+        if visit is None or visit.identity is None or visit.identity.kind in ("storage", "scheduler", "worker", "http"):
+            return
+        now = monotonic()
+        name, first, _ = self._visitors.pop(visit.key, (visit.identity.id.removesuffix("-pcs"), now, now))
+        self._visitors[visit.key] = name, first, now
+        if len(self._visitors) > MAX_MEMBERS:
+            del self._visitors[next(iter(self._visitors))]
+
+    def status(self) -> dict[str, Any]:
+        """Return the members that it adds to the PCS's status."""
+        state = schedule_state(self._folder)
+        members = {
+            "backup_to": state and state.to,
+            "generation": self._generations.own().number,
+            "problems": [*filter(None, [self.overdue()]), *self._unknown_members()],
+        }
+        return {name: value for name, value in members.items() if value}
+
+    def overdue(self) -> str:
+        """Return a sentence if the scheduled backup is overdue."""
+        state = schedule_state(self._folder)
+        if state is None or time_of_day() <= state.since + state.allowed:
+            return ""
+        machine = self._membership.read()
+        what = f"the backup to {state.to} is overdue on {machine.name if machine else socket.gethostname()}"
+        if state.problem:
+            return f"{what} ({state.problem}): correct that, and it is tried again"
+        return f"{what}: check that every server can use that place, and try dida backup create {state.to}"
+
+    def _unknown_members(self) -> Iterator[str]:
+        machine = self._membership.read()
+        if machine is None or machine.role != "server" or not self._generations.own().number:
+            return
+        roster = self._membership.roster()
+        now = monotonic()
+        delay = ROSTER_DELAY if len(machine.settings.servers) > 1 else 0.0
+        latest = {name: (key, first, last) for key, (name, first, last) in self._visitors.items()}
+        for name, (key, first, last) in sorted(latest.items()):
+            if key not in roster.members and first + delay <= now < last + VISIBLE_FOR:
+                yield f"{name} joined after the backup and must rejoin: run dida invite, and its dida join line there"
