@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from dida.backup.repository import Manifest
 from dida.protocols.clock import utc
 
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
 
 def moment(time: float) -> str:
     """Return a time that is given in seconds since 1970."""
-    return f"{datetime.fromtimestamp(time, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    return f"{EPOCH + timedelta(seconds=time):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def age(time: float) -> str:

@@ -105,6 +105,7 @@ def test_a_project_is_drilled_and_recovered(machine, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_members_follow_a_cluster_that_is_recovered_from_a_bucket(machine):
     """They never rejoin. One that has joined after the backup is named until it has."""
     with FakeS3() as s3:
@@ -159,6 +160,7 @@ def three_servers_and_a_worker(machine, dest):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_scheduled_backups_outlive_a_server_but_not_the_majority(machine, tmp_path):
     """A drill on them adds none of its own."""
     dest = tmp_path / "shared"
@@ -184,6 +186,7 @@ def test_scheduled_backups_outlive_a_server_but_not_the_majority(machine, tmp_pa
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_a_survivor_supersedes_the_servers_that_return(machine, tmp_path):
     first, second, third, worker = three_servers_and_a_worker(machine, tmp_path / "shared")
     third.power_off()
