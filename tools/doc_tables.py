@@ -326,7 +326,7 @@ def variable_table(old: Iterable[str]) -> list[str]:
     """The environment variables that the source names. Their meanings are written in the page, and kept."""
     meanings = {found[0].strip("`"): found[1] for found in map(cells, old)}
     source = "".join(path.read_text() for path in ROOT.glob("dida/**/*.py"))
-    names = sorted(set(re.findall(r'"((?:DIDA|OTEL)_[A-Z_]+)"', source)))
+    names = sorted(set(re.findall(r'"((?:DIDA|OTEL)_[A-Z_]*[A-Z])"', source)))
     return [row("variable", "meaning"), "| --- | --- |", *(row(f"`{name}`", meanings.get(name, "")) for name in names)]
 
 

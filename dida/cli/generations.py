@@ -15,6 +15,7 @@ import msgspec
 
 from dida.addresses import Address
 from dida.cli.output import report, say
+from dida.cli.state import LAST_DATA
 from dida.client.locate import MEMBERSHIP, STATE
 from dida.client.membership import TIMEOUT
 from dida.client.sockets import Connection, Connections
@@ -151,5 +152,6 @@ def on_joined(new: MachineFolder, old: MachineFolder, server: Address, data: Pat
         return
     Generations(new.path).adopt(generation)
     if new.machine.role == "server" and Generations(old.path).own().rank != generation.rank:
+        (old.path.parent / LAST_DATA).unlink(missing_ok=True)  # or dida up would warn of a disk that is not mounted
         for path in node_folders(data):
             say(f"kept     the data of an earlier generation as {put_aside(path, 'old')}")
