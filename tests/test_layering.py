@@ -32,6 +32,7 @@ TIME_OF_DAY = {
     "dida.cli.upkeep",  # certificates are due for renewal at a time of day
     "dida.client.membership",
     "dida.scheduler.node",
+    "dida.services.node",  # status has it, so that clocks can be compared
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.runner.printing",

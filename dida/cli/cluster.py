@@ -327,7 +327,10 @@ def leave() -> None:
         stop_system(folder.path.parent)
     if not machine.removed:
         with suppress(Forbidden):
-            _one_success(_ask_servers(folder, LeaveCluster(), but=other))
+            try:
+                _one_success(_ask_servers(folder, LeaveCluster(), but=other))
+            except Unavailable:  # revoking the key may have cut the connection before the reply
+                _one_success(_ask_servers(folder, LeaveCluster(), but=other))
     profile = connection.PROFILE.expanduser()
     if (saved := of_profile(profile)) is not None and Path(saved.tls).parent == folder.path:
         profile.unlink()

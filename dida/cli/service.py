@@ -18,7 +18,7 @@ from dida.errors import UserError, shown
 from dida.security.machine import MachineFolder
 
 ENVIRONMENT = f"{FOLDER}/environment"
-NEEDED = ("AWS_", "DIDA_BACKUP_", "DIDA_ENGINES", "DIDA_OPERATOR_", "OTEL_")
+NEEDED = ("AWS_", "DIDA_BACKUP_PASSPHRASE", "DIDA_ENGINES", "DIDA_OPERATOR_SANDBOX", "OTEL_")
 """The beginnings of the variables that DIDA's own nodes read."""
 UNIT = """\
 [Unit]
@@ -99,7 +99,8 @@ def _warn_of_dropped_variables(file: Path) -> None:
     kept = {line.partition("=")[0].strip() for line in lines}
     dropped = sorted(name for name in os.environ if name.startswith(NEEDED) and name not in kept)
     if dropped:
-        warn(f"the service does not get {', '.join(dropped)} from this shell: set them in {file}")
+        text = f"the service does not get {', '.join(dropped)} from this shell: set them in {file}"
+        warn(text, prefix="# dida: ")  # a unit that is saved together with this line stays valid
 
 
 def _quoted(word: str) -> str:

@@ -122,7 +122,8 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
     if (leaders := [node for node in nodes if "leading" in node]) and not any(node["leading"] for node in leaders):
         yield from list(failed_election(nodes)) or ["no scheduler leads"]
     yield from differing_clocks(nodes)
-    yield from last_majority(nodes)
+    if not absent:  # a cluster that is still being founded has lost nobody
+        yield from last_majority(nodes)
 
 
 def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
@@ -151,7 +152,7 @@ def _disk_problems(node: Node) -> Iterator[str]:
     if disk.get("missing"):
         yield f"the data of {located([node])} has vanished from {disk['folder']}: mount its disk, and restart it"
     if disk.get("full"):
-        yield f"the disk of {node['id']} is full: make room on {host_of(node)}"
+        yield f"the disk of {node['id']} is full" + f": make room on {host_of(node)}" * (host_of(node) != "localhost")
     elif "size" in disk and disk["free"] < min(LOW_SPACE, disk["size"] / 10):
         yield f"the disk of {located([node])} is nearly full, with {disk['free'] >> 20:,} MiB free: make room on it"
     if "slow" in disk:

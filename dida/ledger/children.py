@@ -19,11 +19,10 @@ from dida.errors import DidaError
 from dida.ledger.effects import Launch
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import DONE, RUNNING, Failure, Job, Postponed
-from dida.replication.executed import DURABLE_TTL
 from dida.wire.flows import Turned
 from dida.wire.grammar import structure
 from dida.wire.live import NEEDS_UPGRADE
-from dida.wire.messages import FIRST, Epoch, Fenced
+from dida.wire.messages import DURABLE_TTL, FIRST, Epoch, Fenced
 
 UNKNOWN_CALL = 3.0
 """Seconds after which a flow's call fails if no worker has ever listed its operator."""

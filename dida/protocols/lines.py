@@ -133,6 +133,8 @@ class LineServer(Protocol):
     """The server side of one connection."""
 
     factory: LineServerFactory
+    _scrape: Any = None
+    """The protocol that has taken over a request for metrics. One more attribute would enlarge every connection."""
 
     def __init__(self, node: NodeCommands, clock: IReactorTime, max_line: int) -> None:
         self.node = node
@@ -143,7 +145,6 @@ class LineServer(Protocol):
         """Who is at the other side, where the port has TLS; None: whoever it is may do all."""
         self.on_gone: Callable[[], None] | None = None
         """Called once when the other side has closed, or is lost."""
-        self._scrape: Any = None
         self._shaken = False
         self._buffer = grammar.LineBuffer(max_line)
         self._lines: list[bytes] = []

@@ -23,7 +23,7 @@ from dida.replication.batches import batches
 from dida.replication.keys import client_key
 from dida.timestamps import Timestamp, merge_into
 from dida.versions import Version
-from dida.wire.messages import FIRST, Epoch, Error, Journal, KnownUpdate, No, Ok, Reply
+from dida.wire.messages import DURABLE_TTL, FIRST, Epoch, Error, Journal, KnownUpdate, No, Ok, Reply
 
 PROMISE = 500
 """About the memory that the promise of a run takes, in bytes."""
@@ -39,8 +39,6 @@ MAX_BYTES = 2**28
 
 CROWDED_TTL = 300.0
 """Time after which an idle session expires when the table is half full, in seconds."""
-DURABLE_TTL = 7 * 86_400.0
-"""The same for a step of a durable run, until the table is nearly full: it must outlast an outage of all schedulers."""
 
 
 def whole(session: str, number: int) -> str:

@@ -199,7 +199,7 @@ class NodeOptions(Options):
             "metrics",
             None,
             None,
-            "[HOST:]PORT for Prometheus (default host 127.0.0.1; port 0 picks a free one); url: at --url",
+            "[HOST:]PORT for Prometheus (default host 127.0.0.1; port 0 picks a free one), or url: its own",
             metrics_address,
         ],
         ["log-format", None, "text", "text or json", log_format],

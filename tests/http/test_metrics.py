@@ -184,7 +184,7 @@ def test_monitoring_asks_for_metrics_that_exist(targets: dict[str, str]) -> None
     }
     by_options = {"dida_disk_full", "dida_unsynced_entries", "dida_certificate_expiry_timestamp_seconds"}
     by_options |= {"dida_worker_drained_timestamp_seconds", "dida_schedule_skipped_total", "dida_deployment_current"}
-    by_options |= {"dida_schedule_failing", "dida_schedule_blocked"}
+    by_options |= {"dida_schedule_failing", "dida_schedule_blocked", "dida_disk_slow", "dida_backup_overdue"}
     for name in ("alerts.yml", "dashboard.json"):
         asked = set(re.findall(r"\b(?:dida|process)_\w+", (MONITORING / name).read_text()))
         assert len(asked) > 5
