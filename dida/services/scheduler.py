@@ -18,7 +18,6 @@ from dida.chains.scheduling import POLICIES
 from dida.errors import DidaError, UserError, plain
 from dida.scheduler.blobs import GRACE
 from dida.scheduler.node import SchedulerNode
-from dida.security.files import replace_file
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
 from dida.services.ports import fail
 from dida.services.servers import following_servers
@@ -136,6 +135,8 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     )
     if options["blobs"] and options["data"]:
         with suppress(OSError):  # a full disk is reported elsewhere
+            from dida.security.files import replace_file  # not every node needs that package
+
             replace_file(Path(options["data"], LAST_STORE), os.fsencode(os.path.abspath(options["blobs"])), 0o600)
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)
 

@@ -7,7 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
-from dida.disk.folder import SERVED
 from dida.file_modes import PRIVATE_FILE
 
 INTERVAL = 1.0
@@ -33,4 +32,6 @@ class ServedMark:
 
 def _touch(folder: Path) -> None:
     with suppress(OSError):  # the log reports what is wrong with the disk
+        from dida.disk.folder import SERVED  # not every node needs that package
+
         (folder / SERVED).touch(PRIVATE_FILE)

@@ -23,7 +23,7 @@ from dida.permissions import Permission
 from dida.versions import MAX_NUMBER, Version
 
 DURABLE_TTL = 7 * 86_400.0
-"""The same for a step of a durable run, until the table is nearly full: it must outlast an outage of all schedulers."""
+"""The seconds for which the storage keeps a durable step's journal. It must outlast an outage of all schedulers."""
 DEFAULT_DEADLINE = 10.0
 """Default deadline of a request, in seconds."""
 
