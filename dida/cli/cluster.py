@@ -134,7 +134,8 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     refuse_second_system(folder)
     if member is not None and invitation is not None:
         if not invitation.is_for((own.path / "ca.pem").read_bytes()) or invitation.role != member.role:
-            raise UserError(f"this directory is the {member.role} {member.name} of a cluster: run dida leave first")
+            how = f"run dida leave first, or remove {own.path} if that cluster is gone"
+            raise UserError(f"this directory is the {member.role} {member.name} of a cluster: {how}")
         member = None if must_rejoin(own, address) or _is_removed(own, address) else member
     elif member is not None and address.host not in member.settings.servers:
         with suppress(DidaError):  # the machine must also start while that server is off
@@ -303,8 +304,10 @@ def remove(name: str) -> None:
     if silent := [server for server, reply in replies.items() if _is_silence(reply)]:
         warn(f"{', '.join(silent)} did not answer, and will learn of it from another server")
     if "server" in roles:
-        advice = "if you do not trust that machine, move to a new authority with dida recover --new-cluster"
+        advice = "if you do not trust that machine, back up to DEST and run dida recover --new-cluster DEST"
         warn(f"{name} still has the cluster's CA key: {advice}")
+    elif "admin" in roles:
+        warn(f"a backup that {name} has made may have the CA key: if it was stolen, see dida recover --new-cluster")
 
 
 @click.command()

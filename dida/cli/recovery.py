@@ -118,6 +118,8 @@ def from_survivor(folder: Path, host: str | None) -> None:
     membership = MachineFolder(folder / MEMBERSHIP)
     machine = membership.read()
     instead = "give the place of a backup, as in dida recover DEST"
+    if (folder / RECOVERING).exists():
+        instead = f"rename back what the interrupted recovery has set aside as *.old-N, in {folder} and with the data"
     if machine is None or machine.role != "server" or machine.removed:
         raise UserError(f"this directory is not a server of a cluster: {instead}")
     if host is not None and founding.own_name(host, ()) != machine.name:
@@ -143,7 +145,8 @@ def from_survivor(folder: Path, host: str | None) -> None:
     if older:
         warn(f"its records may be out of date: {older}")
     _compare_with_backups(folder, setup.system, last_served)
-    target = Target(project, data, "", "", machine.name, machine.settings, own.replaced, own.paused_backups)
+    replaced = own.replaced if own.server in ("", machine.name) else {**own.replaced, "data": {}}  # another server's
+    target = Target(project, data, "", "", machine.name, machine.settings, replaced, own.paused_backups)
     generation = _next_generation(target, setup.system, heard, [setup])
     with _replacing(folder, data, [storage]) as (new_keys, new_data):
         number = recovered_identity.create(new_keys, new_data, target, setup, secrets, generation)

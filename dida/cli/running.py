@@ -139,8 +139,9 @@ class Running:
             supervisor.control.check_imports(layout.nodes, self._project.app, strict=False)  # others need this machine
             upkeep.check()
             applied = json.encode([self._project.queues, self._project.schedules], enc_hook=str)
-            if not (note := folder.path / DECLARED).exists() and machine.name != machine.settings.servers[0]:
-                write(note, applied)  # a machine that joins must not undo what dida deploy has set
+            is_founder = machine.name == machine.settings.servers[0] and not generation_of(self._folder).server
+            if not (note := folder.path / DECLARED).exists() and not is_founder:
+                write(note, applied)  # a machine that joins or was recovered must not undo what dida deploy has set
             if not note.exists() or note.read_bytes() != applied:
                 self._declare_in_background(state, lambda: write(note, applied)).join(STORAGE_PATIENCE)
             joined = {each.name for each in folder.roster().active().values() if each.role == "server"}

@@ -47,7 +47,7 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
     generation = generation_of(Path(FOLDER))
     replaced = generation.replaced
-    if machine is None or machine.name == generation.server:
+    if machine is None or generation.server in ("", machine.name):  # it may have become a cluster since
         data = replaced.get("data", {}).get(data or "", data)
     project = structs.replace(project, blobs=replaced.get("blobs", {}).get(project.blobs or "", project.blobs))
     if operators and not os.path.isdir(operators):
