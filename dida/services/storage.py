@@ -31,6 +31,7 @@ from dida.services.node import (
 from dida.services.ports import fail
 from dida.services.servers import following_servers
 from dida.storage.node import StorageNode
+from dida.storage.served import ServedMark
 
 if TYPE_CHECKING:
     from dida.replication.recovery import Ghost
@@ -209,6 +210,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         failpoints=failpoints.Failpoints(options["failpoint"]),
         debug=bool(options["debug"]),
         disk=disk,
+        served=ServedMark(disk[0].path) if disk is not None else None,
     )
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)
 

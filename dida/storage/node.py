@@ -85,6 +85,7 @@ class StorageNode(NodeCommands):
         debug: bool = False,
         die: Callable[[int], None] = os._exit,
         disk: tuple[DiskLog, Ghost] | None = None,
+        served: ServedMark | None = None,
     ) -> None:
         """`named` are the members of the first view. `drain`: seconds that a graceful shutdown may take; None: none is
         tried, the process ends at once. `die` ends a process whose invariants do not hold. `disk` has
@@ -114,7 +115,7 @@ class StorageNode(NodeCommands):
             self._disk.on_timed = self.replica.context.speeds.on_sync
             self._disk.on_corrupt = self._on_corrupt
         self._snapshots = Snapshots(self.replica)
-        self._served = ServedMark()
+        self._served = served
         self._corruption = ""
         self._views = 0
         self._view = ""
@@ -262,8 +263,8 @@ class StorageNode(NodeCommands):
                 self._disk.sync_within(1.0)  # unsynced updates and deletes hold memory
             now = self._reactor.seconds()
             self._snapshots.tick(now)
-            if self._disk is not None:
-                self._served.tick(self._disk.path, lambda: self.replica.status(now)["ready"], now)
+            if self._served is not None:
+                self._served.tick(lambda: self.replica.status(now)["ready"], now)
             if self._corruption:
                 self._on_corrupt(self._corruption)
             if self.replica.context.view_name != self._view:

@@ -15,17 +15,18 @@ INTERVAL = 1.0
 class ServedMark:
     """Touches a file in a thread, since the disk may hang."""
 
-    def __init__(self) -> None:
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
         self._due = 0.0
         self._thread: Thread | None = None
 
-    def tick(self, folder: Path, is_serving: Callable[[], bool], now: float) -> None:
-        """Touch the file in that data directory if that is due."""
+    def tick(self, is_serving: Callable[[], bool], now: float) -> None:
+        """Touch the file in the data directory if that is due."""
         if now < self._due:
             return
         self._due = now + INTERVAL
         if is_serving() and not (self._thread and self._thread.is_alive()):
-            self._thread = Thread(target=_touch, args=(folder,), daemon=True)
+            self._thread = Thread(target=_touch, args=(self._folder,), daemon=True)
             with suppress(RuntimeError):  # there are no threads left
                 self._thread.start()
 
