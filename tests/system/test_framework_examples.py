@@ -128,6 +128,8 @@ def test_a_restart_of_postgresql_affects_only_the_task_in_flight(example, tmp_pa
         locker.execute(f"LOCK TABLE {example.table}")
         in_flight = d.options(durable=True).submit(example.task, 200)
         until("it waits for the lock", lambda: locker.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall())
+        # A shutdown ends sessions in any order. If the locker's went first, the task could finish undisturbed.
+        locker.execute("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE NOT granted")
         server.restart()
         locker.close()
         outcome = in_flight.outcome()

@@ -37,7 +37,7 @@ class Partitioned:
                     stdout=output,
                     stderr=subprocess.STDOUT,
                 )
-        self.wait_view(*hosts.numbers)
+        self.wait_view(*hosts.numbers, seconds=120)  # five interpreters start, perhaps beside a whole cluster
 
     def connect(self, number: int) -> Netcat:
         return self.hosts.connect(number, PORT)
