@@ -261,7 +261,7 @@ lowest:
 	@"$(PYTHON)" -m venv --clear build/lowest
 	@"$(PYTHON)" -m tools.lowest $(EXTRAS) > build/lowest/constraints.txt
 	@build/lowest/bin/python -m pip install -q --disable-pip-version-check -c build/lowest/constraints.txt \
-	    -e '.[$(EXTRAS)]' httpx hypothesis jsonschema openapi-python-client pytest pytest-timeout pytest-twisted pytest-xdist
+	    -e '.[$(EXTRAS)]' httpx hypothesis jsonschema openapi-python-client playwright pytest pytest-timeout pytest-twisted pytest-xdist
 	@build/lowest/bin/pytest -q -n $(JOBS) -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
 	    tests/blobs tests/security tests/wire tests/services/test_traces.py tests/system/test_deployment.py \
 	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory

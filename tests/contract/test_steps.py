@@ -15,6 +15,7 @@ from dida.testing import local_client
 from tests.support.apps import System, is_alive, write
 from tests.support.engines import CONNECTED, cluster_of
 from tools.harness.nodes import until
+from tools.harness.secured import SECURED
 
 STEPS = """
 import asyncio, contextlib, contextvars, decimal, io, logging, os, subprocess, sys, threading, time
@@ -193,7 +194,8 @@ def host(request, clients):
 
 def on_hosts(but=()):
     names = [name for name in HOSTS if not set(but) & set(name.split("-"))]
-    marked = [pytest.param(name, marks=[] if "dask" in name else [pytest.mark.essential]) for name in names]
+    without_tls = pytest.mark.skipif(SECURED, reason="workers with TLS refuse a cluster without")
+    marked = [pytest.param(name, marks=without_tls if "dask" in name else pytest.mark.essential) for name in names]
     return pytest.mark.parametrize("host", marked, indirect=True)
 
 
