@@ -233,6 +233,7 @@ def _ask_servers(folder: MachineFolder, request: Request, but: str = "") -> dict
     """Send a request to all servers at once, and return each one's reply or error."""
     machine = folder.machine
     servers = [address for _, address in machine.settings.on_servers("pcs") if address.host != but]
+    request = membership.with_time_for_change(request)
     access = Access.given(folder.certificate(machine.client_id))
     with closing(Connections(membership.renewing(access))) as connections, ThreadPoolExecutor(9) as threads:
 

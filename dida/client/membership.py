@@ -81,7 +81,9 @@ def join(folder: MachineFolder, server: Address, token: str, name: str, workers:
 
     key = make_key(folder.path)
     try:
-        enrolment = msgspec.convert(_ask(server, authority, join_request(key, token.strip(), name, workers)), Enrolment)
+        enrolment = msgspec.convert(
+            _ask(server, authority, with_time_for_change(join_request(key, token.strip(), name, workers))), Enrolment
+        )
     except Untrusted as problem:
         raise Untrusted(f"{plain(problem)}; the token was not sent") from None
     assert enrolment.settings is not None
@@ -89,6 +91,11 @@ def join(folder: MachineFolder, server: Address, token: str, name: str, workers:
     machine = Machine(name, enrolment.role, enrolment.settings, key_hash(key.public_key()))
     folder.store(machine, enrolment, workers, time_of_day())
     return folder.machine
+
+
+def with_time_for_change(request: Request) -> Request:
+    """Return the request with a deadline that lets the server say why its list has not changed."""
+    return msgspec.structs.replace(request, deadline=CHANGE_TIMEOUT + TIMEOUT)
 
 
 def _ask(server: Address, authority: str, request: Request) -> object:
