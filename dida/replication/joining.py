@@ -166,7 +166,7 @@ class Joining:
                 if self.context.is_full:
                     message = replace(message, full=True)
                 if self.context.speeds.is_slow:
-                    message = replace(message, slow=self.context.speeds.longest)
+                    message = replace(message, slow=self.context.speeds.worst)
                 if (former := self.ghost or self.blank) is not None and former.copy is not None:
                     message = replace(message, copied=former.copied)
                 if self.ghost is not None:

@@ -137,7 +137,7 @@ class Membership:
             peers = [member.component for member in context.others()]
             speeds.review_as_member([peer for peer in peers if not context.rank(peer)], self.joining.majority, now)
         if speeds.is_slow and not was_slow:
-            context.note(f"a sync takes {speeds.shortest:.2g} s, far longer than elsewhere: this node steps out")
+            context.note(f"a sync takes {speeds.typical:.2g} s, far longer than elsewhere: this node steps out")
 
     def on_refused(self, url: str, at: float, now: float) -> None:
         """Note that a process is dead: nobody listened at `url` when a connection was tried at the time `at`.

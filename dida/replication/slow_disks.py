@@ -16,8 +16,10 @@ from math import inf
 
 from attrs import Factory, define
 
-SAMPLES = 3
-"""The number of syncs in a row that must be slow, so that one stall does not count."""
+SAMPLES = 5
+"""Most of so many syncs must be slow, so that one stall does not count."""
+LATEST = 3
+"""The number of syncs whose slowest a member reports to the others."""
 HARMLESS = 0.1
 """The seconds up to which a sync is never slow, however quick the others are."""
 FAR_SLOWER = 10
@@ -44,6 +46,9 @@ class SlowDisks:
     slow_peers: set[str] = Factory(set)
     longest_anywhere: float = 0.0
     """The `longest` of the slowest member, for which timeouts must allow."""
+    worst: float = 0.0
+    """About the seconds that its slowest sync has taken within the length of a probation, once it has stepped out."""
+    _worst_at: float = -inf
     _own: deque[float] = Factory(lambda: deque([0.0] * SAMPLES, SAMPLES))
     _peers: dict[str, float] = Factory(dict)
     """The `longest` of each member that has reported it. Earlier releases do not."""
@@ -55,19 +60,19 @@ class SlowDisks:
     _returned: float = -inf
 
     @property
-    def shortest(self) -> float:
-        """The seconds that the quickest of its latest syncs has taken."""
-        return min(self._own)
+    def typical(self) -> float:
+        """The median of the seconds that its recent syncs have taken."""
+        return sorted(self._own)[SAMPLES // 2]
 
     @property
     def longest(self) -> float:
-        """The seconds that the slowest of them has taken."""
-        return max(self._own)
+        """The seconds that the slowest of its latest syncs has taken."""
+        return max(list(self._own)[-LATEST:])
 
     @property
     def is_alarming(self) -> bool:
         """True if an operator should look at the disk."""
-        return self.is_slow or self.shortest >= ALARMING
+        return self.is_slow or self.typical >= ALARMING
 
     @property
     def wants_trial(self) -> bool:
@@ -100,7 +105,7 @@ class SlowDisks:
             self._set(False, now)
             return
         self._usual = times[majority - 1]
-        if self.shortest <= max(HARMLESS, FAR_SLOWER * self._usual):
+        if self.typical <= max(HARMLESS, FAR_SLOWER * self._usual):
             self._set(False, now)
         elif not self.is_slow:
             self._since = min(self._since, now)
@@ -109,6 +114,8 @@ class SlowDisks:
 
     def review_outside(self, now: float) -> None:
         """Decide whether a member that has stepped out may return."""
+        if 2 * self.longest >= self.worst or now >= self._worst_at + self._probation * self.period:
+            self._note_worst(now)
         if not self.is_slow or self.longest > max(HARMLESS / 2, COMPARABLE * self._usual):
             self._since = inf
             return
@@ -117,11 +124,22 @@ class SlowDisks:
             self._set(False, now)
 
     def admits(self, seconds: float, staying: int, majority: int) -> bool:
-        """Return True if a slow node may join after all, because it is needed, or this member is no quicker."""
-        return staying < majority or (self.shortest > HARMLESS and seconds <= COMPARABLE * self.shortest)
+        """Return True if a slow node may join after all, because it is needed, or the members are no quicker.
+
+        `seconds` is its `worst`.
+        """
+        times = sorted([self.typical, *self._peers.values()])
+        if staying < majority:
+            return True
+        return len(times) >= majority and seconds <= COMPARABLE * times[majority - 1]
+
+    def _note_worst(self, now: float) -> None:
+        self.worst = self.longest
+        self._worst_at = now
 
     def _set(self, is_slow: bool, now: float) -> None:
         if is_slow:
+            self._note_worst(now)
             is_relapse = now < self._returned + FORGIVEN_AFTER
             self._probation = min(2 * self._probation, MAX_PROBATION) if is_relapse else PROBATION
         elif self.is_slow:
