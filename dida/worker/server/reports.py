@@ -32,7 +32,7 @@ MAX_WAITING = 20_000
 """The most reports that wait for schedulers; the oldest is dropped for a newer one."""
 REPORT_TIMEOUT = 5.0
 """Time-out for a report, in seconds."""
-MAX_OUTCOMES = 500
+MAX_OUTCOMES = 1000
 MAX_BYTES = 8 * 2**20
 """The most outcomes that are kept, and about the memory that they may take, in bytes."""
 AT_ONCE = 500
