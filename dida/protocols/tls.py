@@ -414,6 +414,9 @@ class _Hands(Protocol):
 
     def _hand_over(self) -> None:
         transport: Any = self.transport
+        if self._made.called:  # the caller gave up during the handshake
+            transport.abortConnection()
+            return
         _revocations.watch(self._reactor, transport)
         protocol = self._factory.buildProtocol(transport.getPeer())
         transport.wrappedProtocol = protocol
