@@ -48,12 +48,14 @@ def from_backup(folder: Path, dest: str, at: str | None, host: str | None, is_ne
     with _suggesting_another():
         manifest = repository.manifest(_chosen(repository, at))
     setup = manifest.setup
+    setups = [each.setup for each in repository.newest_first()]
+    known = [each for each in setups if each.system == setup.system]
+    if at is None and len(known) < len(setups) and setup.system != system_name(folder):
+        raise UserError(f"{dest} has backups of several systems: see dida backup list, and choose one with --at")
     secrets = None
     if manifest.secrets and not is_new:
         secrets = decrypt(manifest.secrets, os.environ.get(PASSPHRASE, ""), setup.authority)
     target = target_of(folder, manifest, host, is_new, keeps_identity=secrets is not None)
-    setups = [each.setup for each in repository.newest_first()]
-    known = [each for each in setups if each.system == setup.system]
     if not is_new:
         former.check_stopped(setup, secrets, manifest.groups, known)
     with _suggesting_another():
@@ -61,8 +63,6 @@ def from_backup(folder: Path, dest: str, at: str | None, host: str | None, is_ne
     say(f"backup   {manifest.name} is verified: {contents(manifest)}")
     say(f"age      it was made at {age(manifest.time)}")
     say("         later changes are lost, and steps that finished later will run again")
-    if at is None and len(known) < len(setups):
-        warn(f"{dest} also has backups of another system: see dida backup list, and choose one with --at")
     if is_new:
         generation = _next_generation(target, token_hex(6), [], [])
     else:
@@ -185,9 +185,7 @@ def _write_storage(ghost: Ghost, data: Path, target: Target, replica: int, shard
     restoring.replace_leader(ghost.state, target.scheduler)
     running = restoring.pause(ghost.state) if pause else 0
     if running:
-        warn(
-            f"{running:,} runs were under way, and dida up repeats their current steps: keep it away from live services"
-        )
+        warn(f"dida up repeats the steps that were under way ({running:,}): keep it away from live services")
     cluster = str(target.project.storage.get("cluster", "dida"))
     owner = {"id": f"s{replica}", "replica": replica, "cluster": cluster, "shard": shard}
     restoring.write_storage(ghost, data / f"s{replica}", owner)

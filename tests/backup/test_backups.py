@@ -281,3 +281,14 @@ def test_only_a_higher_generation_from_the_authority_supersedes(tmp_path):
     generations.hear(signed["c"])
     generations.hear(signed["a"])
     assert Generations(tmp_path).is_behind()
+
+
+def test_recovery_does_not_guess_between_two_systems(system, directory, monkeypatch):
+    first = system.back_up(directory)
+    with monkeypatch.context() as patch:
+        patch.setattr("dida.pcs.backups.system_name", lambda folder: "another")
+        system.back_up(directory)
+    result = dida("recover", directory.where, "--new-cluster")
+    assert result.exit_code != 0 and "--at" in result.output
+    assert not os.listdir()
+    assert dida("recover", directory.where, "--new-cluster", "--at", first.name).exit_code == 0
