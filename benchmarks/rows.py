@@ -14,6 +14,7 @@ from benchmarks.backup import backup
 from benchmarks.bench import Bench
 from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
+from benchmarks.cluster import resize, slow_server
 from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
@@ -367,6 +368,8 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "live": live,
     "history": history,
     "backup": backup,
+    "slow-server": slow_server,
+    "resize": resize,
     "blobs": blobs,
     "children": ledger.children,
     "sleeping": ledger.sleeping,
