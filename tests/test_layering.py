@@ -145,6 +145,7 @@ def test_the_core_is_pure() -> None:
     def rule(importer, tree):
         may_use = CORE_MAY_USE | (CONSOLE_MAY_USE if importer.startswith("dida.console") else set())
         may_use |= {"datetime"} if importer in DATES else set()
+        may_use |= {"threading"} if importer == "dida.decoding" else set()  # for one lock; it starts no thread
         for module, name in imports(tree):
             package = module.partition(".")[0]
             assert package in may_use | {"dida"} | sys.stdlib_module_names - CORE_MAY_NOT_USE, module

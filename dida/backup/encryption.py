@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from dida import decoding
 from dida.errors import UserError
 from dida.security.client import require_tls
 from dida.wire.backups import Secrets
@@ -40,6 +41,6 @@ def decrypt(encrypted: bytes, passphrase: str, authority: str) -> Secrets:
     from cryptography.exceptions import InvalidTag
 
     try:
-        return msgspec.json.decode(cipher.decrypt(NONCE, encrypted[SALT_BYTES:], authority.encode()), type=Secrets)
+        return decoding.decode(cipher.decrypt(NONCE, encrypted[SALT_BYTES:], authority.encode()), type=Secrets)
     except InvalidTag:
         raise UserError(f"{PASSPHRASE} is the wrong passphrase for this backup: correct it, {otherwise}") from None

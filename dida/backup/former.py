@@ -8,8 +8,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import msgspec
-
+from dida import decoding
 from dida.addresses import Address
 from dida.backup.repository import Group
 from dida.client.sockets import Connection
@@ -65,7 +64,7 @@ def check_stopped(setup: Setup, secrets: Secrets | None, groups: list[Group], kn
         machines = servers | {each.name for each in members if each.role in WITH_NODES}
         addresses = [Address(name, ports.pcs) for name in machines]
         replies = _ask_all(addresses, Access.by(setup.authority, ""), ExchangeGeneration()).values()
-        generations += [msgspec.convert(it.object["highest"], Generation) for it in replies if isinstance(it, Ok)]
+        generations += [decoding.convert(it.object["highest"], Generation) for it in replies if isinstance(it, Ok)]
         servers |= {each.server for each in generations if each.server}
         storage |= {Address(name, ports.storage) for name in servers}
     with _access(setup, secrets) as access:

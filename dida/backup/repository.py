@@ -28,6 +28,7 @@ from typing import Any, BinaryIO
 import msgspec
 from msgspec import Struct
 
+from dida import decoding
 from dida.backup.progress import Progress
 from dida.blobs.files import Directory, Files
 from dida.blobs.objects import Bucket
@@ -134,10 +135,10 @@ class Repository:
     def manifest(self, name: str) -> Manifest:
         """Return the manifest of a backup. Raises Damaged."""
         try:
-            envelope = msgspec.json.decode(b"".join(chunks_in(self.files, f"{name}.json")), type=_Envelope)
+            envelope = decoding.decode(b"".join(chunks_in(self.files, f"{name}.json")), type=_Envelope)
             if envelope.format != FORMAT:
                 raise Damaged(f"the backup {name} has the format of a later release")
-            manifest = msgspec.json.decode(envelope.manifest, type=Manifest)
+            manifest = decoding.decode(envelope.manifest, type=Manifest)
             if sha256(envelope.manifest).hexdigest() == envelope.sha256 and manifest.name == name:
                 return manifest
         except (msgspec.DecodeError, UnicodeError):

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from dida import decoding
 from dida.backup.progress import Progress
 from dida.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of
 from dida.blobs.store import LEASE, prepare, store_at
@@ -59,7 +60,7 @@ def replace_leader(state: ReplicaState, url: str) -> None:
     rows = _rows(state)
     if LEADER not in rows:
         return
-    old = msgspec.json.decode(rows[LEADER], type=Leader)
+    old = decoding.decode(rows[LEADER], type=Leader)
     if old.staged:
         write_rows(state, msgspec.json.decode("".join(rows[f"{STAGED}{number}"] for number in range(old.staged))))
     write_rows(state, dict.fromkeys(key for key in rows if key.startswith(STAGED)))
@@ -93,7 +94,7 @@ def write_history(repository: Repository, manifest: Manifest, folder: Path) -> N
     """Create the directory of the scheduler whose id is its name."""
     with closing(DataFolder(str(folder), "scheduler", folder.name)), closing(Archive(folder, inf, 0)) as runs:
         for page in filter(None, repository.read_lines(f"{manifest.name}.history")):
-            runs.put(msgspec.convert(page, list[history.Entry]))
+            runs.put(decoding.convert(page, list[history.Entry]))
 
 
 def write_blobs(repository: Repository, manifest: Manifest, place: str, progress: Progress) -> None:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from dida import decoding
 from dida.addresses import Address, entry_address
 from dida.backup.repository import Group, MissingFile
 from dida.client.sockets import Connections
@@ -102,7 +103,7 @@ class Source:
         """Return the settings and the identity, which are empty unless `dida up` has started the system."""
         hosts = {node.host for node in self.nodes["storage"]}
         servers = [node for node in self.nodes["pcs"] if node.host in hosts]
-        setups = {node: msgspec.convert(it, Setup) for node, it in self.ask_all(servers, BackupSetup()).items()}
+        setups = {node: decoding.convert(it, Setup) for node, it in self.ask_all(servers, BackupSetup()).items()}
         if servers and not setups:
             raise self._problem
         setup = max(setups.values(), key=lambda it: (it.generation.rank, bool(it.config)), default=Setup())
@@ -110,7 +111,7 @@ class Source:
             return setup, None
         roster = Roster()
         for node in (node for node, it in setups.items() if it.generation.rank == setup.generation.rank):
-            secrets = msgspec.convert(self.ask(node, BackupSetup(secrets=True)), Secrets)
+            secrets = decoding.convert(self.ask(node, BackupSetup(secrets=True)), Secrets)
             roster = roster.merged(secrets.roster)  # a change takes a second to reach all servers
         return setup, Secrets(secrets.authority_key, roster)
 
@@ -140,7 +141,7 @@ class Source:
         begun = self.ask(node, BackupRecords("begin", id))
         if (begun["lineage"], begun["view"]) not in views:
             raise Unavailable("the storage's members keep changing")
-        return node, msgspec.convert(begun, Group)
+        return node, decoding.convert(begun, Group)
 
     def snapshot(self, node: Address, id: str) -> Iterator[Mapping[str, Any]]:
         """Yield the parts of a snapshot that has begun."""

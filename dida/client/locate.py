@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
-from msgspec import Meta, Struct, json
+from msgspec import Meta, Struct
 
+from dida import decoding
 from dida.addresses import entry_address
 from dida.client.project import CONFIG, NonEmpty, Project, load
 from dida.errors import UserError
@@ -57,7 +58,7 @@ class Location(Struct, frozen=True):
 def read_state(folder: Path) -> SystemState | None:
     """Return the recorded system, if any. Raises UserError if the file is damaged."""
     try:
-        return json.decode((folder / STATE).read_bytes(), type=SystemState)
+        return decoding.decode((folder / STATE).read_bytes(), type=SystemState)
     except FileNotFoundError:
         return None
     except ValueError:

@@ -6,6 +6,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 
 from msgspec import json
 
+from dida import decoding
 from dida.addresses import Address
 from dida.client.conversation import FIND, Ask, Call, Conversation
 from dida.errors import BadRequest, DidaError, Unavailable, UnknownVerb
@@ -38,7 +39,7 @@ class LogReader:
         """Skip the lines that the reader of a `cursor` has read. Raises BadRequest if it is not one."""
         try:
             data = urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4))
-            state = json.decode(data, type=tuple[dict[str, tuple[str, Counter]], set[str], float])
+            state = decoding.decode(data, type=tuple[dict[str, tuple[str, Counter]], set[str], float])
         except ValueError:
             raise BadRequest("invalid cursor: give that of an earlier response") from None
         self._cursors, self._silent, self._time = state

@@ -8,6 +8,7 @@ from functools import partial
 
 import msgspec
 
+from dida import decoding
 from dida.addresses import Address
 from dida.client.servers import KnownServers
 from dida.client.sockets import Connection, Connections
@@ -57,7 +58,7 @@ def introduction_of(server: Address, token: str) -> Introduction:
             reply = expect_ok(connection.ask(Authority(), TIMEOUT))
         authority = x509.load_pem_x509_certificate(reply.words[0].encode())
         alone = authority.public_bytes(Encoding.PEM).decode()  # OpenSSL would trust whatever else the text has
-        said = msgspec.convert({**reply.object, "authority": alone}, Introduction)
+        said = decoding.convert({**reply.object, "authority": alone}, Introduction)
     except DidaError as problem:
         if isinstance(problem, Unreachable) and "cannot connect" in str(problem):
             raise Unreachable(f"{plain(problem)}: check the name, that dida up runs there, and any firewall") from None
@@ -81,7 +82,7 @@ def join(folder: MachineFolder, server: Address, token: str, name: str, workers:
 
     key = make_key(folder.path)
     try:
-        enrolment = msgspec.convert(
+        enrolment = decoding.convert(
             _ask(server, authority, with_time_for_change(join_request(key, token.strip(), name, workers))), Enrolment
         )
     except Untrusted as problem:
@@ -126,7 +127,7 @@ def renew(folder: MachineFolder, workers: int | None = None, server: Address | N
             if machine.role == "server":
                 enrolment = Registrar(folder).renew(request, utc())
             else:
-                enrolment = msgspec.convert(_ask(address, (folder.path / "ca.pem").read_text(), request), Enrolment)
+                enrolment = decoding.convert(_ask(address, (folder.path / "ca.pem").read_text(), request), Enrolment)
             issued = _time_of_issue(enrolment, address)
         except DidaError as caught:
             if caught.object.get("removed"):
@@ -177,7 +178,7 @@ def learn_servers(folder: MachineFolder, server: Address) -> None:
     access = Access.given(folder.certificate(folder.machine.own_id))
     access.kinds = ("pcs",)
     with closing(Connection(server, access)) as connection:
-        servers = msgspec.convert(expect_ok(connection.ask(System(), TIMEOUT)).object, KnownNodes).servers
+        servers = decoding.convert(expect_ok(connection.ask(System(), TIMEOUT)).object, KnownNodes).servers
     if servers is not None:
         folder.learn(servers)
 
@@ -215,7 +216,7 @@ class ListSync:
     def pull(self) -> None:
         """Raises DidaError unless the node is serving."""
         reply = expect_ok(self._connections.ask(self._storage, ChangeServers(), TIMEOUT))
-        self._folder.learn(msgspec.convert(reply.object["servers"], ServerList))
+        self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
 
 
 class RosterSync:
@@ -240,9 +241,9 @@ class RosterSync:
                 raise Removed(*problem.words) from None
             raise
         if reply.object:
-            self._check_server(theirs := msgspec.convert(reply.object, Roster))
+            self._check_server(theirs := decoding.convert(reply.object, Roster))
             if "servers" in reply.object:
-                self._folder.learn(msgspec.convert(reply.object["servers"], ServerList))
+                self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
             self._folder.update_roster(lambda roster: roster.merged(theirs))
         self._digest = reply.words[0]
 

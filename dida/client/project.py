@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from dida import decoding
 from dida.errors import BadRequest, UserError, shown
 from dida.functions.json_text import read_float, with_floats
 from dida.text import decode_text, without_bom
@@ -96,9 +97,9 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
             settings["backup"] = known_settings(settings["backup"], Backup.__struct_fields__, f"{path} [backup]")
         for name in NODE_TABLES & settings.keys():  # a cluster stores and sends them as JSON
             settings[name] = _spell_infinity(with_floats(settings[name], but=""))
-        return msgspec.convert({**defaults, **settings}, kind)
+        return decoding.convert({**defaults, **settings}, kind)
     except FileNotFoundError:
-        return msgspec.convert(defaults, kind)
+        return decoding.convert(defaults, kind)
     except BadRequest as problem:
         raise UserError(f"{path} {APP}: {problem.words[0]}") from None
     except tomllib.TOMLDecodeError as problem:

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from dida import decoding
 from dida.blobs.references import PREFIX, digests_in
 from dida.chains.archived import Search, term
 from dida.chains.records import SHORT
@@ -232,7 +233,7 @@ class Archive:
         query = f"SELECT {entry} FROM runs WHERE id BETWEEN ? AND ? ORDER BY id = ? DESC, place DESC"  # noqa: S608
         with self._reading() as db:
             found = db.execute(query, (name, last, name)).fetchone()
-            return msgspec.json.decode(found[0], type=Entry) if found else None
+            return decoding.decode(found[0], type=Entry) if found else None
 
     def find(self, search: Search, limit: int, detail: bool = False) -> list[Entry]:
         """Return the newest entries that match."""

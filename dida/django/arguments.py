@@ -12,6 +12,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
+from dida import decoding
 from dida.errors import InvalidValue
 from dida.functions.encoding import codec
 from dida.functions.json_text import to_json
@@ -44,7 +45,7 @@ def enqueued_call(text: str) -> TaskCall | None:
     """Return the call in an input that `enqueue` has sent; None for any other input."""
     if '"django_task"' in text:
         with suppress(InvalidValue, msgspec.ValidationError):
-            call = msgspec.convert(codec(Any).decode(text, "input"), TaskCall)
+            call = decoding.convert(codec(Any).decode(text, "input"), TaskCall)
             return call if call.django_task else None
     return None
 

@@ -14,6 +14,7 @@ import msgspec
 from attrs import define
 from django.conf import settings
 
+from dida import decoding
 from dida.addresses import entry_address
 from dida.client.conversation import Ask, Conversation
 from dida.client.locate import FOLDER, locate, of_cluster, read_state
@@ -55,7 +56,7 @@ def read_options(given: Mapping[str, Any]) -> Options:
     if isinstance(table.get("tls"), os.PathLike):
         table["tls"] = os.fspath(table["tls"])
     try:
-        options = msgspec.convert(table, Options, strict=False)
+        options = decoding.convert(table, Options, strict=False)
     except msgspec.ValidationError as problem:
         what, _, name = str(problem).replace("`", "").partition(" - at $.")
         raise UserError(f"OPTIONS: invalid {name}: {what.lower()}") from None

@@ -14,6 +14,7 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 
 import msgspec
 
+from dida import decoding
 from dida.blobs.references import expanded
 from dida.errors import BadRequest, InvalidValue
 from dida.flows.errors import Restart, StepFailed, is_foreign
@@ -78,7 +79,7 @@ class Flow:
             given["tags"] = {**earlier.get("tags", {}), **tags}
         plain = {name: _number(each, name) if name in DURATIONS else each for name, each in given.items()}
         try:
-            checked = msgspec.convert({name: each for name, each in plain.items() if each is not None}, CallOptions)
+            checked = decoding.convert({name: each for name, each in plain.items() if each is not None}, CallOptions)
         except msgspec.ValidationError as problem:
             names = ", ".join(FlowOptions.__annotations__)
             raise InvalidValue(f"invalid flow.options: {problem}; the options are {names}") from None

@@ -16,6 +16,7 @@ from typing import Any, get_origin
 
 import msgspec
 
+from dida import decoding
 from dida.blobs.handle import Blob
 from dida.blobs.references import MAX_INLINE, Packed, expanded, pack_bytes, raw_bytes
 from dida.errors import InvalidValue
@@ -97,7 +98,7 @@ class Codec:
 
     def _reader(self) -> Callable[[str], Any]:
         """Return the function from JSON text to a value."""
-        decode = msgspec.json.Decoder(self._type, dec_hook=decode_custom).decode
+        decode = decoding.decoder(self._type, dec_hook=decode_custom).decode
         info = msgspec.inspect.type_info(self._type)
         is_text_class = scalar_base(self._type) is str and not is_custom(self._type)
         self.is_text = is_text_class or isinstance(info, msgspec.inspect.StrType)

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dida import errors
+from dida import decoding, errors
 from dida.errors import DidaError
 from dida.ledger.atomic import Proposal, Proposals
 from dida.ledger.effects import Acknowledge, Changed, LedgerEffect, LedgerEnvironment
@@ -303,7 +303,7 @@ class Leadership:
             if problem.code != errors.NO_SUCH_RECORD:
                 raise
             return None, None
-        return msgspec.json.decode(text, type=Leader), Version.parse(version)
+        return decoding.decode(text, type=Leader), Version.parse(version)
 
     def _ask(self, request: Request) -> Work[Ok | No]:
         while True:

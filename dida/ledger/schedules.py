@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
-
+from dida import decoding
 from dida.chains.run_ids import computed
 from dida.errors import BadRequest, Unavailable
 from dida.ledger import calendar
@@ -171,4 +170,4 @@ def _settings(request: ChangeSchedule) -> ChangeSchedule:
     """Return what is stored of a request. Equal settings give equal rows, which older releases can follow too."""
     members = {name: getattr(request, name) for name in ChangeSchedule.__struct_fields__}
     del members["deadline"], members["declared"]
-    return msgspec.convert(members | {"cron": calendar.expanded(request.cron)}, ChangeSchedule)
+    return decoding.convert(members | {"cron": calendar.expanded(request.cron)}, ChangeSchedule)

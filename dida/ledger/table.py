@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from dida import decoding
 from dida.blobs.references import PREFIX, digests_in
 from dida.errors import BadRequest
 from dida.ledger.effects import LedgerEffect
@@ -50,7 +51,7 @@ class Table:
         self._long: dict[str, int] = {}
         """The number of records of each row that has several."""
         decoders = {
-            tag: msgspec.json.Decoder(kind, dec_hook=lambda _, text: Version.parse(text)) for kind, tag in TAGS.items()
+            tag: decoding.decoder(kind, dec_hook=lambda _, text: Version.parse(text)) for kind, tag in TAGS.items()
         }
         for key, text in records.items():
             if decoder := decoders.get(tag := key.partition("/")[0]):

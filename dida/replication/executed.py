@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from attrs import define, field
 
-from dida import errors
+from dida import decoding, errors
 from dida.records import is_child
 from dida.replication.batches import batches
 from dida.replication.keys import client_key
@@ -320,11 +320,11 @@ class ReplyCache:
             else:
                 self._expired[text] = False
         for name, age, lowest, promised, answers in dumped:
-            epoch = msgspec.convert(promised, Epoch)
+            epoch = decoding.convert(promised, Epoch)
             session = self._sessions.setdefault(name, _Session(now - age, lowest))
             self._note_promise(session, epoch)
             for number, is_ok, words, after, *more in answers:
-                key, journal = (more[0], msgspec.convert(more[1], Journal)) if more else ("", None)
+                key, journal = (more[0], decoding.convert(more[1], Journal)) if more else ("", None)
                 self._keep(session, number, (applied if is_ok else not_applied)(tuple(words), after), key, journal)
 
 

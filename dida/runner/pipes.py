@@ -8,8 +8,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from threading import RLock, Thread
 
-import msgspec
-
+from dida import decoding
 from dida.protocols.clock import sleep
 from dida.runner import messages as m
 from dida.wire import grammar
@@ -68,7 +67,7 @@ class Pipes:
             if not (data := os.read(self.reading, 65536)):
                 os._exit(1)
             self._early += self._buffer.take(data)
-        return msgspec.convert(json.loads(self._early.pop(0)), m.Launch)
+        return decoding.convert(json.loads(self._early.pop(0)), m.Launch)
 
     def read(self) -> list[m.ToRunner] | None:
         """Wait for more from the worker, and return the messages that are complete. Return None once it has closed."""

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from dida import decoding
 from dida.errors import Forbidden, UserError
 from dida.security.files import alone_in, write
 from dida.wire.backups import Generation
@@ -27,7 +28,7 @@ class Generations:
 
     def _read(self, name: str) -> Generation:
         try:
-            return msgspec.json.decode((self._folder / name).read_bytes(), type=Generation)
+            return decoding.decode((self._folder / name).read_bytes(), type=Generation)
         except (FileNotFoundError, NotADirectoryError):
             return Generation()
         except (OSError, msgspec.DecodeError) as problem:

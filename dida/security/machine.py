@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from dida import decoding
 from dida.errors import UserError
 from dida.security.files import alone_in, write
 from dida.wire.cluster import WITH_NODES, ClusterSettings, Enrolment, Role, Roster
@@ -85,7 +86,7 @@ class MachineFolder:
     def read(self) -> Machine | None:
         """Return the machine; None if it has not joined. Raises UserError."""
         try:
-            return msgspec.json.decode((self.path / STATE).read_bytes(), type=Machine)
+            return decoding.decode((self.path / STATE).read_bytes(), type=Machine)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, msgspec.DecodeError) as problem:
@@ -137,7 +138,7 @@ class MachineFolder:
     def roster(self) -> Roster:
         """Return the roster as this machine knows it. Raises UserError."""
         try:
-            return msgspec.json.decode((self.path / ROSTER).read_bytes(), type=Roster)
+            return decoding.decode((self.path / ROSTER).read_bytes(), type=Roster)
         except FileNotFoundError:
             return Roster()
         except (OSError, msgspec.DecodeError) as problem:

@@ -12,6 +12,7 @@ from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
 
 import msgspec
 
+from dida import decoding
 from dida.errors import BadRequest
 from dida.wire.app import APP, APP_FILE, App
 from dida.wire.deployments import MAX_BUNDLE, PART
@@ -94,7 +95,7 @@ def app_of(bundle: bytes) -> App | None:
         with ZipFile(BytesIO(bundle)) as archive:
             if archive.getinfo(APP_FILE).compress_type not in (ZIP_STORED, ZIP_DEFLATED):
                 return None
-            return msgspec.json.decode(archive.open(APP_FILE).read(MAX_BUNDLE), type=App)
+            return decoding.decode(archive.open(APP_FILE).read(MAX_BUNDLE), type=App)
     except (BadZipFile, zlib.error, EOFError, RuntimeError, ValueError, KeyError, msgspec.DecodeError):
         return None
 
@@ -110,7 +111,7 @@ def app_in(files: Mapping[str, bytes]) -> App | None:
     if APP_FILE not in files:
         return None
     try:
-        app = msgspec.json.decode(files[APP_FILE], type=App)
+        app = decoding.decode(files[APP_FILE], type=App)
     except msgspec.DecodeError as problem:
         raise BadRequest(f"{APP_FILE} is invalid ({problem}): make the bundle with dida deploy") from None
     if wrong := app.problem():

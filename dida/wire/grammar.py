@@ -24,6 +24,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 from msgspec import structs
 
+from dida import decoding
 from dida.errors import BadRequest, UnknownVerb
 from dida.permissions import Permission
 from dida.scalars import as_base_type, scalar_base
@@ -340,10 +341,11 @@ def _has_many_parts(line: bytes) -> bool:
 
 def _decoder_of(kind: type[Request]) -> msgspec.json.Decoder[Request] | None:
     """Return the decoder from a line's object to a request, for lines that have only the verb and the object."""
+    decoding.prepare(kind)
     form = form_of(kind)
     if form.words or kind.permission is not Permission.NODE:
         return None
-    return msgspec.json.Decoder(kind, strict=False, dec_hook=_read)
+    return decoding.decoder(kind, strict=False, dec_hook=_read)
 
 
 _decoder = cast("Callable[[type[Request]], msgspec.json.Decoder[Request] | None]", cache(_decoder_of))
@@ -436,7 +438,7 @@ def decoder_of(shape: Any) -> msgspec.json.Decoder[Any]:
 
 
 def _decoder_of_shape(shape: Any) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(shape, dec_hook=_read)
+    return decoding.decoder(shape, dec_hook=_read)
 
 
 _shape_decoder = cast("Callable[[Any], msgspec.json.Decoder[Any]]", cache(_decoder_of_shape))
@@ -487,7 +489,7 @@ def structure(
     """Return an object as `shape` (a class of attrs or msgspec); BadRequest, which begins with `what`, if it has
     another form. If not `strict`, a number may be a text."""
     try:
-        return msgspec.convert(members, shape, strict=strict, dec_hook=_read)
+        return decoding.convert(members, shape, strict=strict, dec_hook=_read)
     except (ValueError, RecursionError) as problem:
         raise BadRequest(f"{what}: {_lower(problem)}") from None
 

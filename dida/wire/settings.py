@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from dida import decoding
 from dida.errors import BadRequest, shown
 from dida.scalars import as_base_type
 
@@ -76,7 +77,7 @@ def build(kind: type[R], **settings: Any) -> R:
         elif isinstance(value, str) and (name in _PARSERS or name in getattr(kind, "duration_fields", ())):
             given[name] = _PARSERS.get(name, parse_duration)(value, name)
     try:
-        return msgspec.convert(given, kind)
+        return decoding.convert(given, kind)
     except UnicodeError:
         raise BadRequest("a setting is not valid UTF-8") from None
     except msgspec.ValidationError as problem:

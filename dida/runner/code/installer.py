@@ -28,7 +28,7 @@ from typing import NoReturn
 import msgspec
 from packaging.utils import canonicalize_name
 
-from dida import __version__
+from dida import __version__, decoding
 from dida.file_modes import PRIVATE_DIRECTORY
 from dida.protocols.clock import sleep
 from dida.runner.code import layer
@@ -254,7 +254,7 @@ def _end_with_parent() -> None:
 def main() -> None:
     """Do the job. The process must lead its own group."""
     with open(int(sys.argv[1]), "rb") as file:
-        job = msgspec.convert(json.load(file), Job)
+        job = decoding.convert(json.load(file), Job)
     build = _Build(job)
     for watch in (_end_with_parent, build.watch_time):
         Thread(target=watch, daemon=True).start()

@@ -18,7 +18,7 @@ from weakref import WeakSet
 
 import msgspec
 
-from dida import __version__
+from dida import __version__, decoding
 from dida.addresses import Address
 from dida.chains.messages import StepCall
 from dida.client.sockets import Connection
@@ -144,7 +144,7 @@ class EngineChannel:
             answers: list[m.Message] = [m.End(self._start.id, "cancelled")]
             answers += (m.Result(each.id, each.number, error=problem) for each in batch if isinstance(each, m.Call))
         else:
-            answers = msgspec.convert(reply.object.get("messages", []), list[m.ToAttempt])
+            answers = decoding.convert(reply.object.get("messages", []), list[m.ToAttempt])
         for each in answers:
             self._receive(each)
 

@@ -10,8 +10,7 @@ from contextlib import suppress
 from functools import partial
 from threading import Thread
 
-import msgspec
-
+from dida import decoding
 from dida.chains.texts import MAX_REASON, bounded
 from dida.engines import subtasks
 from dida.errors import DidaError
@@ -37,7 +36,7 @@ def _serve(code: Code, connection: socket.socket) -> None:
             lines.readline()
 
         subtasks.parent.set(ask_parent)
-        task = msgspec.json.decode(lines.readline(), type=Task)
+        task = decoding.decode(lines.readline(), type=Task)
         with suppress(DidaError):  # the worker has given the step up, or is gone
             execute_here(task, partial(find, code, task))
         connection.sendall(DONE)
@@ -45,7 +44,7 @@ def _serve(code: Code, connection: socket.socket) -> None:
 
 def main() -> None:
     """Load the code, and execute steps until the parent closes its socket."""
-    given = msgspec.convert(json.load(sys.stdin), ChildLaunch)
+    given = decoding.convert(json.load(sys.stdin), ChildLaunch)
     prepare_process(given.launch)
     source = given.launch.source
     control = socket.socket(fileno=given.control)

@@ -19,8 +19,7 @@ from functools import cache, partial
 from importlib import import_module
 from threading import Lock
 
-import msgspec
-
+from dida import decoding
 from dida.chains.messages import StepCall
 from dida.chains.texts import MAX_REASON, bounded
 from dida.chains.worker.effects import StepFailed
@@ -47,7 +46,7 @@ from dida.wire.messages import Error, Reply
 
 def look(text: str) -> str:
     """Return why this process can't execute steps for the worker that the text describes; empty if it can."""
-    home = msgspec.json.decode(text, type=Home)
+    home = decoding.decode(text, type=Home)
     try:
         reply = _introduce(home)
     except DidaError as problem:
@@ -62,11 +61,11 @@ def execute(text: str) -> None:
 
     Its outcome goes to its worker. Raises DidaError if that is gone.
     """
-    envelope = msgspec.json.decode(text, type=Envelope)
+    envelope = decoding.decode(text, type=Envelope)
     if envelope.versions != versions():
         _introduce(envelope.home)  # the worker then fails the step, and names both versions
         return
-    task = msgspec.json.decode(text, type=Task)
+    task = decoding.decode(text, type=Task)
     if task.code is None:
         prepare()
         with ExitStack() as stack:

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from dida import decoding
 from dida.chains.worker.effects import StepFailed
 from dida.errors import BadRequest, InvalidValue, UserError
 from dida.functions.definition import Definition
@@ -99,7 +100,7 @@ def _ask(question: _Question, directory: str, project: str) -> Manifest | str:
             status = -signal.SIGALRM
         result.seek(0)
         with suppress(ValueError):
-            found: Manifest | str = msgspec.convert(json.load(result), Manifest | str)
+            found: Manifest | str = decoding.convert(json.load(result), Manifest | str)
             return found
         dump.seek(0)
         return failed_import(dump.read(MAX_DUMP), source, status, question.seconds)
@@ -243,7 +244,7 @@ def _without_schemas(details: dict[str, dict[str, Any]]) -> dict[str, dict[str, 
 
 def main() -> None:
     """Answer the question on standard input."""
-    question = msgspec.convert(json.load(sys.stdin), _Question)
+    question = decoding.convert(json.load(sys.stdin), _Question)
     end_children_with_this_process()
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
