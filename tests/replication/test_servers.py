@@ -67,6 +67,14 @@ def test_a_power_cut_at_any_moment_of_the_step_from_two_to_one(leaver):
     assert outcomes == {(("s1", "s2"),) * 2, ((cluster.all[1 - leaver].name,),)}
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_server_that_is_shutting_down_does_not_count_as_staying(count):
+    cluster = Servers(count)
+    cluster.stop(cluster.all[1], 100)
+    cluster.wait(0.2)
+    assert "first start or remove s2" in cluster.refusal(remove="s1")
+
+
 def test_the_majority_is_not_given_up():
     cluster = Servers(3)
     cluster.crash(cluster.all[2])
