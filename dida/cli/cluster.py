@@ -60,7 +60,7 @@ TWO_SERVERS = "two servers tolerate no loss, since the cluster stops when either
 def _membership() -> tuple[MachineFolder, Machine]:
     """Return the membership of the project here, or else that of the user."""
     root = project_root(Path.cwd())
-    for parent in filter(None, (root and root / FOLDER, connection.PROFILE.expanduser().parent)):
+    for parent in filter(None, (root and root / FOLDER, connection.profile_path().parent)):
         if (machine := (folder := MachineFolder(parent / MEMBERSHIP)).read()) is not None:
             return folder, machine
     raise UserError(f"this machine is in no cluster: add [cluster] to {CONFIG} and run dida up, or run dida join")
@@ -115,7 +115,7 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     flags, address, folder = given_flags(given), Address.parse(server), Path(FOLDER).absolute()
     own = MachineFolder(folder / MEMBERSHIP)
     member = None if (known := own.read()) is None or known.removed or known.is_unlisted else known
-    client = MachineFolder(connection.PROFILE.expanduser().parent / MEMBERSHIP)
+    client = MachineFolder(connection.profile_path().parent / MEMBERSHIP)
     if not (token or flags or detach or role) and known is None and client.read() is not None:
         membership.learn_servers(client, address)
         say(f"the servers are {', '.join(client.machine.settings.servers)}")
@@ -173,10 +173,11 @@ def _join_with_nodes(folder: MachineFolder, server: Address, token: str, role: R
         founding.check_ports(in_cluster(cluster, name, role, project.worker_nodes), address)
     with _replacing(folder) as new:
         machine = membership.join(new, server, token, name, project.worker_nodes, said.authority)
-        if is_new_server:
-            founding.set_old_records_aside(Path(project.data or ""))
-        on_joined(new, folder, server, Path(project.data or ""))
-        new.change(flags={name: value for name, value in flags.items() if name in REMEMBERED})
+        with membership.finishing_join():
+            if is_new_server:
+                founding.set_old_records_aside(Path(project.data or ""))
+            on_joined(new, folder, server, Path(project.data or ""))
+            new.change(flags={name: value for name, value in flags.items() if name in REMEMBERED})
     say(f"joined   as the {role} {name}")
     joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
     if role == "server" and len(joined.intersection(machine.settings.servers)) == 2:
@@ -212,10 +213,12 @@ def _become_up(flags: Mapping[str, Any], detach: bool) -> NoReturn:
 
 
 def _join_as_client(server: Address, token: str, flags: Mapping[str, Any]) -> None:
+    profile = connection.profile_path()
+    if str(profile).startswith("~"):
+        raise UserError("this user has no home directory to keep the profile in: set HOME")
     said = membership.introduction_of(server, token)
     if str(flags.get("host", "")).lower() in said.servers:
         raise Forbidden(f"{flags['host']} is a server, but the token is for a client: see dida invite --role server")
-    profile = connection.PROFILE.expanduser()
     folder = MachineFolder(profile.parent / MEMBERSHIP)
     if (earlier := folder.read()) and not earlier.removed and (folder.path / "ca.pem").read_text() != said.authority:
         how = f"run dida leave first, or remove {folder.path} if that cluster is gone"
@@ -335,7 +338,7 @@ def leave() -> None:
                 _one_success(_ask_servers(folder, LeaveCluster(), but=other))
             except Unavailable:  # revoking the key may have cut the connection before the reply
                 _one_success(_ask_servers(folder, LeaveCluster(), but=other))
-    profile = connection.PROFILE.expanduser()
+    profile = connection.profile_path()
     if (saved := of_profile(profile)) is not None and Path(saved.tls).parent == folder.path:
         profile.unlink()
     shutil.rmtree(folder.path)

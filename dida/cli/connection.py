@@ -31,6 +31,11 @@ with_url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the
 with_form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
 
 
+def profile_path() -> Path:
+    """Return the file of the user's profile. It still begins with `~` if the user has no home directory."""
+    return Path(os.path.expanduser(PROFILE))
+
+
 def asks(command: F) -> F:
     """Give a command the options of all that ask a running system."""
     return with_url(with_form(command))
@@ -38,7 +43,7 @@ def asks(command: F) -> F:
 
 def urls_of(given: str | None) -> list[str]:
     """Return the URLs to ask, one after the other: the one that was given, or else those of the system nearby."""
-    root, profile = project_root(Path.cwd()), PROFILE.expanduser()
+    root, profile = project_root(Path.cwd()), profile_path()
     if given:
         _use(certificate_for([given], root, profile))
         return [given]

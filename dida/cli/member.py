@@ -12,6 +12,7 @@ from dida.cli import founding
 from dida.cli.layout import Layout, in_cluster
 from dida.cli.output import report, warn
 from dida.cli.settings import OF_ONE_MACHINE, REMEMBERED
+from dida.cli.store_owner import check_unclaimed
 from dida.client.locate import MEMBERSHIP
 from dida.client.membership import Removed, renew
 from dida.client.project import CONFIG, Project
@@ -36,6 +37,8 @@ class Member:
             self.name = founding.own_name(flags.get("host"), self._settings.servers)
             self._settings = structs.replace(self._settings, servers=self._settings.servers or (self.name,))
             founding.check_founder(self.name, self._settings, self._data, folder)
+            if project.blobs and project.cluster is not None:
+                check_unclaimed(project.blobs, lists_servers=bool(project.cluster.servers))
         else:
             self.name = machine.name
             self._settings = self._updated(machine)

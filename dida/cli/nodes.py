@@ -44,17 +44,19 @@ def _table(nodes: Sequence[dict[str, Any]], page: Page) -> list[str]:
 def _releases(nodes: Sequence[dict[str, Any]]) -> list[str]:
     ids: dict[str, list[str]] = {}
     for node in nodes:
-        if "pid" in node:
+        if "pid" in node or "release" in node:
             ids.setdefault(node.get("release", "0.3.0 or earlier"), []).append(node["id"])
-    lines = (f"  release {name} on {' '.join(some) if len(ids) > 1 else 'all nodes'}" for name, some in ids.items())
+    everywhere = "all nodes" if sum(map(len, ids.values())) == len(nodes) else "all nodes that answer"
+    lines = (f"  release {name} on {' '.join(some) if len(ids) > 1 else everywhere}" for name, some in ids.items())
     return [escape_controls(line) for line in lines]
 
 
-def _verdict(health: Health, page: Page) -> str:
+def _verdict(health: Health, page: Page) -> list[str]:
     from dida.console.style import BAD, GOOD, ODD
 
     tone = {"healthy": GOOD, "degraded": ODD, "down": BAD}[health.verdict]
-    return page.paint(tone, escape_controls(str(health)))
+    notes = [escape_controls(f"  note: {note}") for note in health.notes]
+    return [page.paint(tone, escape_controls(str(health))), *notes]
 
 
 @click.command()
@@ -67,11 +69,11 @@ def status(check: bool, url: str | None, form: str) -> None:
             nodes = d.status()
     except Unavailable:
         if form == "table":
-            click.echo(_verdict(health_of([]), page()))
+            click.echo(_verdict(health_of([]), page())[0])
         raise
     health = health_of(nodes)
-    found = {"verdict": health.verdict, "reasons": health.reasons, "nodes": nodes}
-    emit(form, found, lambda page: [_verdict(health, page), *_table(nodes, page)], [it["id"] for it in nodes], "nodes")
+    found = {**health.members(), "nodes": nodes}
+    emit(form, found, lambda page: [*_verdict(health, page), *_table(nodes, page)], [it["id"] for it in nodes], "nodes")
     if check and health.verdict != "healthy":
         sys.exit(1 if health.verdict == "degraded" else exit_status(UNAVAILABLE))
 
@@ -90,7 +92,7 @@ def top(url: str | None) -> None:
             shown = page()
             click.clear()
             for line in (
-                _verdict(health_of(nodes), shown),
+                *_verdict(health_of(nodes), shown),
                 *_table(nodes, shown),
                 "",
                 *runs_table(runs, shown.width, shown.paint),

@@ -132,7 +132,7 @@ class Running:
                 while not upkeep.certify(self._project.worker_nodes):
                     sleep(1)
             upkeep.check()
-            upkeep.start()
+            upkeep.start(self._project.blobs)
             self._start(supervisor, layout)
             for node in supervisor.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app):
                 report(f"waiting  {node.id} serves once it has the records, and a majority of the servers is running")

@@ -6,16 +6,17 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 
-from dida.addresses import Address
+from dida.addresses import Address, is_loopback
 from dida.cli.control import Control
 from dida.cli.layout import Node
 from dida.cli.output import report
 from dida.client.health import KEEPS_DYING
-from dida.client.membership import CONNECT_TIMEOUT
+from dida.client.membership import CONNECT_TIMEOUT, TIMEOUT
 from dida.client.sockets import Connection
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.file_modes import PRIVATE_DIRECTORY, private
@@ -27,7 +28,9 @@ from dida.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
 from dida.security.client import Access
 from dida.security.machine import Machine, MachineFolder
+from dida.wire.cluster import ProbeMachine
 from dida.wire.messages import DRAIN, Ping, Status
+from dida.wire.servers import MAX_SERVERS
 
 PCS_START = 30.0
 """Seconds for a PCS to start."""
@@ -147,15 +150,40 @@ class Supervisor:
 
 def refuse_copy(machine: Machine, folder: MachineFolder) -> None:
     """Raise UserError if the machine that this directory belongs to is running somewhere else."""
+    if _answers(machine, folder) or _answers_others(machine, folder):
+        advice = "stop the original first, or run dida join in an empty directory"
+        raise UserError(f"this directory is a copy of the {machine.role} {machine.name}, which is running: {advice}")
+
+
+def _answers(machine: Machine, folder: MachineFolder) -> bool:
     address = Address(machine.name, machine.settings.ports.pcs)
     try:
         access = Access.by((folder.path / "ca.pem").read_text(), "")  # the copy's own certificates may have expired
         with closing(Connection(address, access, CONNECT_TIMEOUT)) as connection:
             connection.ask(Ping(), CONNECT_TIMEOUT)
     except (DidaError, OSError, ValueError):
-        return
-    advice = "stop the original first, or run dida join in an empty directory"
-    raise UserError(f"this directory is a copy of the {machine.role} {machine.name}, which is running: {advice}")
+        return False
+    return True
+
+
+def _answers_others(machine: Machine, folder: MachineFolder) -> bool:
+    """Ask the servers if the machine's name means loopback here, as on Debian, and so cannot lead to the original."""
+    from dida.cli.founding import address_of
+
+    def is_seen_by(server: Address) -> bool:
+        with suppress(DidaError, OSError):
+            access = Access.given(folder.certificate(machine.own_id))
+            access.token = None
+            with closing(Connection(server, access, CONNECT_TIMEOUT)) as connection:
+                return bool(connection.ask(ProbeMachine(machine.name), TIMEOUT).object.get("running"))
+        return False
+
+    own = address_of(machine.name)
+    if own is None or own == machine.name or not is_loopback(own):
+        return False
+    servers = [address for _, address in machine.settings.on_servers("pcs") if address.host != machine.name]
+    with ThreadPoolExecutor(MAX_SERVERS) as threads:
+        return any(threads.map(is_seen_by, servers))
 
 
 def _report_end(entry: NodeEntry) -> None:

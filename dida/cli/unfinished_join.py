@@ -23,7 +23,8 @@ def joining(folder: Path) -> Iterator[None]:
     try:
         yield
     except DidaError as problem:
-        if not had_marker and not isinstance(problem, UnknownOutcome):
+        has_begun = isinstance(problem, UnknownOutcome) or problem.object.get("pending")
+        if not had_marker and not has_begun:
             marker.unlink(missing_ok=True)
         if not had_folder:
             with suppress(OSError):

@@ -9,6 +9,7 @@ from threading import Thread
 from dida.addresses import Address
 from dida.cli.generations import Exchange, check_startable
 from dida.cli.output import report
+from dida.cli.store_owner import Claim
 from dida.client.membership import ListSync, Removed, RosterSync, renew
 from dida.errors import DidaError, plain
 from dida.protocols.clock import sleep, time_of_day
@@ -39,7 +40,8 @@ class Upkeep:
 
     def certify(self, workers: int) -> bool:
         """Renew the certificates if that is due. Return False if the machine cannot start without new ones."""
-        machine, now = self._folder.machine, time_of_day()
+        machine = self._folder.dated_machine()
+        now = time_of_day()
         if not machine.is_due(now) and workers <= machine.workers:
             return True
         try:
@@ -51,12 +53,12 @@ class Upkeep:
             if not self._problem:
                 report(f"{problem}; trying again", error=True)
             self._problem = problem
-            return now < machine.expires - INTERVAL and workers <= machine.workers
+            return machine.valid_from <= now < machine.expires - INTERVAL and workers <= machine.workers
         self._problem = ""
         return True
 
-    def start(self) -> None:
-        """Start the threads, which end with the process."""
+    def start(self, blobs: str | None = None) -> None:
+        """Start the threads, which end with the process. `blobs` is the place of the cluster's blob store."""
         self._exchange = Exchange(self._folder)
         for task in self._exchange.tasks():
             self._start(task)
@@ -64,6 +66,8 @@ class Upkeep:
         self._start(self._follow_servers)
         if self._machine.role == "server":
             self._start(ListSync(self._folder).pull)
+            if blobs:
+                self._start(Claim(self._folder, blobs).update)
 
     def _start(self, task: Callable[[], object], server: str = "") -> Thread:
         thread = Thread(target=self._repeat, args=(task, server), daemon=True)

@@ -49,7 +49,7 @@ def failed_election(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def differing_clocks(nodes: Sequence[Node]) -> Iterator[str]:
-    """Name the machines whose clocks differ from the median."""
+    """Name the machines whose clocks differ from the median. Without a majority for that, neither side is blamed."""
     readings: dict[str, list[float]] = {}
     for node in nodes:
         if "clock" in node:
@@ -59,19 +59,18 @@ def differing_clocks(nodes: Sequence[Node]) -> Iterator[str]:
     clocks = {host: median(values) for host, values in readings.items()}
     usual = median_low(clocks.values())
     reference = next(host for host, clock in clocks.items() if clock == usual)
-    for host, clock in sorted(clocks.items()):
-        if abs(clock - usual) > MAX_CLOCK_OFFSET:
-            difference = f"{abs(clock - usual):,.0f} s {'ahead of' if clock > usual else 'behind'}"
-            yield f"the clock of {host} is {difference} that of {reference}: synchronize them with NTP"
+    others = {host: clock for host, clock in clocks.items() if abs(clock - usual) > MAX_CLOCK_OFFSET}
+    for host, clock in sorted(others.items()):
+        offset = f"{abs(clock - usual):,.0f} s"
+        if 2 * len(others) < len(clocks):
+            what = f"the clock of {host} is {offset} {'ahead of' if clock > usual else 'behind'} that of {reference}"
+        else:
+            what = f"the clocks of {' and '.join(sorted((host, reference)))} differ by {offset}"
+        yield f"{what}: synchronize them with NTP"
 
 
-def last_majority(nodes: Sequence[Node]) -> Iterator[str]:
-    """Say so if a group has lost members, and would stop if it lost one more."""
+def last_majority(nodes: Iterable[Node]) -> Iterator[str]:
+    """Say so if a group would stop if it lost a member."""
     for node in nodes:
-        if (
-            node.get("membership") == "majority"
-            and node["state"] == "ready"
-            and node["dead"]
-            and len(node["alive"]) < 3
-        ):
+        if node.get("membership") == "majority" and node["state"] == "ready" and len(node["alive"]) < 3:
             yield f"no further loss is tolerated: keep {' and '.join(node['alive'])} running"

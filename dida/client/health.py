@@ -38,14 +38,27 @@ class Health(Struct, frozen=True):
 
     verdict: Literal["healthy", "degraded", "down"]
     reasons: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    """What is worth knowing, but does not change the verdict."""
+
+    def members(self) -> dict[str, object]:
+        """Return its members in JSON, which has `notes` only if there are any."""
+        return {"verdict": self.verdict, "reasons": self.reasons, **({"notes": self.notes} if self.notes else {})}
 
     def __str__(self) -> str:
         return f"{self.verdict}: {'; '.join(self.reasons)}" if self.reasons else self.verdict
 
 
 def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
-    """Return the nodes together with those that their PCS reports as dead, which get the state `dead`."""
+    """Return the nodes together with those that their PCS reports as dead, which get the state `dead`.
+
+    Gateways get what they have told their PCS.
+    """
     found = {(node["role"], node["id"] or node["url"]): node for node in nodes}
+    for node in nodes:
+        for id, told in node.get("gateways", {}).items():
+            if ("http", id) in found:
+                found["http", id] = {**found["http", id], **told}
     for entry in (entry for node in nodes if node["role"] == "pcs" for entry in node.get("failed", ())):
         known = found.get(key := (entry["role"], entry["id"]))
         if entry["state"] == "ended" and (known is None or "pid" not in known or known["pid"] == entry["pid"]):
@@ -82,7 +95,9 @@ def health_of(nodes: Sequence[Node]) -> Health:
     reasons = list(dict.fromkeys([*outages, *_problems(nodes)]))
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
-    return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons))
+    has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")
+    notes = sorted(set(last_majority(nodes)) - set(reasons)) if has_several_servers else []
+    return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons), tuple(notes))
 
 
 def _outages(nodes: Sequence[Node]) -> Iterator[str]:
@@ -105,6 +120,9 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
     members = [node for node in machines if "servers" in node]
     absent = [name for node in members[:1] for name in node["servers"] if all(name in it["absent"] for it in members)]
     yield from (f"the server {name} has not joined" for name in absent)
+    for name in members[0].get("unrevoked", ()) if members else ():
+        if all(name in it.get("unrevoked", ()) for it in members):
+            yield f"the former server {name} still has valid keys: unless it is just leaving, run dida remove {name}"
     hosts = {host_of(node) for node in nodes if node["role"] == "pcs" and members}
     off = hosts - {host_of(node) for node in nodes if "pid" in node and node["role"] != "http"}
     yield from (f"the machine {name} does not answer" for name in sorted(off))
@@ -123,7 +141,7 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
         yield from list(failed_election(nodes)) or ["no scheduler leads"]
     yield from differing_clocks(nodes)
     if not absent:  # a cluster that is still being founded has lost nobody
-        yield from last_majority(nodes)
+        yield from last_majority(node for node in nodes if node.get("dead"))
 
 
 def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
@@ -144,7 +162,8 @@ def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
     if node["role"] == "worker" and node.get("schedulers") and "registered" not in node["schedulers"].values():
         yield f"{id} is registered at no scheduler"
     yield from node.get("data_loss", ())
-    yield from node.get("problems", ())
+    for text in node.get("problems", ()):  # those of a PCS name their machine already
+        yield text if node["role"] == "pcs" else f"{text} (reported by {located([node])})"
 
 
 def _disk_problems(node: Node) -> Iterator[str]:

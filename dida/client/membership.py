@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 
 import msgspec
@@ -87,11 +88,23 @@ def join(folder: MachineFolder, server: Address, token: str, name: str, workers:
         )
     except Untrusted as problem:
         raise Untrusted(f"{plain(problem)}; the token was not sent") from None
+    except Unreachable as problem:  # it has answered a moment ago
+        raise UnknownOutcome(f"{plain(problem)}: run dida join again") from None
     assert enrolment.settings is not None
-    write(folder.path / "ca.pem", authority.encode())
     machine = Machine(name, enrolment.role, enrolment.settings, key_hash(key.public_key()))
-    folder.store(machine, enrolment, workers, time_of_day())
-    return folder.machine
+    with finishing_join():
+        write(folder.path / "ca.pem", authority.encode())
+        folder.store(machine, enrolment, workers, time_of_day())
+        return folder.machine
+
+
+@contextmanager
+def finishing_join() -> Iterator[None]:
+    """Turn a DidaError into UnknownOutcome, since the cluster may have admitted this machine already."""
+    try:
+        yield
+    except DidaError as problem:
+        raise UnknownOutcome(f"{plain(problem)}: run dida join again") from None
 
 
 def with_time_for_change(request: Request) -> Request:
@@ -106,10 +119,8 @@ def _ask(server: Address, authority: str, request: Request) -> object:
     with closing(Connection(server, access, CONNECT_TIMEOUT)) as connection:
         if not isinstance(request, JoinCluster):
             return expect_ok(connection.ask(request, TIMEOUT)).object
-        try:
+        with finishing_join():
             reply = connection.ask(request, LIST_TIMEOUT)
-        except DidaError as problem:
-            raise UnknownOutcome(f"{plain(problem)}: run dida join again") from None
         return expect_ok(reply).object
 
 
@@ -187,7 +198,7 @@ def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
     now = time_of_day()
     if not_before[0] - RETRY_AFTER <= now < not_before[0]:  # the clock may have been set back
         return
-    machine = folder.machine
+    machine = folder.dated_machine()
     not_before[0] = min(now + RETRY_AFTER, machine.renew_at)
     if machine.is_due(now):
         not_before[0] = min(now + RETRY_AFTER, machine.expires)

@@ -347,7 +347,7 @@ def list_nodes(request: Exchange) -> Call[Response]:
 
 def read_health(request: Exchange) -> Call[Response]:
     health = yield from request.talk.health()
-    return Response(200, {"verdict": health.verdict, "reasons": health.reasons})
+    return Response(200, health.members())
 
 
 def list_targets(request: Exchange) -> Call[Response]:

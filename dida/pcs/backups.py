@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 from msgspec import Struct
+from twisted.logger import Logger
 
 from dida.errors import BadRequest, UserError
 from dida.protocols import tls
@@ -29,6 +30,8 @@ VISIBLE_FOR = 600.0
 """Seconds after its last contact for which a machine that must rejoin is named."""
 ROSTER_DELAY = 5.0
 """Seconds in which this server learns of a machine that has joined through another one."""
+
+_log = Logger()
 
 
 class ScheduleState(Struct, frozen=True):
@@ -86,6 +89,7 @@ class BackupPort:
             if tls.mine() is None:
                 raise BadRequest("this system has no keys, since it does not use TLS")
             roster = self._membership.update_roster(lambda same: same) if machine else self._own_tokens()
+            _log.info("exporting the authority's key and the tokens for a backup")
             return Ok((), msgspec.to_builtins(Secrets(_text(keys / "ca.key"), roster)))
         setup = Setup(
             system_name(self._folder),

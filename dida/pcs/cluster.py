@@ -19,10 +19,11 @@ from dida.pcs.servers import change_servers
 from dida.protocols.clock import utc
 from dida.protocols.gate import Visit
 from dida.protocols.lines import ok
+from dida.protocols.links import ReconnectingClient
 from dida.security.machine import Machine, MachineFolder, encoded
 from dida.security.registrar import Registrar
 from dida.wire.cluster import WITH_NODES, Enrolment, JoinCluster, Renew, Roster
-from dida.wire.messages import Ok
+from dida.wire.messages import Ok, Ping
 from dida.wire.servers import ChangeServers, ServerList
 
 MAX_FAILURES = 10
@@ -30,6 +31,7 @@ MAX_FAILURES = 10
 FORGIVEN_AFTER = 3.0
 """Seconds after which it may make one more."""
 MAX_ADDRESSES = 10_000
+PROBE_TIMEOUT = 2.0
 PRESENT_FOR = 30.0
 """Seconds for which a worker machine counts as present after it has asked for the roster."""
 
@@ -63,15 +65,22 @@ class ClusterPort:
         """This machine's copy of the list of servers."""
         return self._machine.settings.server_list
 
+    def _with_server_keys(self) -> set[str]:
+        return {each.name for each in self._folder.roster().active().values() if each.role == "server"}
+
     def _absent(self) -> list[str]:
         """Return the listed servers that have no valid key."""
-        joined = {each.name for each in self._folder.roster().active().values() if each.role == "server"}
+        joined = self._with_server_keys()
         return [name for name in self.servers.names if name not in joined]
 
     def status(self) -> dict[str, object]:
         """Return the members that it adds to the PCS's status."""
-        servers = (machine := self._machine).settings.servers
-        return {"machine": machine.name, "servers": servers, "absent": self._absent()}
+        status: dict[str, object] = {"machine": self._machine.name, "servers": self.servers.names}
+        status["absent"] = self._absent()
+        unrevoked = self.servers.former & self._with_server_keys()
+        if unrevoked:
+            status["unrevoked"] = sorted(unrevoked)
+        return status
 
     def other_nodes(self) -> list[tuple[str, str, Address]]:
         """Return the role, id and address of the other servers' nodes, and of the present worker machines' PCSs."""
@@ -144,6 +153,20 @@ class ClusterPort:
     async def _is_running(self, name: str) -> bool:
         machine = self._machine
         return name == machine.name or await listens(self._reactor, Address(name, machine.settings.ports.pcs), 1.5)
+
+    async def probe(self, name: str) -> Ok:
+        """Answer `probe`. An open port is not enough, since a proxy accepts connections for a machine that is off."""
+        is_member = any(it.name == name and it.role in WITH_NODES for it in self._folder.roster().active().values())
+        if not is_member or not await self._is_running(name):
+            return ok(running=False)
+        link = ReconnectingClient(self._reactor, name, self._machine.settings.ports.pcs)
+        try:
+            await link.ask(Ping(), PROBE_TIMEOUT)
+        except DidaError:
+            return ok(running=False)
+        finally:
+            link.stop()
+        return ok(running=True)
 
     def roster(self, digest: str, visit: Visit | None, servers: ServerList | None = None) -> Ok:
         """Answer `roster`. The asker's `servers` reach a server that was off while all that it knew were replaced."""

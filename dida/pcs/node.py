@@ -35,7 +35,16 @@ from dida.protocols.gate import Visit
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.wire import grammar
 from dida.wire.backups import BackupSetup, ExchangeGeneration
-from dida.wire.cluster import CLUSTER, Authority, JoinCluster, RemoveMember, Renew, ShowRoster, UnlistServer
+from dida.wire.cluster import (
+    CLUSTER,
+    Authority,
+    JoinCluster,
+    ProbeMachine,
+    RemoveMember,
+    Renew,
+    ShowRoster,
+    UnlistServer,
+)
 from dida.wire.messages import (
     Crash,
     Debug,
@@ -99,7 +108,9 @@ class PcsNode(NodeCommands):
 
     def cmd_status(self, request: Status) -> Answer:
         entries = self.table.entries()
-        troubles = {
+        gateways = [each.id for each in entries if each.role == "http" and each.state == "ready"]
+        optional = {
+            "gateways": {id: self.table.gateway_status(id) for id in gateways},
             "failed": grammar.unstructure(
                 [each for each in entries if each.state == "ended" or (each.failures and each.state != "ready")]
             ),
@@ -115,7 +126,7 @@ class PcsNode(NodeCommands):
             alive=[entry.id for entry in entries if entry.state != "ended"],
             dead=[entry.id for entry in entries if entry.state == "ended"],
             restarts=sum(entry.restarts for entry in entries),
-            **{name: value for name, value in troubles.items() if value},
+            **{name: value for name, value in optional.items() if value},
             **(self._cluster.status() if self._cluster is not None else {}),
             **(self.backups.status() if self.backups is not None else {}),
             serves=self.serves if self._owners or not self._was_owned else "",
@@ -182,6 +193,9 @@ class PcsNode(NodeCommands):
 
     def cmd_remove(self, request: RemoveMember) -> Answer:
         return Deferred.fromCoroutine(self._membership.remove(request.name))
+
+    def cmd_probe(self, request: ProbeMachine) -> Answer:
+        return Deferred.fromCoroutine(self._membership.probe(request.name))
 
     def cmd_unlist(self, request: UnlistServer) -> Answer:
         return Deferred.fromCoroutine(self._membership.unlist(request.name))

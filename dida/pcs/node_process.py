@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 
 from attrs import evolve
@@ -28,6 +29,8 @@ SILENCE = 1.0
 """Time after which a starting node is probed though it has printed nothing, in seconds."""
 PROBE_TIMEOUT = 2.0
 """Time-out for one probe, in seconds."""
+REFRESH_INTERVAL = 2.0
+"""Time between two questions to a gateway about its public certificate, in seconds."""
 STEADY = 60.0
 """Uptime after which a failure counts as the first one again, in seconds."""
 IN_ORDER = ("exit status 0", "signal SIGTERM", "signal SIGINT")
@@ -78,7 +81,7 @@ class NodeProcess:
         self.again: IDelayedCall | None = None
         """Its restart, once it has failed."""
         self.status: Mapping[str, Any] = {}
-        """Its reply to `status` when it became ready."""
+        """Its reply to `status` when it became ready, or the latest one of a gateway with a public name."""
         self.start_time = ""
         self.address = Address.parse(entry.url)
         self.link = link_to(reactor, entry.role, self.address)
@@ -155,6 +158,14 @@ class NodeProcess:
             await deferLater(self.reactor, PROBE_INTERVAL)
         self.status = reply.object
         self.set(state="ready")
+        if "public_name" in self.status:
+            await self._refresh_status()
+
+    async def _refresh_status(self) -> None:
+        while self.alive:
+            await deferLater(self.reactor, REFRESH_INTERVAL)
+            with suppress(DidaError):
+                self.status = (await self.link.ask(Status(), PROBE_TIMEOUT)).object
 
     async def _until_listening(self) -> None:
         """Probe the port at a steady pace once the node has printed something; cheaper than the link's own attempts."""

@@ -43,7 +43,8 @@ async def change_servers(reactor: Any, folder: MachineFolder, request: ChangeSer
     if servers is None:
         raise Unavailable(NO_MAJORITY)
     what = f"the removal of {servers.leaving}" if servers.leaving else "the change"
-    raise Unavailable(f"the storage has not finished {what} yet: see dida status, and repeat this command")
+    advice = "see dida status, and repeat this command"
+    raise Unavailable(f"the storage has not finished {what} yet: {advice}", object={"pending": True})
 
 
 async def _ask_storage(pool: ConnectionPool, folder: MachineFolder, request: ChangeServers) -> ServerList | None:

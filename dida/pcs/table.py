@@ -251,6 +251,11 @@ class Processes:
         """Return all nodes, in the order of their start."""
         return [node.entry for node in self._nodes.values()]
 
+    def gateway_status(self, id: str) -> dict[str, Any]:
+        """Return the release and the problems of a gateway, to whose port clients may have no access."""
+        status = self._node(id).status
+        return {name: status[name] for name in ("release", "problems") if name in status}
+
     def watch(self, number: int | None, deadline: float) -> Deferred[int]:
         """Return the table's number once it differs from `number`, at the latest at the deadline."""
         if number != self._number or not self.running:

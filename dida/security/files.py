@@ -33,7 +33,9 @@ class Watched(Generic[T]):
         try:
             state = self._state()
             if state != self._seen:
-                self._value, self._seen, self.problem = self._read(self._bytes()), state, ""
+                self._value = self._read(self._bytes())
+                self._seen = state
+            self.problem = ""
         except UserError as problem:  # it is looked at again until it is right
             self.problem = str(problem)
         return self._value

@@ -46,6 +46,8 @@ class Machine(Struct, frozen=True):
     flags: dict[str, object] = {}
     """The flags of `dida join` that every later `dida up` uses."""
     removed: bool = False
+    valid_from: float = 0.0
+    """When its certificates begin, by their own dates; 0 if an earlier release has stored them."""
 
     def is_due(self, now: float) -> bool:
         """Return True if its certificates should be renewed, also because they were made by a clock that was ahead."""
@@ -54,7 +56,7 @@ class Machine(Struct, frozen=True):
     def is_premature(self, now: float) -> bool:
         """Return True if its certificates were issued in the future."""
         issued = 2 * self.renew_at - self.expires
-        return now < issued - MAX_SETBACK
+        return now < max(issued - MAX_SETBACK, self.valid_from)
 
     @property
     def own_id(self) -> str:
@@ -99,6 +101,14 @@ class MachineFolder:
             raise UserError(f"{self.path / STATE} is missing: join the cluster again")
         return found
 
+    def dated_machine(self) -> Machine:
+        """Return the machine with the dates of its certificates, which earlier releases took from the local clock."""
+        machine = self.machine
+        if not machine.valid_from:
+            with suppress(OSError, ValueError, ImportError):  # a client may lack the cryptography package
+                return _with_dates(machine, self.certificate(machine.own_id).read_text())
+        return machine
+
     def certificate(self, id: str) -> Path:
         """Return the file of one of its certificates."""
         return self.path / f"{id}.pem"
@@ -133,6 +143,7 @@ class MachineFolder:
             stored = self.read() or machine
             if workers >= stored.workers:  # else another process has got certificates for more workers meanwhile
                 renewed = msgspec.structs.replace(stored, workers=workers, **times)
+                renewed = _with_dates(renewed, next(iter(enrolment.certificates.values())))
                 write(self.path / STATE, msgspec.json.encode(renewed), 0o600)
 
     def roster(self) -> Roster:
@@ -162,6 +173,20 @@ class MachineFolder:
                 lines = dict.fromkeys(map(str, entries(self.path / TOKENS)), True)
                 return roster.merged(Roster(tokens=dict.fromkeys(roster.tokens, False) | lines))
         return roster
+
+
+def _with_dates(machine: Machine, pem: str) -> Machine:
+    """Correct a machine's times by one of its certificates, whose issuer's clock may have been wrong."""
+    from cryptography import x509
+
+    certificate = x509.load_pem_x509_certificate(pem.encode())
+    excess = max(0.0, machine.expires - certificate.not_valid_after_utc.timestamp())
+    return msgspec.structs.replace(
+        machine,
+        valid_from=certificate.not_valid_before_utc.timestamp(),
+        renew_at=machine.renew_at - excess,
+        expires=machine.expires - excess,
+    )
 
 
 def encoded(roster: Roster) -> bytes:

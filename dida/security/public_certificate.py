@@ -13,6 +13,9 @@ from dida.errors import UserError, shown
 from dida.security.authority import load_all, load_key
 from dida.security.files import Watched
 
+NOTICE = 14 * 86_400.0
+"""The seconds before its end from which a certificate is reported, but only in the last fifth of its life."""
+
 
 class PublicCertificate:
     """A renewed one is used from the next connection on. Creating it raises UserError if the files are wrong."""
@@ -22,6 +25,20 @@ class PublicCertificate:
         self._certificate = certificate
         self._key = key
         self.files = Watched(certificate, self._load)
+
+    def problems(self, now: float) -> list[str]:
+        """Return a sentence for each reason why browsers reject it, or soon will."""
+        chain, _ = self.files.value()
+        begins = chain[0].not_valid_before_utc
+        ends = chain[0].not_valid_after_utc
+        left = ends.timestamp() - now
+        what = f"public certificate for {self.name}"
+        found = [f"the new {what} is not used: {self.files.problem}"] if self.files.problem else []
+        if now < begins.timestamp():
+            found.append(f"the {what} is not valid until {begins:%Y-%m-%d %H:%M} UTC: check the clock")
+        elif left < min(NOTICE, (ends - begins).total_seconds() / 5):
+            found.append(f"the {what} {'expires' if left > 0 else 'expired'} on {ends:%Y-%m-%d}: renew it")
+        return found
 
     def _load(self, content: bytes) -> tuple[list[x509.Certificate], Any]:
         chain = load_all(self._certificate)

@@ -9,6 +9,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
+from dida import __version__
 from dida.addresses import Address, StorageAddress
 from dida.client.conversation import Conversation
 from dida.client.system_client import Connections
@@ -18,7 +19,7 @@ from dida.http.guard import Guard
 from dida.http.idempotency import new_session
 from dida.http.server import Gateway
 from dida.protocols import tls
-from dida.protocols.clock import steady
+from dida.protocols.clock import steady, utc
 from dida.protocols.gate import gate_of
 from dida.services import security
 from dida.services.node import NodeOptions, Port, ProcessService, default_reactor, metrics_port
@@ -109,7 +110,10 @@ class _Port(Port):
         where = str(self._options.address)
         me = {"id": self._options["id"], "role": "http", "url": f"http://{where}", "pid": os.getpid()}
         at = where if self.metrics is None else self.metrics.address(self._options.address)
-        return {**me, "ready": True, "metrics": at, **security.status()}
+        credentials = tls.mine()
+        if credentials is not None and credentials.public is not None:
+            me |= {"public_name": credentials.public.name, "problems": credentials.public.problems(utc().timestamp())}
+        return {**me, "ready": True, "release": __version__, "metrics": at, **security.status()}
 
     async def _stop(self) -> None:
         self.factory.metrics.stop()
@@ -127,7 +131,7 @@ def _use_public_certificate(options: Options) -> None:
         fail(options.command, "--public-certificate needs TLS: add --tls")
     from dida.security.public_certificate import PublicCertificate
 
-    certificate, key = (Path(options[f"public-{name}"]).expanduser().absolute() for name in ("certificate", "key"))
+    certificate, key = (Path(os.path.expanduser(options[f"public-{it}"])).absolute() for it in ("certificate", "key"))
     try:
         credentials.public = PublicCertificate(options["public-name"], certificate, key)
     except UserError as problem:

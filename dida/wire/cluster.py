@@ -189,6 +189,13 @@ class ShowRoster(Request, frozen=True):
     """The sender's list. Releases that cannot follow changes to it send none."""
 
 
+class ProbeMachine(Request, frozen=True):
+    usage: ClassVar[str] = "probe NAME"
+    about: ClassVar[str] = "from a machine that is starting: whether the member of that name is {running} already"
+    permission: ClassVar[Permission] = Permission.NODE
+    name: _Short
+
+
 class UnlistServer(Request, frozen=True):
     usage: ClassVar[str] = "unlist NAME"
     about: ClassVar[str] = "take a server out of the storage's view and the list of servers, but leave it its keys"
@@ -210,4 +217,4 @@ class LeaveCluster(Request, frozen=True):
     of_connection: ClassVar[bool] = True
 
 
-CLUSTER = (Authority, JoinCluster, Renew, ShowRoster, UnlistServer, RemoveMember, LeaveCluster)
+CLUSTER = (Authority, JoinCluster, Renew, ShowRoster, ProbeMachine, UnlistServer, RemoveMember, LeaveCluster)

@@ -1,12 +1,16 @@
 """Pasted tokens, interrupted joins, and a machine's copy of the list of servers."""
 
+from datetime import timedelta
+from pathlib import Path
+
+import msgspec
 import pytest
 from click.testing import CliRunner
 
 from dida.cli import cluster, local
 from dida.cli.main import main
 from dida.client import membership
-from dida.errors import Forbidden, UnknownOutcome
+from dida.errors import Forbidden, Unavailable, UnknownOutcome, Unreachable, UserError
 from dida.protocols.clock import utc
 from dida.security import registrar
 from dida.security.machine import MachineFolder
@@ -71,3 +75,37 @@ def test_a_machine_keeps_the_newest_list_and_a_recovery_outranks_it(server):
     server.change(settings=founding.with_only_server("b", (1, "x")))
     server.learn(grown.adding("d"))
     assert [id for id, _ in server.machine.settings.on_servers("storage")] == ["s2"]
+
+
+@pytest.mark.parametrize(
+    ("step", "problem"),
+    [
+        ("dida.client.membership.Connection", Unreachable("connection reset")),
+        ("dida.client.membership._ask", Unavailable("not finished", object={"pending": True})),
+        ("dida.security.machine.MachineFolder.store", UserError("cannot write")),
+        ("dida.cli.cluster.on_joined", Unavailable("lost the connection")),
+    ],
+)
+def test_a_join_that_fails_halfway_starts_no_system(server, monkeypatch, step, problem):
+    def fail(*args):
+        raise problem
+
+    admission = registrar.Registrar(server)
+    said = membership.Introduction(admission.certificate, ("127.0.0.2",), Ports(), 1)
+    monkeypatch.setattr(membership, "introduction_of", lambda *args: said)
+    monkeypatch.setattr(cluster.founding, "check_ports", lambda *args: None)
+    if not step.endswith("Connection"):
+        monkeypatch.setattr(membership, "_ask", lambda *args: msgspec.to_builtins(admission.admit(args[-1], utc())))
+    monkeypatch.setattr(step, fail)
+    token = admission.invite("worker", utc() + timedelta(1))
+    result = CliRunner().invoke(cluster.join, ["localhost:1", token, "--host=localhost"])
+    assert problem.words[0] in str(result.exception)
+    monkeypatch.setattr(local, "claim", lambda folder: pytest.fail("it starts"))
+    assert "run dida join again" in str(CliRunner().invoke(local.up).exception)
+
+
+def test_a_user_without_a_home_directory_is_told_to_set_one(server, monkeypatch):
+    monkeypatch.setattr(cluster.connection, "PROFILE", Path("~typo/profile.toml"))
+    monkeypatch.setattr(membership, "introduction_of", lambda *args: pytest.fail("it joins"))
+    token = registrar.Registrar(server).invite("viewer", utc())
+    assert "set HOME" in str(CliRunner().invoke(cluster.join, ["localhost:1", token]).exception)

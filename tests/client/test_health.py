@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.client.health import health_of
+from dida.client.health import health_of, with_the_dead
 from dida.wire.durable import ChangeSchedule
 from tests.support.ledgers import StoredLedger
 
@@ -36,7 +36,7 @@ def verdict(**changes):
         ({"s2": {"clock": 1063}, "sc2": {"clock": 1063}}, "degraded: the clock of host2 is 60 s ahead of"),
         ({"s2": {"clock": 941}, "sc2": {"clock": 941}}, "degraded: the clock of host2 is 60 s behind"),
         ({"s1": {"alive": ["s1", "s3"], "dead": ["s2"]}}, "degraded: no further loss is tolerated"),
-        ({"sc1": {"problems": ["it is late"]}}, "degraded: it is late"),
+        ({"sc1": {"problems": ["it is late"]}}, "degraded: it is late (reported by sc1 on host1)"),
     ],
 )
 def test_the_verdict_names_the_trouble_and_its_machine(changes, expected):
@@ -51,3 +51,40 @@ def test_a_schedule_that_cannot_start_runs_is_reported():
     stored.advance(2)
     (problem,) = stored.ledger.schedules.blocked()
     assert problem.startswith("the schedule often is blocked: the backlog is full")
+
+
+def servers(count, absent=(), **of_pcs):
+    """Return the storage nodes and PCSs of a cluster."""
+    numbers = range(1, count + 1)
+    listed = {"servers": [*(f"host{it}" for it in numbers), *absent], "absent": absent}
+    view = {"membership": "majority", "alive": [f"s{it}" for it in numbers], "dead": []}
+    nodes = []
+    for number in numbers:
+        common = {"url": f"http://host{number}:1", "state": "ready", "pid": 1}
+        nodes.append({**common, "id": f"s{number}", "role": "storage", **view})
+        nodes.append({**common, "id": f"host{number}-pcs", "role": "pcs", **listed, **of_pcs})
+    return nodes
+
+
+def test_two_servers_get_a_note_that_does_not_change_the_verdict():
+    note = "no further loss is tolerated: keep s1 and s2 running"
+    assert health_of(servers(2)).verdict == "healthy"
+    assert health_of(servers(2)).notes == health_of(servers(2, ["host3"])).notes == (note,)
+    assert health_of(servers(1)).notes == health_of(servers(3)).notes == ()
+
+
+def test_neither_of_two_clocks_is_blamed():
+    for offset in (60, -60):
+        nodes = [node | {"clock": offset * ("host2" in node["url"])} for node in servers(2)]
+        assert "the clocks of host1 and host2 differ by 60 s" in str(health_of(nodes))
+
+
+def test_a_gateway_is_judged_by_what_it_has_told_its_pcs():
+    gateway = {"id": "g1", "role": "http", "url": "http://host1:2", "state": "see /healthz"}
+    nodes = with_the_dead([*servers(1, gateways={"g1": {"release": "7", "problems": ["it expires"]}}), gateway])
+    assert nodes[-1]["release"] == "7"
+    assert str(health_of(nodes)) == "degraded: it expires (reported by g1 on host1)"
+
+
+def test_an_unfinished_removal_is_reported():
+    assert "run dida remove host4" in str(health_of(servers(3, unrevoked=["host4"])))

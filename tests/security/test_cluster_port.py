@@ -8,11 +8,13 @@ from msgspec.structs import replace
 from OpenSSL import SSL
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
+from twisted.logger import capturedLogs
 
 from dida.addresses import Address
 from dida.client import membership
 from dida.errors import BadRequest, DidaError, Forbidden
 from dida.pcs import cluster
+from dida.pcs.backups import BackupPort
 from dida.pcs.cluster import ClusterPort
 from dida.protocols.clock import utc
 from dida.security import authority, registrar
@@ -131,3 +133,22 @@ def test_a_machine_that_is_removed_while_a_node_connects_is_refused(first, tmp_p
             sender.do_handshake()
         receiver.bio_write(sender.bio_read(2**16))
     assert refusals == ["gpu1 has been removed from the cluster"]
+
+
+def test_an_interrupted_removal_shows_until_it_is_repeated(first, tmp_path):
+    second = join(first, tmp_path / "host2", "server", "host2")
+    port = ClusterPort(Clock(), first.path)
+    first.learn(replace(port.servers, leaving="host2").without_leaver())
+    assert port.status()["unrevoked"] == ["host2"]
+    Deferred.fromCoroutine(port.remove("host2"))
+    assert first.roster().revoked() == [second.machine.key]
+    assert "unrevoked" not in port.status()
+
+
+def test_an_export_of_the_authoritys_key_is_logged(first, tmp_path, monkeypatch):
+    first.path.rename(tmp_path / "cluster")
+    monkeypatch.setattr("dida.protocols.tls.mine", object)
+    with capturedLogs() as events:
+        BackupPort(tmp_path).setup(secrets=False)
+        BackupPort(tmp_path).setup(secrets=True)
+    assert ["authority's key" in each["log_format"] for each in events] == [True]

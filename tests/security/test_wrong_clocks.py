@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pytest
 
+from dida.addresses import Address
 from dida.cli import upkeep
 from dida.client import membership
 from dida.security import authority, registrar
@@ -19,7 +20,7 @@ def certify_at(time, folder, monkeypatch):
     for module in (upkeep, membership):
         monkeypatch.setattr(module, "time_of_day", time.timestamp)
     monkeypatch.setattr(membership, "utc", lambda: time)
-    upkeep.Upkeep(folder).certify(1)
+    return upkeep.Upkeep(folder).certify(1)
 
 
 def all_are_valid(folder):
@@ -49,4 +50,29 @@ def test_a_worker_skips_a_server_whose_clock_is_wrong(tmp_path, monkeypatch, day
     folder.change(role="worker")
     monkeypatch.setattr(membership, "_ask", ask)
     certify_at(NOW, folder, monkeypatch)
+    assert all_are_valid(folder)
+
+
+@pytest.mark.parametrize("days", [3, -200])
+@pytest.mark.parametrize("by_earlier_release", [False, True])
+def test_a_worker_that_joined_under_a_wrong_clock_waits_for_a_renewal(tmp_path, monkeypatch, days, by_earlier_release):
+    def ask(address, authority, request):
+        answer = server.admit if hasattr(request, "token") else server.renew
+        return msgspec.to_builtins(answer(request, server_time))
+
+    registrar.found(MachineFolder(tmp_path / "host1"), "host1", SETTINGS, 1, NOW)
+    server = registrar.Registrar(MachineFolder(tmp_path / "host1"))
+    server_time = NOW + timedelta(days)
+    monkeypatch.setattr(membership, "_ask", ask)
+    monkeypatch.setattr(membership, "time_of_day", NOW.timestamp)
+    folder = MachineFolder(tmp_path / "gpu1")
+    membership.join(folder, Address("host1", 1), server.invite("worker", server_time), "gpu1", 1, server.certificate)
+    if by_earlier_release:
+        state = msgspec.to_builtins(folder.machine)
+        state.pop("valid_from", None)
+        state |= {"renew_at": (NOW + timedelta(45)).timestamp(), "expires": (NOW + timedelta(90)).timestamp()}
+        (folder.path / "machine.json").write_bytes(msgspec.json.encode(state))
+    assert not certify_at(NOW, folder, monkeypatch)
+    server_time = NOW
+    assert certify_at(NOW, folder, monkeypatch)
     assert all_are_valid(folder)

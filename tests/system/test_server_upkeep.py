@@ -78,6 +78,24 @@ def test_the_public_name_has_its_own_certificate_which_can_be_renewed(server):
         issue_public_certificate(server)
 
 
+def test_status_reports_a_public_certificate_that_is_rejected(server):
+    (server.root / "public/site.pem").write_text("nonsense")
+    server.becomes("degraded", "public certificate", f"g1 on {HOST}")
+    issue_public_certificate(server)
+    server.becomes("healthy")
+    assert server.nodes()["g1"]["release"] == dida.__version__
+
+
+def test_a_checkout_founds_no_second_cluster_on_the_blob_store(server, tmp_path):
+    checkout = Machine(tmp_path)
+    config = f'ports = {free_port()}\nblobs = "{server.root}/the blobs"\n[cluster]\n'
+    (checkout.folder / "dida.toml").write_text(config)
+    try:
+        assert f"belongs to the cluster of {HOST}" in checkout.refused("up --host 127.0.59.2 --detach")
+    finally:
+        checkout.power_off()
+
+
 def test_the_unit_waits_for_mounts_and_names_the_variables_that_it_lacks(server):
     text = server("service", {"AWS_SECRET_ACCESS_KEY": "hush"})
     assert f'RequiresMountsFor={server.folder} {server.folder}/data "{server.root}/the blobs"\n' in text

@@ -1,0 +1,61 @@
+"""Notes in a blob store which cluster uses it, so that no second one is founded there and deletes its blobs."""
+
+from __future__ import annotations
+
+from dida.blobs.files import Directory, Files, check_mounted
+from dida.blobs.objects import Bucket
+from dida.cli.output import warn
+from dida.errors import DidaError, UserError
+from dida.security.machine import MachineFolder
+from dida.text import escape_controls
+
+OWNER = "dida-cluster"
+"""The file in the store that has the names of the cluster's servers."""
+MAX_BYTES = 4096
+
+
+def _files(place: str) -> Files:
+    return Bucket(place) if "://" in place else Directory(place, "")
+
+
+class Claim:
+    """A server's note in the store at `place`."""
+
+    def __init__(self, folder: MachineFolder, place: str) -> None:
+        self._folder = folder
+        self._place = place
+        self._written: tuple[str, ...] = ()
+
+    def update(self) -> None:
+        """Write the note at first, and again when the servers have changed. Raises DidaError."""
+        servers = self._folder.machine.settings.servers
+        if servers == self._written:
+            return
+        if "://" not in self._place:
+            check_mounted(self._place)
+        _files(self._place).write(OWNER, ", ".join(servers).encode())
+        self._written = servers
+
+
+def check_unclaimed(place: str, lists_servers: bool) -> None:
+    """Raise DidaError if a cluster uses the store, or if that cannot be found out.
+
+    A founder that lists its servers has found them all silent, and may be restoring by hand. It is only warned.
+    """
+    try:
+        note = _files(place).open(OWNER)
+    except DidaError:
+        if lists_servers:
+            return
+        raise
+    if note is None:
+        return
+    with note:
+        servers = escape_controls(note.read(MAX_BYTES).decode(errors="replace"))
+    what = f"the blob store {place} belongs to the cluster of {servers}"
+    if not lists_servers:
+        instead = (
+            f"for a new cluster, choose other blobs, or remove {place.rstrip('/')}/{OWNER} to give up the old ones"
+        )
+        raise UserError(f"{what}: add this machine with dida join, or run dida recover if that is lost; {instead}")
+    warn(f"{what}: if that still exists, stop this new cluster, which deletes unknown blobs, and use dida join")
