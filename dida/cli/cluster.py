@@ -175,7 +175,7 @@ def _join_with_nodes(folder: MachineFolder, server: Address, token: str, role: R
         machine = membership.join(new, server, token, name, project.worker_nodes, said.authority)
         with membership.finishing_join():
             if is_new_server:
-                founding.set_old_records_aside(Path(project.data or ""))
+                founding.set_old_records_aside(Path(project.data or ""), folder.path.parent)
             on_joined(new, folder, server, Path(project.data or ""))
             new.change(flags={name: value for name, value in flags.items() if name in REMEMBERED})
     say(f"joined   as the {role} {name}")

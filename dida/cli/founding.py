@@ -15,7 +15,7 @@ from msgspec import structs
 from dida.addresses import Address, is_loopback
 from dida.cli.layout import Layout, is_free
 from dida.cli.output import report, warn
-from dida.cli.state import STATE, STOP_ERRORS
+from dida.cli.state import LAST_DATA, STATE, STOP_ERRORS
 from dida.client.project import CONFIG, Project
 from dida.errors import BadRequest, UserError, shown
 from dida.protocols.clock import utc
@@ -145,11 +145,12 @@ def check_data_of_joiner(data: Path, authority: str) -> None:
         raise UserError(f"{data} has the records of another system: move it away, or give --data another directory")
 
 
-def set_old_records_aside(data: Path) -> None:
-    """Let a former server begin without its old records, which may be from before a recovery."""
+def set_old_records_aside(data: Path, state: Path) -> None:
+    """Let a former server begin without its old records, which may be from before a recovery. `state` is `.dida`."""
     from dida.disk.folder import put_aside, storage_folders
 
     for folder in storage_folders(data):
+        (state / LAST_DATA).unlink(missing_ok=True)  # or dida up would warn of a disk that is not mounted
         report(f"data     the records from its earlier membership are now in {put_aside(folder, 'old')}")
 
 

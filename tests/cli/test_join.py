@@ -9,7 +9,10 @@ from click.testing import CliRunner
 
 from dida.cli import cluster, local
 from dida.cli.main import main
+from dida.cli.running import _warn_of_vanished_data
+from dida.cli.state import LAST_DATA
 from dida.client import membership
+from dida.disk import archive
 from dida.errors import Forbidden, Unavailable, UnknownOutcome, Unreachable, UserError
 from dida.protocols.clock import utc
 from dida.security import registrar
@@ -109,3 +112,10 @@ def test_a_user_without_a_home_directory_is_told_to_set_one(server, monkeypatch)
     monkeypatch.setattr(membership, "introduction_of", lambda *args: pytest.fail("it joins"))
     token = registrar.Registrar(server).invite("viewer", utc())
     assert "set HOME" in str(CliRunner().invoke(cluster.join, ["localhost:1", token]).exception)
+
+
+def test_a_server_that_joins_again_is_not_told_to_mount_its_disk(server):
+    archive.create(Path("data/s2"), "s2", 2, "dida")
+    (server.path / LAST_DATA).write_text("data")
+    cluster.founding.set_old_records_aside(Path("data"), server.path)
+    assert not _warn_of_vanished_data("data", server.path)
