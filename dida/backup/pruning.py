@@ -12,6 +12,7 @@ from dida.backup.progress import leased
 from dida.backup.repository import OWN_FILE, Manifest, Repository, scratch_tables
 from dida.blobs.files import PARTIAL
 from dida.blobs.store import HOLD_SECONDS
+from dida.errors import Damaged, plain
 
 _DRAFT = re.compile(PARTIAL + "[0-9a-f]{16}")
 _CONTENT = re.compile("[0-9a-f]{64}")
@@ -47,7 +48,11 @@ def prune(repository: Repository, system: str, keep: int) -> None:
             if _DRAFT.fullmatch(file) or (match and match[1] not in names and not is_pruner):
                 files.delete(file)
         for name in names:
-            db.executemany("REPLACE INTO used VALUES (?, ?)", (it[1:] for it in repository.read_lines(f"{name}.blobs")))
+            used = (it[1:] for it in repository.read_lines(f"{name}.blobs"))
+            try:
+                db.executemany("REPLACE INTO used VALUES (?, ?)", used)
+            except Damaged as problem:
+                raise Damaged(f"{plain(problem)}: restore it, or delete {name}.json to give up that backup") from None
         for file, _ in repository.contents.sizes():
             is_ours = _CONTENT.fullmatch(file) or _DRAFT.fullmatch(file)
             if is_ours and not db.execute("SELECT 1 FROM used WHERE name = ?", (file,)).fetchone():

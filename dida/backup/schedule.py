@@ -113,7 +113,13 @@ class Schedule:
         state = structs.replace(known, since=min(known.since, now), allowed=allowed)
         self._save(state)
         try:
-            state = structs.replace(state, since=max(state.since, self._attempt(plan, due, now)), problem="")
+            repository = Repository(plan.to)
+            repository.prepare()
+            if state.has_backups and not repository.names():
+                self._report(f"backup   the earlier backups have vanished from {plan.to}: check that it is mounted")
+                state = structs.replace(state, has_backups=False)
+            newest = self._attempt(repository, plan, due, now)
+            state = structs.replace(state, since=max(state.since, newest), problem="", has_backups=bool(newest))
         except Exception as caught:  # noqa: BLE001 - later backups must still be tried
             problem = plain(caught) if isinstance(caught, DidaError) else repr(caught)
             if problem != state.problem:
@@ -127,10 +133,8 @@ class Schedule:
         if state != schedule_state(self._folder):
             write(self._folder / SCHEDULE_STATE, json.encode(state), 0o600)
 
-    def _attempt(self, plan: Plan, due: float, now: float) -> float:
+    def _attempt(self, repository: Repository, plan: Plan, due: float, now: float) -> float:
         """Return the time of the system's newest backup, or 0."""
-        repository = Repository(plan.to)
-        repository.prepare()
         name = system_name(self._folder)
         if is_made(repository, name, due):
             self._done = plan, due
@@ -142,7 +146,10 @@ class Schedule:
                     manifest = creation.run(self._passphrase, due)
                     for line in (f"{manifest.name} is saved in {plan.to}", *creation.warnings):
                         self._report(f"backup   {line}")
-                    prune(repository, name, plan.keep)
+                    try:
+                        prune(repository, name, plan.keep)
+                    except DidaError as problem:
+                        self._report(f"backup   the space of old backups cannot be freed: {plain(problem)}")
                     self._done = plan, due
                     return manifest.time
         times = (it.time for it in repository.newest_first() if it.setup.system == name)

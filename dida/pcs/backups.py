@@ -44,6 +44,8 @@ class ScheduleState(Struct, frozen=True):
     """The seconds after that from which the next backup is overdue."""
     problem: str = ""
     """Why the last attempt failed."""
+    has_backups: bool = False
+    """True if the destination had a backup of this system at the last look."""
 
 
 def schedule_state(folder: Path) -> ScheduleState | None:
