@@ -84,8 +84,9 @@ groups:
         expr: dida_disk_slow == 1
         annotations:
           summary: "the disk of {{ $labels.node }} is slow: check or replace it; dida status says whether the node is left out"
+      # Every server reports the same backup.
       - alert: BackupOverdue
-        expr: dida_backup_overdue == 1
+        expr: max(dida_backup_overdue) == 1
         annotations:
           summary: "the scheduled backup is overdue: dida status says why"
       - alert: SchedulerFault

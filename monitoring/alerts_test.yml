@@ -183,3 +183,25 @@ tests:
         exp_alerts:
           - exp_labels: {schedule: nightly}
             exp_annotations: {summary: "schedule nightly cannot start runs: dida schedule list says why"}
+  - name: a slow disk and an overdue backup are alerted until they are repaired
+    interval: 1m
+    input_series:
+      - {series: 'dida_disk_slow{node="s1"}', values: "0x10"}
+      - {series: 'dida_disk_slow{node="s2"}', values: "0x2 1x3 0x3"}
+      - {series: 'dida_backup_overdue{node="host1-pcs"}', values: "0x2 1x3 0x3"}
+      - {series: 'dida_backup_overdue{node="host2-pcs"}', values: "0x2 1x3 0x3"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: DiskSlow}
+      - eval_time: 4m
+        alertname: DiskSlow
+        exp_alerts:
+          - exp_labels: {node: s2}
+            exp_annotations:
+              summary: "the disk of s2 is slow: check or replace it; dida status says whether the node is left out"
+      - {eval_time: 8m, alertname: DiskSlow}
+      - {eval_time: 2m, alertname: BackupOverdue}
+      - eval_time: 4m
+        alertname: BackupOverdue
+        exp_alerts:
+          - exp_annotations: {summary: "the scheduled backup is overdue: dida status says why"}
+      - {eval_time: 8m, alertname: BackupOverdue}
