@@ -32,7 +32,7 @@ from dida.errors import DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.permissions import Permission
 from dida.protocols.clock import steady
 from dida.protocols.endpoints import ClientService
-from dida.protocols.tls import close, endpoint
+from dida.protocols.tls import close, endpoint, mine
 from dida.protocols.tuning import tune
 from dida.protocols.writing import Writer
 from dida.wire import grammar
@@ -244,7 +244,7 @@ class LineClient(Protocol):
         number = int(tag) if tag is not None and tag.isdecimal() else 0
         take = self._waiting.pop(number, None)
         if take is not None:
-            _give(take, reply)
+            _give(take, _outcome_of(reply) if isinstance(reply, Error) else reply)
         elif isinstance(reply, Error) and reply.code in (errors.TLS_REQUIRED, errors.FORBIDDEN):
             self._refusal = DidaError(reply.code, *reply.words)
             self._give_up(str(self._refusal))
@@ -301,6 +301,18 @@ class LineClient(Protocol):
             self._set_timer()
         for take in late:
             _give(take, DidaError(errors.TIMED_OUT, "no reply in time"))
+
+
+def _outcome_of(error: Error) -> Error | DidaError:
+    """To a node whose machine has just been removed, its peers are unavailable.
+
+    It runs for a moment longer, and must not pass their refusal on to requests that another machine can serve.
+    """
+    if error.code == errors.FORBIDDEN and error.object.get("removed"):
+        credentials = mine()
+        if credentials is not None and credentials.identity is not None and credentials.identity.is_node:
+            return Unavailable(f"the machine of {credentials.identity.id} has been removed from the cluster")
+    return error
 
 
 def _give(take: Taker, came: Reply | DidaError) -> None:

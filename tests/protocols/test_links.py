@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,9 +19,10 @@ from twisted.test.iosim import FakeTransport, connect
 
 from dida import errors
 from dida.errors import DidaError, Unavailable, Unreachable
-from dida.protocols import links
+from dida.protocols import links, tls
 from dida.protocols.lines import LineServerFactory, ok
 from dida.protocols.links import LineClient, LineClientListener, LinkListener, ReconnectingClient
+from dida.security.identity import Identity
 from dida.wire.messages import Error, Ok, Ping, Read, Request, Write
 from tests.support.desk import Desk, Listener, Nod, Wire, cut, turn
 from tests.support.fakes import refused, the_reactor
@@ -65,6 +67,19 @@ def asker() -> Iterator[Asker]:
     if asker.client.connected:
         asker.hang_up()
     assert asker.clock.getDelayedCalls() == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "outcome"), [("scheduler", Unavailable), ("worker", Unavailable), ("http", Unavailable), ("admin", Error)]
+)
+def test_a_removed_node_is_cut_off_and_a_removed_client_is_refused(asker, monkeypatch, kind, outcome):
+    """A node would pass the refusal on to requests and steps that another machine can serve."""
+    monkeypatch.setattr(tls, "_mine", [SimpleNamespace(identity=Identity("dida", kind, "me"))])
+    asker.ask(Ping())
+    asker.ask(Ping())
+    removed, other = asker.hear('#1 error forbidden removed {"removed": true}', "#2 error forbidden no")
+    assert isinstance(removed, outcome)
+    assert other == Error(errors.FORBIDDEN, ("no",))
 
 
 def test_many_requests_in_flight(asker: Asker) -> None:
