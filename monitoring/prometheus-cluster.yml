@@ -6,6 +6,7 @@ scrape_configs:
     tls_config: &tls
       ca_file: tls/ca.pem
     authorization: &token
+      type: Bearer  # Prometheus 2.42 has no default for it in discovery
       credentials_file: tls/token
     http_sd_configs:
       - {url: "https://host1:8080/sd", refresh_interval: 15s, tls_config: *tls, authorization: *token}
