@@ -210,10 +210,12 @@ class Children:
 
     def _postpone(self, job: Job, run: RunRecord, asked: Postponement, epoch: Epoch, updates: int) -> None:
         ledger = self._ledger
-        until = ledger.environment.wall() + (run.next_attempt_at - ledger.environment.now())
+        since = ledger.environment.wall()
+        until = since + (run.next_attempt_at - ledger.environment.now())
         job.attempts = run.failed_attempt + 1, asked.failures
         ledger.depend(run.after)
-        ledger.jobs.on_postponed(job, Postponed(job.id, until, asked.error, asked.runners_lost), epoch.number, updates)
+        wait = Postponed(job.id, until, asked.error, asked.runners_lost, since)
+        ledger.jobs.on_postponed(job, wait, epoch.number, updates)
 
 
 def _turned(run: RunRecord) -> Turned | None:

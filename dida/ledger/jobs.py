@@ -22,6 +22,7 @@ from dida.ledger.families import Families
 from dida.ledger.flows import Flows
 from dida.ledger.history import digest
 from dida.ledger.labels import LabelledSteps
+from dida.ledger.postdated import PostdatedTimers
 from dida.ledger.postponed import PostponedSteps
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.retention import KEY_AGE, MAX_AGE, Retention
@@ -100,6 +101,7 @@ class Jobs:
         self.compensations = Compensations(self)
         self.flows = Flows(self)
         self.cancellation = Cancellation(self, self.flows, self.compensations)
+        self._postdated = PostdatedTimers(self, self.flows)
         self._load()
 
     def _load(self) -> None:
@@ -207,9 +209,11 @@ class Jobs:
         """Start what may start. Return the seconds until more may, without another input."""
         now, wall, room = self.environment.now(), self.environment.wall(), 0 if self.halted else self.environment.room()
         for _ in range(BATCH_SIZE):
-            if not self.timers or self.timers[0][0] > wall:
+            is_due = self.timers and self.timers[0][0] <= wall
+            timer = self.timers.pop(0) if is_due else self._postdated.pop(now, wall)
+            if timer is None:
                 break
-            time, id, *command = self.timers.pop(0)
+            time, id, *command = timer
             if command:
                 self.flows.on_timer(self.all[id], time, *command)
             else:
@@ -230,7 +234,7 @@ class Jobs:
         for job in self.retention.expire(self.environment.clock_jumps.trusted(now, wall), self.crowded):
             self._forget(job)
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
-        return min([self.timers[0][0] - wall if self.timers else NEVER, *waits])
+        return min([self.timers[0][0] - wall if self.timers else NEVER, self._postdated.next_limit - now, *waits])
 
     def erase(self, job: Job) -> None:
         """Delete an ended run before its time."""

@@ -258,6 +258,8 @@ class Postponed(Row, eq=False):
     """How the attempt before the wait has ended."""
     runners_lost: int = 0
     """How often the step has lost its runner."""
+    since: float = 0.0
+    """When the wait began."""
 
 
 class OnceRecord(Row, eq=False):
