@@ -22,7 +22,7 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-SCENARIOS := smoke torture partition hosts cluster chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
+SCENARIOS := smoke torture partition hosts cluster year chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp
 MAKEFLAGS += --no-print-directory
@@ -104,6 +104,7 @@ chaos:
 	$(say) "partition" "split the network between five storage nodes (needs root)"
 	$(say) "hosts" "isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)"
 	$(say) "cluster" "kill the machines of a cluster under load, with certificates of a minute (needs root; 15 minutes)"
+	$(say) "year" "resize, damage, lose and recover a cluster under load (needs root, Prometheus and strace; 10 minutes)"
 	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
 	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
 	$(say) "failover" "5,000 durable runs, queue limits, a schedule and inline steps while schedulers and all nodes fail"
@@ -178,6 +179,10 @@ hosts: $(READY)
 
 cluster: $(READY)
 	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_cluster_hosts.py -rs --timeout 1800
+
+year: $(READY)
+	$(compile)
+	@$(BIN)/pytest -svx --fail-on-skip tests/system/test_year.py $(if $(CHAPTERS),-k "$(CHAPTERS)")
 
 ENGINE ?= dask
 engine: $(READY)

@@ -23,10 +23,10 @@ def error(status, code):
 class FakeS3(ThreadingHTTPServer):
     request_queue_size = 128
 
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), _Request, bind_and_activate=False)
+    def __init__(self, host="127.0.0.1"):
+        super().__init__((host, 0), _Request, bind_and_activate=False)
         self.server_bind()
-        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.url = f"http://{host}:{self.server_port}"
         self.variables = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test", "AWS_ENDPOINT_URL": self.url}
         self.objects = {}
         self.times = {}

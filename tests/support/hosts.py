@@ -6,13 +6,15 @@ import ctypes
 import os
 import shutil
 import subprocess
-import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 from tools.harness.netcat import Netcat
 
 CLONE_NEWNET = 0x40000000
+_T = TypeVar("_T")
 
 
 class Unmakeable(Exception):
@@ -78,28 +80,26 @@ class Hosts:
         """The cable is put back."""
         _ip("-n", f"{self._tag}-sw", "link", "set", "cable", "up")
 
-    def connect(self, number: int, port: int, timeout: float = 10.0, host: str | None = None) -> Netcat:
-        """A connection made on host `number` to its own port."""
-        made: list[Any] = []
+    def set_link(self, number: int, state: str) -> None:
+        """Set one host's link `up` or `down`. Like a machine without power, it then neither answers nor refuses."""
+        _ip("-n", f"{self._tag}-sw", "link", "set", f"p{number}", state)
 
-        def inside() -> None:
+    def call(self, number: int, function: Callable[[], _T]) -> _T:
+        """Call a function in a host's network. The sockets that it opens stay there."""
+
+        def inside() -> _T:
             libc = ctypes.CDLL(None, use_errno=True)
             with Path(f"/run/netns/{self.name(number)}").open("rb") as namespace:
                 if libc.setns(namespace.fileno(), CLONE_NEWNET):
-                    made.append(OSError(ctypes.get_errno(), "setns"))
-                    return
-            try:
-                made.append(Netcat(port, host or self.address(number), timeout=timeout))
-            except OSError as problem:
-                made.append(problem)
+                    raise OSError(ctypes.get_errno(), "setns")
+            return function()
 
-        thread = threading.Thread(target=inside)
-        thread.start()
-        thread.join()
-        if isinstance(made[0], OSError):
-            raise made[0]
-        netcat: Netcat = made[0]
-        return netcat
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(inside).result()
+
+    def connect(self, number: int, port: int, timeout: float = 10.0, host: str | None = None) -> Netcat:
+        """A connection made on host `number` to its own port."""
+        return self.call(number, lambda: Netcat(port, host or self.address(number), timeout=timeout))
 
     def end(self) -> None:
         """The namespaces go, and with them their devices."""

@@ -103,3 +103,16 @@ class Machine:
                 for pid in pids:
                     with suppress(ProcessLookupError):
                         os.kill(pid, number)
+
+
+def machines_on(hosts, names, folder):
+    """Return a machine on each host, by name. As on Debian, its own name means loopback to it."""
+    machines = {}
+    for number, name in enumerate(names, 1):
+        others = [f"{hosts.address(n)} {other}" for n, other in enumerate(names, 1) if other != name]
+        file = folder / f"{name}.hosts"
+        file.write_text("\n".join(["127.0.0.1 localhost", f"127.0.1.1 {name}", *others, ""]))
+        enter = f'hostname {name} && mount --bind {file} /etc/hosts && exec "$@"'
+        prefix = ["ip", "netns", "exec", hosts.name(number), "unshare", "--uts", "sh", "-c", enter, "sh"]
+        machines[name] = Machine(folder / name, name, prefix)
+    return machines

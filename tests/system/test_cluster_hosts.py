@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.hosts import Hosts, Unmakeable
-from tests.support.machines import Machine
+from tests.support.machines import machines_on
 from tools.harness.nodes import ROOT, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long]
@@ -74,15 +74,7 @@ def cluster(tmp_path_factory):
         hosts = Hosts(5, 0)
     except Unmakeable as problem:
         pytest.skip(f"network namespaces can't be made here: {problem}")
-    folder, machines = tmp_path_factory.mktemp("hosts"), {}
-    for number, name in enumerate(NAMES, 1):
-        lines = [f"{hosts.address(n)} {other}" for n, other in enumerate(NAMES, 1) if other != name]
-        (names := folder / f"{name}.hosts").write_text(
-            "\n".join(["127.0.0.1 localhost", f"127.0.1.1 {name}", *lines, ""])
-        )
-        enter = f'hostname {name} && mount --bind {names} /etc/hosts && exec "$@"'
-        prefix = ["ip", "netns", "exec", hosts.name(number), "unshare", "--uts", "sh", "-c", enter, "sh"]
-        machines[name] = Machine(folder / name, name, prefix)
+    machines = machines_on(hosts, NAMES, tmp_path_factory.mktemp("hosts"))
     try:
         follow_the_readme(machines)
         yield SimpleNamespace(**machines, hosts=hosts, servers=[machines[name] for name in NAMES[:3]])
