@@ -291,11 +291,24 @@ class Conversation:
         source = servers.pcs[0]
         try:
             reply = yield Ask(source, System(), min(REFRESH_TIMEOUT, self.deadline / 4))
-            self._learn_servers(source, structure(expect_ok(reply).object, KnownNodes))
+            nodes = structure(expect_ok(reply).object, KnownNodes)
+            self._learn_servers(source, nodes)
+            self._add_nodes_of_servers(nodes)
         except DidaError:
             servers.ask_last(source)
         if any(each.address.host in servers.former for each in self.nodes.replicas.living):
             yield from self._find_again()
+
+    def _add_nodes_of_servers(self, nodes: KnownNodes) -> None:
+        """Learn the nodes of new servers. A client that knows of no other waits for a silent one until its deadline."""
+        listed = {each.host for each in self.nodes.servers.pcs}
+        for member in nodes.storage:
+            address = Address.parse(member.url)
+            if address.host in listed:
+                self.nodes.replicas.add(StorageAddress(member.replica, member.id, address))
+        schedulers = (Address.parse(node.url) for node in nodes.schedulers)
+        added = [each for each in schedulers if each.host in listed and each not in self.nodes.schedulers]
+        self.nodes.schedulers = [*self.nodes.schedulers, *added]
 
     def status(self) -> Call[list[NodeInfo]]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""

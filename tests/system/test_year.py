@@ -74,6 +74,14 @@ def audit(site, request):
         assert [membership(each).key for each in (site.gpu1, site.laptop)] == keys
 
 
+def test_the_founder_loses_power(site):
+    """No request fails, although the client connected when there was no other server."""
+    with site.load.without_errors():
+        site.cut_power(site.host1)
+        site.load.audit()
+        site.boot(site.host1)
+
+
 def test_three_servers_become_five_one_and_three(site):
     """No request fails, although the one that remains is not the server through which the members have joined."""
     with site.load.without_errors():
