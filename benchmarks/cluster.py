@@ -40,7 +40,7 @@ def slow_server(bench: Bench) -> Iterator[Row]:
             with slow_disk(system.nodes[f"s{3 - turn % 3}"].pid, SLOW_SYNC):
                 time.sleep(SETTLING)
                 after.append(job_rate(system, bench.scaled(4000)))
-    what = f"queued jobs finished, one sync of three takes {SLOW_SYNC:g} s"
+    what = "queued jobs finished, one disk slow"
     beside = Beside("before", Figure.median(before, "/s"), at_least(0.8))
     yield Row(group="slow-server", what=what, dida=Figure.median(after, "/s"), beside=(beside,))
 
@@ -52,7 +52,7 @@ def _longest_pause(client: Any, change: Callable[[], object]) -> float:
         changed = thread.submit(change)
         settled = thread.submit(time.sleep, 2)
         while not settled.done():
-            client.run("", ["empty"], durable=True).result(timeout=RUN_DEADLINE)
+            client.options(durable=True).submit("empty", "").value(RUN_DEADLINE)
             ends.append(time.perf_counter())
         changed.result()
     return max(later - earlier for earlier, later in pairwise(ends))
