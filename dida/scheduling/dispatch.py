@@ -31,7 +31,8 @@ class Dispatcher:
         self._runs = context.runs
         self._workers = context.workers
         self._on_ended = on_ended
-        self._sending: set[str] = set()
+        self._sending: set[RunRecord] = set()
+        """Not by id, since the next attempt of a postponed step has the id of the one before."""
         self.on_storage_change()
 
     def on_storage_change(self) -> None:
@@ -46,7 +47,7 @@ class Dispatcher:
     def send(self, run: RunRecord) -> None:
         """Send the current step of a run, unless it is on its way."""
         step = run.current
-        if step is None or run.id in self._sending:
+        if step is None or run in self._sending:
             return
         if self._runs.catalog.has_pools:
             step = placement.find_process(self._runs, run, step, self._workers.reachable, self._context.now())
@@ -71,9 +72,9 @@ class Dispatcher:
 
     def _offer(self, run: RunRecord, step: Assignment, request: Execute) -> Work[None]:
         while True:
-            self._sending.add(run.id)
+            self._sending.add(run)
             reply = yield AskWorker(step.worker, request, HOP_TIMEOUT)
-            self._sending.discard(run.id)
+            self._sending.discard(run)
             if run.epoch != request.epoch or (request.repeated and run.current is not step):
                 return  # a newer execution is sent with the next tick
             timed_out = isinstance(reply, DidaError) and reply.code == errors.TIMED_OUT

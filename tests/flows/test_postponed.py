@@ -9,7 +9,7 @@ from msgspec.structs import replace
 import dida
 from dida.errors import Unreachable
 from dida.functions.middleware import Middleware, run_inside
-from dida.scheduling.effects import AskScheduler, Wait
+from dida.scheduling.effects import AskScheduler, AskWorker, Wait
 from dida.testing import every_crash, run_chain, worker
 from dida.wire.messages import Ok
 from tests.support.flows import do, reason
@@ -215,3 +215,17 @@ def test_while_a_scheduler_has_not_named_its_release_the_leader_waits_in_memory(
         d.system.durable.machine.tasks.resume(pauses.pop())
         d.system.durable.settle()
     assert run.value() == 3
+
+
+def test_the_next_attempt_is_sent_although_the_offer_of_the_last_is_unanswered(dida_client, monkeypatch):
+    tasks = dida_client.system.durable.machine.tasks
+
+    def resume(query, result=None, really=tasks.resume):
+        if not isinstance(query, AskWorker):
+            really(query, result)
+
+    monkeypatch.setattr(tasks, "resume", resume)
+    dida_client.state.set("n", 0)
+    run = dida_client.options(durable=True).submit(counts, "1s")
+    dida_client.advance(5)
+    assert run.status()["phase"] == "done"
