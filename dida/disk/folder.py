@@ -35,12 +35,14 @@ FORMAT = 1
 """The format of a new directory."""
 TRANSACTIONS_FORMAT = 2
 """That of a storage node whose group has enabled transactions."""
+REFERENCES_FORMAT = 4
+"""That of one whose log has commits of the ledger by reference. Format 3 changed only the ledger's rows."""
 
 
 def check_format(path: Path | str, found: object) -> None:
     """Raise UserError unless this release reads directories and backups of that format."""
-    if found not in (FORMAT, TRANSACTIONS_FORMAT):
-        known = f"{FORMAT} or {TRANSACTIONS_FORMAT}"
+    if found not in (FORMAT, TRANSACTIONS_FORMAT, REFERENCES_FORMAT):
+        known = f"{FORMAT}, {TRANSACTIONS_FORMAT} or {REFERENCES_FORMAT}"
         raise UserError(f"{path} was written by another release of dida (format {found}, not {known})")
 
 

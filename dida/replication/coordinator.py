@@ -13,7 +13,7 @@ A `commit` takes the same steps with several keys in one record. All keys then h
 them at once and starts it when it heads every queue. The queues agree on the order, so nothing deadlocks or starves.
 
 `flush` sends what one turn of the reactor has gathered for each member, so that concurrent transactions share messages.
-A commit of ledger keys alone gets no message of its own before the tick: no plain write waits for those keys, and the
+A commit of ledger keys alone gets no message of its own for a whole tick: no plain write waits for those keys, and the
 next PREPARE names it before it asks for any lock.
 The module is long because a transaction is read as one piece, from its first round to its release.
 
@@ -36,7 +36,7 @@ from dida.replication.batches import batches
 from dida.replication.context import ReplicaContext
 from dida.replication.executed import TOO_MANY_ANSWERS, after_of, applied, not_applied, reply_words, split
 from dida.replication.gossip import ReplicaState, write_answer
-from dida.replication.keys import LEDGER, client_key
+from dida.replication.keys import client_key
 from dida.replication.log import bytes_of
 from dida.replication.messages import Ended, Grant, Granted, Member, Prepare, Range, Record, Release, Wanted
 from dida.replication.operations import (
@@ -53,7 +53,7 @@ from dida.replication.participant import MAX_QUEUE, Locks
 from dida.replication.room import update_refusal, with_capacity
 from dida.replication.store import Store
 from dida.replication.streams import incarnation_of
-from dida.replication.transactions import in_the_way, rows_of, stale_keys, validate
+from dida.replication.transactions import in_the_way, rows_of, stale_keys, user_versions, validate
 from dida.timestamps import Timestamp, covers, merge_into, merged
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch, Error, No, Ok, Reply
@@ -154,8 +154,8 @@ class Coordinator:
     _by_id: dict[str, _Transaction] = Factory(dict)
     _outcomes: deque[tuple[int, int]] = Factory(deque)
     """Own commits that some member may lack: their places in the stream, and their transactions."""
-    _urgent: int = 0
-    """The last own commit with a user's key, which stays locked at a member until it is told."""
+    _last_at_tick: int = 0
+    """The last own commit at the previous tick."""
     _told: dict[str, int] = Factory(dict)
     """Member to the last own commit that was sent to it and is not refused or lost."""
     _telling: dict[str, int] = Factory(dict)
@@ -251,8 +251,8 @@ class Coordinator:
     def _dependencies(self, txn: _Transaction) -> Timestamp:
         """Return what a member needs to have the newest versions of all its keys."""
         needed: Timestamp = {}
-        for key in txn.keys:
-            if (newest := self.state.store.newest(key)) is not None and newest.ts:
+        for newest in self.state.store.newest_of(txn.keys).values():
+            if newest.ts:
                 merge_into(needed, newest.ts)
         return needed
 
@@ -364,10 +364,11 @@ class Coordinator:
     def _send_commits(self, member: Member, again: bool) -> None:
         """Send what is committed to a member that no other message tells.
 
-        Between ticks only for a user's key, and one message at a time; the tick, which is `again`, sends the rest.
+        Between ticks only for a user's key, and one message at a time. The tick, which is `again`, also sends a commit
+        of the ledger that no other has followed since the tick before.
         """
         peer = member.component
-        due = self._outcomes[-1][0] if again and self._outcomes else self._urgent
+        due = max(self._last_at_tick, self.state.urgent_commit) if again else self.state.urgent_commit
         if self._has_untold(peer, due) and (again or not self._telling.get(peer)):
             self._send_prepare(member, ())
 
@@ -380,7 +381,7 @@ class Coordinator:
         self._forget_outcomes()
         for wanted, grant in zip(message.keys, granted.grants, strict=True):
             self._take_grant(peer, wanted, grant, granted.have, now)
-        if self._has_untold(peer, self._urgent):
+        if self._has_untold(peer, self.state.urgent_commit):
             self.wants_flush = True
 
     def _has_untold(self, peer: str, seq: int) -> bool:
@@ -482,11 +483,13 @@ class Coordinator:
         self.state.execute(record, now)
         if self.context.others():
             self._outcomes.append((record.seq, txn.number))
-            if not all(key.startswith(LEDGER) for key in txn.keys):
-                self._urgent = record.seq
+            if self.state.urgent_commit == record.seq:
                 self.wants_flush = True
         txn.settled = True
-        self._end(txn, write_answer(record), now)
+        answer = write_answer(record)
+        if txn.op.ledger and self.state.urgent_commit == record.seq:
+            answer = Ok((), {**answer.object, "user_versions": user_versions(record)})
+        self._end(txn, answer, now)
 
     def _compare(self, txn: _Transaction, now: float) -> None:
         """All writes of the key are held back everywhere: get the newest value, and test it."""
@@ -753,6 +756,7 @@ class Coordinator:
         self.locks.give_up_late(now)
         if self._running or self._releases or self._outcomes:
             self._send(self._running.values(), again=True)
+        self._last_at_tick = self._outcomes[-1][0] if self._outcomes else 0
 
     def tick_stopped(self, now: float) -> None:
         """While the view changes: nothing goes on, but what is late is answered."""
@@ -799,7 +803,7 @@ class Coordinator:
         for part in (self._queues, self._open, self._running, self._by_id, self._blocked, self._releases):
             part.clear()
         self._outcomes.clear()
-        self._urgent = 0
+        self._last_at_tick = 0
         self._yielding.clear()
         self._told.clear()
         self._telling.clear()

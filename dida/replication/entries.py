@@ -27,6 +27,13 @@ class Logged(Struct, frozen=True, tag="log"):
     records: tuple[Record, ...]
 
 
+class Committed(Struct, frozen=True, tag="committed"):
+    """Takes the place of `Logged` for records that are prepared here. It needs format 4 of the data directory."""
+
+    places: tuple[tuple[str, Counter], ...]
+    """The first key of each record, and its place in its stream."""
+
+
 class Held(Struct, frozen=True, tag="prepared"):
     """A record that is prepared here, in place of an earlier one of its key."""
 
@@ -126,6 +133,7 @@ SYNCED_AT_ONCE = (Began, Promised, Entered, Noted)
 Entry = (
     Began
     | Logged
+    | Committed
     | Truncated
     | Held
     | Dropped

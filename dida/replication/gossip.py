@@ -17,13 +17,24 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 from itertools import islice, takewhile
+from operator import methodcaller
 
 from attrs import define, field
 from msgspec.structs import replace
 
 from dida.replication.changes import Recent
 from dida.replication.context import ReplicaContext
-from dida.replication.entries import Collected, Dropped, FencedRun, Forgotten, Held, Logged, Refused, Truncated
+from dida.replication.entries import (
+    Collected,
+    Committed,
+    Dropped,
+    FencedRun,
+    Forgotten,
+    Held,
+    Logged,
+    Refused,
+    Truncated,
+)
 from dida.replication.executed import ReplyCache, after_of, answered, reply_words
 from dida.replication.keys import LEDGER
 from dida.replication.log import Log, Place
@@ -44,8 +55,12 @@ COLLECTED = 1000
 """The most deleted records that are forgotten at once."""
 SHORT_RETENTION = 1.0
 """Seconds, beyond the gossip delay, that a deleted record is kept while memory is short."""
+UNCONFIRMED = 0.25
+"""The least seconds before a commit of the ledger is gossiped. A busy member is late, but has the record already."""
 FETCH_AGAIN = 0.3
 """Time after which updates that a client waits for are fetched again, in seconds."""
+
+_is_ledger_key = methodcaller("startswith", LEDGER)
 
 
 @define
@@ -68,6 +83,10 @@ class ReplicaState:
     """Key to the last commit that only checked it, while some member may lack that. Writes of the key depend on it."""
     transactions: bool = False
     """True once the state has been in a view with transactions: releases without them cannot use it."""
+    has_references: bool = False
+    """True once the log on disk has a `Committed` entry."""
+    urgent_commit: int = 0
+    """The last own commit with a user's key, which stays locked at a member until it is told."""
     table: dict[str, Timestamp] = field(factory=dict)
     """Member to what it has, at least."""
     committed: list[Record] = field(factory=list)
@@ -99,7 +118,9 @@ class ReplicaState:
     _gossiping: dict[str, Timestamp] = field(factory=dict)
     """Members with gossip in flight, and how long the own streams were when it was sent."""
     _old_commits: int = 0
-    """The own commits at the last tick. Newer ones need no gossip yet: the coordinator is announcing them."""
+    """The own commits that are due for gossip. The coordinator is still announcing the newer ones."""
+    _aging_commits: tuple[float, int] = (0.0, 0)
+    """The time from which so many of them are due."""
     _push_next: set[str] = field(factory=set)
     """Members that are to have the newest updates as soon as they have replied."""
     _due: dict[str, float] = field(factory=dict)
@@ -136,6 +157,8 @@ class ReplicaState:
         """Append an own plain write or commit, and apply it; its reply is `write_answer`."""
         if self.context.disk is not None:
             self._persist(record)
+        if record.stream != self.context.me.component and not all(map(_is_ledger_key, record.keys)):
+            self.urgent_commit = record.seq
         self.log.append(record)
         self._end_prepared(record)
         self._apply_commit_or_write(record, now)
@@ -153,8 +176,17 @@ class ReplicaState:
     def _persist(self, *records: Record) -> None:
         """Have records on disk that are logged now. One that was prepared here is there already."""
         assert self.context.disk is not None
+        if records[0].rows and all(map(self._is_prepared_batch, records)):
+            self.has_references = True
+            self.context.disk.put(Committed(tuple([(record.key, record.seq) for record in records])))
+            return
         new = (r for r in records if (p := self.prepared.get(r.key)) is None or not p.record.is_same(r))
         self.context.disk.put(Logged(records), (key for record in new for key in record.keys))
+
+    def _is_prepared_batch(self, record: Record) -> bool:
+        """Return True for a commit of the ledger that was made from the very record that is prepared here."""
+        prepared = self.prepared.get(record.key)
+        return prepared is not None and prepared.record.rows is record.rows and record.key.startswith(LEDGER)
 
     def prepared_for(self, key: str) -> Prepared | None:
         """Return the prepared record that writes or checks a key."""
@@ -168,7 +200,7 @@ class ReplicaState:
             self._add_prepared(each)
 
     def _add_prepared(self, prepared: Prepared) -> None:
-        for key in prepared.record.keys:
+        for key in prepared.record.keys if self.prepared else ():
             if (other := self.prepared_for(key)) is not None:
                 self._remove_prepared(other.record.key)
         self.prepared[prepared.record.key] = prepared
@@ -177,7 +209,9 @@ class ReplicaState:
 
     def _remove_prepared(self, first_key: str) -> bool:
         prepared = self.prepared.pop(first_key, None)
-        if prepared is not None:
+        if not self.prepared:
+            self._prepared_rows = {}
+        elif prepared is not None:
             for row in prepared.record.rows:
                 self._prepared_rows.pop(row.key, None)
         return prepared is not None
@@ -237,14 +271,15 @@ class ReplicaState:
                 self.checked[row.key] = {record.stream: record.seq}
                 continue
             entry = Entry(row.number, record.replica, row.value, None, ts)
-            if self.store.put(row.key, entry):
+            if row.key.startswith(LEDGER):
+                if self.store.put_row(row.key, entry):
+                    entries.append(entry)
+            elif self.store.put(row.key, entry):
                 entries.append(entry)
                 stored.append(row)
             if self.away:
                 self._note_change(row.key)
         self.unsettled[(record.stream, record.seq)] = entries
-        if record.key.startswith(LEDGER):
-            stored = [row for row in stored if not row.key.startswith(LEDGER)]
         if stored or not record.key.startswith(LEDGER):
             self.recent.note(record, stored, self.value_ts)
 
@@ -379,7 +414,7 @@ class ReplicaState:
 
     def newest_logged(self, keys: Collection[str]) -> dict[str, Version]:
         """Return the newest version of each of these keys, held-back ones included."""
-        found = {key: entry.version for key in keys if (entry := self.store.newest(key)) is not None}
+        found = {key: Version(entry.number, entry.replica) for key, entry in self.store.newest_of(keys).items()}
         for _, key, version in self.held_versions(keys) if self.held else ():
             if key not in found or found[key] < version:
                 found[key] = version
@@ -529,7 +564,10 @@ class ReplicaState:
         delay = self.context.config.gossip_delay
         writes, commits = self.context.incarnation, self.context.commits
         due = {writes: self.log.have.get(writes, 0), commits: self._old_commits}
-        self._old_commits = self.log.have.get(commits, 0)
+        if now >= self._aging_commits[0]:
+            self._old_commits = self._aging_commits[1]
+            self._aging_commits = now + UNCONFIRMED, self.log.have.get(commits, 0)
+        self._old_commits = max(self._old_commits, self.urgent_commit)
         if self._hurried and self.held_by_all(self._hurried):
             self._hurried = {}
         for member in self.context.others():
@@ -735,7 +773,8 @@ class ReplicaState:
         self.confirmed = True
         self._confirmed_lasting.clear()
         self._gossiping.clear()
-        self._old_commits = 0
+        self._old_commits = self.urgent_commit = 0
+        self._aging_commits = 0.0, 0
         self._push_next.clear()
         self._due.clear()
         self._fetching.clear()

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import islice, takewhile
+from operator import attrgetter
 
 from attrs import define, field
 
@@ -18,6 +19,9 @@ from dida.replication.streams import is_commit
 
 Place = tuple[str, int]
 """Stream and number of a record."""
+
+_key_of = attrgetter("key")
+_value_of = attrgetter("value")
 
 
 @define
@@ -126,6 +130,7 @@ def _commits_first(stream: str) -> tuple[bool, str]:
 
 def bytes_of(record: Record) -> int:
     carried = bytes_of_journal(record.journal) if record.journal is not None else 0
-    for row in record.rows:
-        carried += 100 + len(row.key) + len(row.value or "")
+    if record.rows:
+        keys = sum(map(len, map(_key_of, record.rows)))
+        carried += 100 * len(record.rows) + keys + sum(map(len, filter(None, map(_value_of, record.rows))))
     return 100 + len(record.key) + len(record.value or "") + carried

@@ -61,6 +61,8 @@ class Membership:
     leaving: Leaving = field(init=False)
     next_view: NextView = field(init=False)
     servers: ServerChanges = field(init=False)
+    _review_at: float = field(init=False, default=0.0)
+    """When the speed of the disk is next compared with that of the others."""
     entered: bool = False
     """True if a view was entered: the owner restarts the transactions, and resets this."""
     fenced: str | None = None
@@ -118,7 +120,8 @@ class Membership:
         self.leaving.tick(now)
         if self.leaving.left is not None:
             return
-        if self.context.disk is not None:
+        if self.context.disk is not None and (self.context.speeds.is_slow or now >= self._review_at):
+            self._review_at = now + self.context.config.ping_timeout / 10
             self._review_disk(now)
         if self.context.view is None:
             self.joining.seek(now)

@@ -64,7 +64,8 @@ class Locks:
             return
         lock = _KeyLock(home, txn, round, keys)
         for key in keys:
-            if (earlier := self.keys.get(key)) is not None:
+            if key in self.keys:
+                earlier = self.keys[key]
                 self.state.drop_prepared(earlier.keys[0])
                 if earlier.keys == keys:
                     lock.queue, earlier.queue = earlier.queue, []
@@ -283,5 +284,5 @@ def _can_prepare(wanted: Wanted, newest: Mapping[str, Version]) -> bool:
     if wanted.record is None:
         return False
     if wanted.record.rows:
-        return not any(row.key in newest and row.is_outdated_by(newest[row.key]) for row in wanted.record.rows)
+        return not any(row.is_outdated_by(newest[row.key]) for row in wanted.record.rows if row.key in newest)
     return wanted.key not in newest or (wanted.base is not None and newest[wanted.key] <= wanted.base)

@@ -10,12 +10,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from attrs import Factory, define
+from msgspec.structs import replace
 
 from dida.replication.config import Config
 from dida.replication.context import ReplicaContext
 from dida.replication.entries import (
     Began,
     Collected,
+    Committed,
     Complete,
     Copied,
     Dropped,
@@ -102,6 +104,9 @@ class Recovery:
         match entry:
             case Logged():
                 state.accept([Range(r.stream, r.seq - 1, (r,)) for r in entry.records], now)
+            case Committed():
+                records = [replace(state.prepared[key].record, seq=seq) for key, seq in entry.places]
+                state.accept([Range(r.stream, r.seq - 1, (r,)) for r in records], now)
             case Truncated():
                 state.truncate_again(entry.upto)
             case Held():

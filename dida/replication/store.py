@@ -51,7 +51,7 @@ class Entry(Struct, gc=False):
     def bytes(self) -> int:
         """Memory that it takes, about."""
         encoded = len(self.encoded) + STRING if self.encoded is not None else 0
-        return VERSION + bytes_of(self.value) + bytes_of(self.id) + encoded
+        return VERSION + bytes_of(self.value) + (0 if self.id is None else bytes_of(self.id)) + encoded
 
     @property
     def version(self) -> Version:
@@ -102,6 +102,11 @@ class Store:
         entries = self._records.get(key)
         return entries[0] if entries else None
 
+    def newest_of(self, keys: Iterable[str]) -> dict[str, Entry]:
+        """Return the same for each of these keys that has a version."""
+        records = self._records
+        return {key: records[key][0] for key in keys if key in records}
+
     def current(self, key: str) -> Entry | None:
         """Return the newest version; None if there is no record, or it is deleted."""
         entry = self.newest(key)
@@ -116,9 +121,9 @@ class Store:
 
     def put(self, key: str, entry: Entry) -> bool:
         """Return True if the entry was stored, False if it is a duplicate or older than all of a full list."""
-        entries = self._records.get(key)
         if key.startswith(LEDGER):
-            return self._put_row(key, entry, entries[0] if entries else None)
+            return self.put_row(key, entry)
+        entries = self._records.get(key)
         if entries is None:
             self._records[key] = (entry,)
             self._keys.add(key)
@@ -145,12 +150,13 @@ class Store:
         del self._long[key][self.max_versions :]
         return True
 
-    def _put_row(self, key: str, entry: Entry, old: Entry | None) -> bool:
-        if old is None:
+    def put_row(self, key: str, entry: Entry) -> bool:
+        """Do the same as `put` for a key of the ledger, which keeps one version."""
+        if key not in self._records:
             self._keys.add(key)
             self.ledger_rows += 1
             self.bytes += KEY + bytes_of(key) + entry.bytes
-        elif entry.is_newer(old):
+        elif entry.is_newer(old := self._records[key][0]):
             self.bytes += entry.bytes - old.bytes
             self.ledger_tombstones.pop(key, None)
         else:

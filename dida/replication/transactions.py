@@ -47,9 +47,13 @@ def rows_of(
     rows: list[Row] = []
     checks, writes, ledger = transaction.checks, transaction.writes, transaction.ledger
     for key in transaction.keys:
-        base, count = bases.get(key), len(rows)
+        base = bases.get(key)
         older = (base.number, base.replica) if base else None
         reported = key in writes and (not ledger or (key in checks and key.startswith(LEDGER)))
+        if key not in transaction.earlier and writes.get(key) is not None:
+            rows.append(Row(key, next_number(key, base), writes[key], older, reported))
+            continue
+        count = len(rows)
         for value in (*transaction.earlier.get(key, ()), writes[key]) if key in writes else ():
             if len(rows) > count:
                 if value is not None or rows[-1].value is not None:
@@ -65,3 +69,12 @@ def committed_versions(record: Record) -> dict[str, str | None]:
     """Return the `versions` of the reply to a commit."""
     rows = (row for row in record.rows if row.reported)
     return {client_key(row.key): f"{row.number}.{record.replica}" if row.number else None for row in rows}
+
+
+def user_versions(record: Record) -> dict[str, list[str]]:
+    """Return the successive new versions of the users' keys in a commit of the ledger."""
+    versions: dict[str, list[str]] = {}
+    for row in record.rows:
+        if row.number and not row.key.startswith(LEDGER):
+            versions.setdefault(client_key(row.key), []).append(f"{row.number}.{record.replica}")
+    return versions

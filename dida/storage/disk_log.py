@@ -25,6 +25,7 @@ from dida.disk.checkpoint import FILE as CHECKPOINT
 from dida.disk.checkpoint import recover
 from dida.disk.folder import (
     EXIT_TIMEOUT,
+    REFERENCES_FORMAT,
     TRANSACTIONS_FORMAT,
     DataFolder,
     put_aside,
@@ -143,10 +144,10 @@ class DiskLog:
         else:
             _log.warn("a copy of them is in {path}", path=str(path))
 
-    def allow_transactions(self) -> None:
+    def allow_transactions(self, by_reference: bool = False) -> None:
         """Raise the directory's format, before anything is written that older releases would misread."""
         try:
-            self._folder.raise_format(TRANSACTIONS_FORMAT)
+            self._folder.raise_format(REFERENCES_FORMAT if by_reference else TRANSACTIONS_FORMAT)
         except (OSError, ValueError) as problem:
             self.fail(f"cannot upgrade the data format: {problem}")
 
@@ -176,6 +177,9 @@ class DiskLog:
             self._go_on()
 
     def _go_on(self) -> None:
+        if self._gathering is not None and self._gathering.active():  # it would sync the next entries too early
+            self._gathering.cancel()
+        self._gathering = None
         content, size, synced = b"".join(self._content), self._waiting, self._at_once or self.delay == 0
         self._content.clear()
         self._waiting = 0

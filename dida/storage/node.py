@@ -294,7 +294,7 @@ class StorageNode(NodeCommands):
             elif isinstance(output, Persist):
                 assert self._disk is not None
                 if self.replica.state.transactions:
-                    self._disk.allow_transactions()
+                    self._disk.allow_transactions(self.replica.state.has_references)
                 self._disk.write(output)
             elif isinstance(output, LogMessage):
                 self._say(output)

@@ -50,4 +50,4 @@ def test_folders_that_can_not_be_used(tmp_path: Path) -> None:
     later = tmp_path / "later"
     later.mkdir()
     (later / IDENTITY).write_text('{"format": 3, "role": "scheduler", "id": "sc1"}')
-    assert refusal(later) == "DATA was written by another release of dida (format 3, not 1 or 2)"
+    assert refusal(later) == "DATA was written by another release of dida (format 3, not 1, 2 or 4)"

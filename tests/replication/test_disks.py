@@ -18,7 +18,7 @@ from dida.replication.outputs import GivenUp, Persist
 from dida.replication.recovery import replay
 from dida.simulate.network import Cluster, Network, digest
 from dida.simulate.node import Node
-from dida.wire.messages import Error, No, Ok, Read, UpdateIf, WatchKey, Write
+from dida.wire.messages import Error, LedgerCommit, LedgerRead, No, Ok, Read, UpdateIf, WatchKey, Write
 
 
 class Disks:
@@ -935,3 +935,17 @@ def test_a_node_that_wakes_in_an_old_view_yields_to_those_that_restart(majority:
     disks.cluster.resume(one)
     assert disks.serve(one, two, three, within=10.0)
     assert disks.value(one, "key") == "value"
+
+
+def test_a_commit_of_the_ledger_is_on_each_disk_once_and_survives_a_restart() -> None:
+    disks = Disks()
+    for beat in range(3):
+        disks.cluster.ask(disks.nodes[0].url, LedgerCommit(writes={"leader": f"beat {beat}"}), str(beat))
+        disks.run(0.5)
+    assert [repr(node.disk).count("beat 1") for node in disks.nodes] == [1] * 3
+    disks.crash(*disks.nodes)
+    disks.start(*disks.nodes)
+    assert disks.serve(*disks.nodes)
+    disks.cluster.ask(disks.nodes[2].url, LedgerRead("leader"), "read")
+    disks.run(0.5)
+    assert disks.replies["read"].words[0] == "beat 2"

@@ -18,6 +18,7 @@ from dida.replication.config import Config
 from dida.replication.context import ReplicaContext
 from dida.replication.executed import ReplyCache, not_applied
 from dida.replication.gossip import ReplicaState, with_found, write_answer
+from dida.replication.keys import stored_key
 from dida.replication.messages import Fetch, Gossip, Member, Prepared, Range, Record, View
 from dida.replication.requests import Requests
 from dida.replication.snapshot import Snapshot, parts_of
@@ -740,4 +741,15 @@ def test_a_commit_is_gossiped_only_if_its_announcement_is_late():
     made.tick(0.0)
     assert not sent(made)
     made.tick(0.02)
+    assert len(sent(made)) == 1
+
+
+def test_a_commit_of_the_ledger_is_gossiped_only_if_it_stays_unconfirmed():
+    made = state(count=2)
+    made.execute(update(commit_stream(HERE), 1, key=stored_key("leader", ledger=True)), 0.0)
+    for tick in range(12):
+        made.tick(0.02 * tick)
+    assert not sent(made)
+    for tick in range(12, 30):
+        made.tick(0.02 * tick)
     assert len(sent(made)) == 1

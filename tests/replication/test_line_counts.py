@@ -76,11 +76,12 @@ def leader_rows(hand: Hand) -> list[str]:
 
 @pytest.mark.parametrize(("number", "expected"), [(1, {"prepare": 6}), (2, {"prepare": 6, "forward": 2})])
 def test_lines_of_consecutive_ledger_commits(number: int, expected: dict[str, int]) -> None:
-    """2 (N - 1) lines each, since a prepare announces the commit before it; the tick announces the last one."""
+    """2 (N - 1) lines each, since a prepare announces the commit before it; the last waits for a whole tick."""
     hand = with_ledger()
     for beat in range(2, 7):
         assert counted(hand, batch(beat), number)[0] == expected
         assert leader_rows(hand)[2:] == [str(beat - 1)] * 2
+        hand.tick()
     hand.tick()
     assert [letter.verb for letter in hand.letters if letter.verb != "heartbeat"] == ["prepare"] * 3
     hand.pass_on("prepare")
@@ -100,6 +101,7 @@ def test_a_commit_of_users_keys_is_announced_at_once() -> None:
 def test_a_users_commit_behind_an_unanswered_announcement_needs_no_tick() -> None:
     hand = with_ledger(2)
     counted(hand, batch(2), 1)
+    hand.tick(1)
     hand.tick(1)
     (announcement,) = hand.under_way("prepare")
     token = hand.ask(1, Commit(writes={"a": "1"}))
@@ -130,6 +132,7 @@ def test_an_unannounced_ledger_commit_survives_and_blocks_nothing(event: str) ->
     counted(hand, batch(2), 1)
     assert leader_rows(hand) == ["2", "1", "1", "1"]
     if event == "announcement lost":
+        hand.tick(1)
         hand.tick(1)
         hand.lose(*hand.under_way("prepare"))
     elif event == "stop":
