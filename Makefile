@@ -107,8 +107,8 @@ chaos:
 	$(say) "year" "resize, damage, lose and recover a cluster under load (needs root, Prometheus and strace; 10 minutes)"
 	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
 	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
-	$(say) "failover" "5,000 durable runs, queue limits, a schedule and inline steps while schedulers and all nodes fail"
-	$(say) "bank" "transfer among 10 accounts, also from inline steps, while nodes of each kind are killed"
+	$(say) "failover" "5,000 durable runs, queue limits, a schedule and flows while schedulers and all nodes fail"
+	$(say) "bank" "transfer among 10 accounts, also from flows, while nodes of each kind are killed"
 	$(say) "flows" "run 500 checkouts while nodes are killed, and 1,000 parent flows on two threads"
 	$(say) "mixed" "mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)"
 	$(say) "upgrade" "upgrade earlier releases node by node under load (needs the git history)"
@@ -213,7 +213,7 @@ bank: $(READY)
 	@$(BIN)/python -m tools.payments crashes
 
 flows: $(READY)
-	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_inline.py tests/system/test_live.py
+	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_short_steps.py tests/system/test_live.py
 
 mixed: $(READY)
 	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed

@@ -1,8 +1,8 @@
-"""Flows with inline steps on real processes: `python -m tools.payments crashes` or `python -m tools.payments upgrade`.
+"""Flows of short steps on real processes: `python -m tools.payments crashes` or `python -m tools.payments upgrade`.
 
 The flows transfer money and call a mock API, while other clients audit the same accounts and transfer among them.
 `crashes`: workers, the leader, storage nodes and then all nodes are killed.
-`upgrade`: a system of the last release without inline steps is upgraded node by node, in several orders.
+`upgrade`: a system of release 0.2 or 0.3 is upgraded node by node, in several orders.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from threading import Thread
@@ -24,11 +25,12 @@ from typing import Any
 
 import dida
 from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME
+from dida.ledger.atomic import RAN_AHEAD
 from tools.bank import ACCOUNTS, TRANSFER, Work, audit_and_transfer, check_out, in_a_step, load
 from tools.harness.nodes import ROOT, until
 from tools.harness.systems import DurableSystem, despite_outages
 
-RELEASE = "644f123"
+RELEASES = ("644f123", "9d2203a")
 VICTIMS = "w1 leader coordinator w2 leader coordinator"
 ORDERS = ("w1 s1 w2 leader s2 s3 standby", "standby w1 leader w2 s1 s2 s3", "s1 s2 s3 standby leader w1 w2")
 PLANS = (
@@ -37,13 +39,13 @@ PLANS = (
     "private shared private private call call ordinary private shared",
     "call private private ordinary shared shared private call",
 )
-"""The steps of the flows. A `call` goes to the API, and the others are transfers. All but `ordinary` are inline."""
+"""The steps of the flows. A `call` goes to the API, and the others are transfers. An `ordinary` one lacks `inline`."""
 OPERATORS = """
 import json, socket
 import dida
 from dida.functions.definition import Options
 
-INLINE = {"inline": True} if "inline" in Options.__annotations__ else {}  # the old release refuses the option
+INLINE = {"inline": True} if "inline" in Options.__annotations__ else {}  # release 0.2 refuses the option
 
 def apply(ctx, counter, source, target):
     ctx.state.update(source, int, lambda n: n - 7, default=0)
@@ -113,10 +115,11 @@ class Payments:
         self._run(d, counter, random.choice(PLANS))
         return self._flows[counter]
 
-    def runs_inline(self, d: dida.Client) -> bool:
-        """Run one flow on private keys, and return whether all its steps ran inline."""
+    def runs_ahead(self, d: dida.Client) -> bool:
+        """Run one flow on private keys, and return whether one of its steps has run ahead."""
         children = despite_outages(self._run(d, "probe", PLANS[0]).children).children
-        return bool(children) and all(child.get("inline") for child in children)
+        runs = (despite_outages(partial(_status, d, child["run"])) for child in children if "run" in child)
+        return any(run["steps"][0].get("why") == RAN_AHEAD for run in runs)
 
     def _run(self, d: dida.Client, counter: str, plan: str) -> Any:
         name, own = f"{counter}/{self._flows[counter]}", [f"{counter}/from", f"{counter}/to"]
@@ -152,11 +155,15 @@ class Payments:
         )
 
 
+def _status(d: dida.Client, run: str) -> Any:
+    return d.find(run).status()
+
+
 @contextmanager
 def paying(
     connect: Callable[[], dida.Client], others: Sequence[Work] = ()
 ) -> Iterator[tuple[Callable[[str], None], Callable[[], bool]]]:
-    """Run flows beside an auditor and `others`. Yield the `progress` function of `load`, and `runs_inline`."""
+    """Run flows beside an auditor and `others`. Yield the `progress` function of `load`, and `runs_ahead`."""
     with Api() as api, connect() as d:
         Thread(target=api.serve_forever, args=(0.02,)).start()
         try:
@@ -164,7 +171,7 @@ def paying(
             despite_outages(lambda: d.storage.commit({}, dict.fromkeys(ACCOUNTS, "100")))
             works = [*[payments.pay] * 6, audit_and_transfer, *others]
             with load(connect, works, (TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME)) as progress:
-                yield progress, lambda: payments.runs_inline(d)
+                yield progress, lambda: payments.runs_ahead(d)
             payments.check(d)
         finally:
             api.shutdown()
@@ -173,23 +180,23 @@ def paying(
 def crashes(folder: Path) -> None:
     """Each transfer applies once, the total stays the same, and no recorded call is repeated, whatever is killed."""
     (folder / "operators" / "bank.py").write_text(TRANSFER)
-    with DurableSystem(folder) as system, paying(system.connect, [in_a_step]) as (progress, runs_inline):
+    with DurableSystem(folder) as system, paying(system.connect, [in_a_step]) as (progress, runs_ahead):
         for victim in VICTIMS.split():
-            until("steps run inline", runs_inline)
+            until("steps run ahead", runs_ahead)
             id = system.nodes["s1"].ask("home account/0").split()[2] if victim == "coordinator" else victim
             progress(f"killed {system.crash(id)}")
-        until("steps run inline", runs_inline)
+        until("steps run ahead", runs_ahead)
         for node in system.nodes.values():
             node.kill()
         system.start(*system.ports)
         progress("killed all")
 
 
-def upgrade(folder: Path, order: str) -> None:
-    """The same holds in every mix of versions, and steps run inline once all nodes are new."""
-    system = DurableSystem(folder, more={"PYTHONPATH": str(check_out(RELEASE, folder))})
-    with system, paying(system.connect) as (progress, runs_inline):
-        assert not runs_inline(), "the nodes do not run the old release"
+def upgrade(folder: Path, release: str, order: str) -> None:
+    """The same holds in every mix of versions, and steps run ahead once all nodes are new."""
+    system = DurableSystem(folder, more={"PYTHONPATH": str(check_out(release, folder))})
+    with system, paying(system.connect) as (progress, runs_ahead):
+        assert not runs_ahead(), "the nodes do not run the old release"
         leader = until("a scheduler leads", system.leader)
         roles = {"leader": leader, "standby": "sc2" if leader == "sc1" else "sc1"}
         system.more = {"PYTHONPATH": str(ROOT)}
@@ -198,8 +205,8 @@ def upgrade(folder: Path, order: str) -> None:
             system.nodes[id].wait_end()
             system.start(id)
             progress(f"upgraded {id}")
-        until("steps run inline", runs_inline)
-        progress("inline")
+        until("steps run ahead", runs_ahead)
+        progress("ahead")
 
 
 @contextmanager
@@ -214,15 +221,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scenario", choices=("crashes", "upgrade"))
     parser.add_argument("--order", type=int, choices=range(len(ORDERS)), help="upgrade in this order only")
+    parser.add_argument("--release", choices=RELEASES, help="upgrade from this commit only")
     options = parser.parse_args()
     if options.scenario == "crashes":
         with _folder() as folder:
             crashes(folder)
         return
-    for order in ORDERS if options.order is None else [ORDERS[options.order]]:
-        sys.stdout.write(f"order: {order}\n")
+    orders = ORDERS if options.order is None else [ORDERS[options.order]]
+    for release, order in itertools.product([options.release] if options.release else RELEASES, orders):
+        sys.stdout.write(f"from {release}, order: {order}\n")
         with _folder() as folder:
-            upgrade(folder, order)
+            upgrade(folder, release, order)
 
 
 if __name__ == "__main__":

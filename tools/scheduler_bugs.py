@@ -8,17 +8,15 @@ from attrs import evolve
 from msgspec.structs import replace
 
 from dida.chains import adoption, endings
+from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.write_buffer import WriteBuffer
 from dida.flows.outputs import Outputs
 from dida.ledger import leadership
 from dida.ledger.atomic import Proposal, Proposals
 from dida.ledger.attempts import Attempts
 from dida.ledger.effects import Streamed
-from dida.ledger.flows import Flows
-from dida.ledger.jobs import Jobs
 from dida.ledger.leadership import Leadership
 from dida.ledger.retention import Retention
-from dida.ledger.rows import InlineCall
 from dida.ledger.streams import Streams
 from dida.ledger.turns import Turns
 from dida.ledger.waiters import Waiters
@@ -27,7 +25,6 @@ from dida.scheduling.dispatch import Dispatcher
 from dida.scheduling.durable import Term
 from dida.scheduling.live import LiveRequests
 from dida.scheduling.plain import PlainRuns
-from dida.wire.flows import INLINE
 from dida.wire.messages import Fenced
 from tools.deliberate import Bug, around
 from tools.ledger_bugs import FAILOVERS
@@ -65,17 +62,16 @@ def _unfenced(term: Any, run: Any) -> Any:
     yield from ()
 
 
-def _always_idle(turns: Turns, job: Any) -> Any:
-    return turns._flows.sessions.get(job)
+def _taken_regardless(turns: Turns, child: Any, step: Any, stop: bool, journalled: bool, sent: Any, reply: Any) -> None:
+    """The commands count, although other events may have come first, and the leader dates the result itself."""
+    turns._jobs.on_step(child, step, stop, journalled)
+    if reply is not None:
+        turns.in_flight[sent.run] = step.worker, sent
+        turns.on_reply(sent, reply)
 
 
-def _own_time(record: Any, flows: Flows, job: Any, event: Any) -> None:
-    record(flows, job, replace(event, time=flows.now() + 1) if event.name == INLINE else event)
-
-
-def _inline_steps_are_lost(load: Any, jobs: Jobs) -> None:
-    jobs.table[InlineCall].clear()
-    load(jobs)
+def _with_another_time(with_turn: Any, outcomes: Outcomes, ended: Any, members: Any) -> Any:
+    return with_turn(outcomes, ended, members | {"time": members["time"] + 0.001})
 
 
 def _unchecked(request: Any, *arguments: Any) -> Any:
@@ -145,9 +141,8 @@ SCHEDULER_BUGS = tuple(
             ((Leadership, "certain", property(lambda it: bool(it.ledger))),),
             LONG,
         ),
-        ("inline commands ignore later events", ((Turns, "_idle_session", _always_idle),), FAILOVERS),
-        ("the leader dates an inline result", around(Flows, "record", _own_time), FAILOVERS),
-        ("inline steps are not inherited", around(Jobs, "_load", _inline_steps_are_lost), FAILOVERS),
+        ("a turn that travels always counts", ((Turns, "on_step", _taken_regardless),), FAILOVERS),
+        ("a report has another time than its flow saw", around(Outcomes, "with_turn", _with_another_time), FAILOVERS),
         ("atomic steps are not checked", around(leadership, "_request", _unchecked), ATOMIC),
         ("atomic steps commit without their history", around(leadership, "_request", _without_history), ATOMIC),
         ("refused atomic steps count", around(Proposals, "settle", _taken_as_committed), ATOMIC),

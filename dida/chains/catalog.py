@@ -45,6 +45,7 @@ class Catalog:
         """The classes that are in all lists. Most are, and every run asks."""
         self._flows: frozenset[str] = frozenset()
         """The flows that are in any list."""
+        self._operators: frozenset[str] = frozenset()
         self._broken: frozenset[str] = frozenset()
         self.ever: set[str] = set()
         """The operators that any worker has listed, up to MAX_NAMES."""
@@ -74,6 +75,8 @@ class Catalog:
         self._pooled: frozenset[str] = frozenset()
         self.has_pools = False
         """True once any operator has asked for a pool. Until then, runs skip all that is about pools."""
+        self.has_labels = False
+        """The same for labels."""
         self.with_runners: set[str] = set()
         """The workers that can execute a deployed application."""
         self.loading: set[str] = set()
@@ -95,6 +98,7 @@ class Catalog:
         else:
             self.bundles[code] = BundleCatalog(code, manifest, self)
             self.has_pools |= bool(manifest.pooled)
+            self.has_labels |= bool(manifest.labels)
 
     def on_deployed(self, code: str, time: float) -> None:
         """Take note of the current deployment."""
@@ -126,6 +130,7 @@ class Catalog:
         now = {name: label for name, label in self._needed.items() if name not in listed} | dict(needed)
         if now != self._needed and len(now) <= MAX_NAMES:
             self._needed = now
+            self.has_labels = True
             self.label_changes += 1
 
     def label_of(self, operator: str) -> str:
@@ -161,6 +166,7 @@ class Catalog:
         lists = self._lists.values()
         self._everywhere = frozenset.intersection(*(known.classes for known in lists)) if lists else frozenset()
         self._flows = frozenset().union(*(known.flows for known in lists))
+        self._operators = frozenset().union(*(known.operators for known in lists))
         self._broken = frozenset().union(*((it.classes & it.unable.keys()) - it.operators for it in lists))
 
     def able(self, operator: str, workers: Places) -> Places:
@@ -177,7 +183,7 @@ class Catalog:
         if code:
             found = self.bundles[code].manifest if code in self.bundles else None
             return name in found.flows if found and name in found.operators else None
-        return max((name in known.flows for known in self._lists.values() if name in known.operators), default=None)
+        return name in self._flows if name in self._operators else None
 
     def has_flow(self, names: Collection[str], code: str) -> bool:
         """Return True if one of the operators is a flow."""

@@ -25,9 +25,11 @@ class ChangedRuns:
     def note(self, run: str) -> None:
         """Note a change of a run."""
         self.number += 1
+        is_known = run in self._at
         self._at[run] = self.number
-        self._at.move_to_end(run)
-        if len(self._at) > MOST:
+        if is_known:
+            self._at.move_to_end(run)
+        elif len(self._at) > MOST:
             self._dropped = self._at.popitem(last=False)[1]
 
     def after(self, number: int) -> list[str]:

@@ -72,7 +72,7 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     scheduled: float = 0.0
     """The time of the schedule that its outermost run stands for."""
     turn: Turn | None = None
-    """Of an inline step: the turn that its worker gives to the flow once it has the result (`turn_after`)."""
+    """The turn that the worker gives to the calling flow once it has the step's result (`turn_after`)."""
     live: bool = False
     """True if its leader knows `emit`, `once` and steps that wait."""
     caller: str = ""
@@ -323,7 +323,7 @@ class Ended(Request, frozen=True, kw_only=True):
     stop: bool = False
     """True if a child has ended its parent's chain early."""
     turned: dict[str, Any] | None = None
-    """Of an inline step: the reply to the turn in its `Parent`, unchecked so that it cannot spoil the outcome."""
+    """The reply to the turn in the step's `Parent`. It is unchecked, so that it cannot spoil the outcome."""
     permission: ClassVar[Permission] = Permission.NODE
 
     @property

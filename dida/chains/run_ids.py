@@ -23,6 +23,8 @@ MAX_FORGOTTEN = 100_000
 """The most runs of clients' ids that are remembered after they were dropped, and are not started again."""
 
 _DIGITS = string.digits + string.ascii_letters
+_BASE = len(_DIGITS)
+_POWERS = [_BASE**place for place in range(LENGTH)]
 _NUMBER = re.compile(r"[0-9]{1,9}\Z")
 
 
@@ -33,11 +35,8 @@ def computed(id: str, input: str, operators: Sequence[str], application: str) ->
     for text in (id, application, input, *operators):
         data = text.encode()
         digest.update(b"%d:" % len(data) + data)
-    rest = int.from_bytes(digest.digest(), "big")
-    characters = []
-    for _ in range(LENGTH):
-        rest, digit = divmod(rest, len(_DIGITS))
-        characters.append(_DIGITS[digit])
+    rest = int.from_bytes(digest.digest(), "big") % (_BASE * _POWERS[-1])
+    characters = [_DIGITS[rest // power % _BASE] for power in _POWERS]
     number = _NUMBER.search(id)
     return f"r{int(number[0]) if number else 0}-{''.join(characters)}"
 

@@ -140,7 +140,7 @@ class RunRecord:
     untouched: bool = False
     """True if its failed step is known to have changed no record."""
     flow_commands: dict[str, Any] | None = None
-    """The next commands of its flow, if it is an inline step whose worker has sent them."""
+    """The next commands of its flow, if its worker has sent them with the result."""
     ended_in: Epoch = FIRST
     """The epoch of the execution that reported success. Verifying that report increases `epoch`."""
     awaited: dict[str, Version | None] = field(factory=dict)

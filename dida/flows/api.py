@@ -29,7 +29,7 @@ from dida.functions.live import check_name, to_json_text
 from dida.functions.signature import Input
 from dida.records import MAX_OPERATORS, is_class_name
 from dida.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
-from dida.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented, to_members
+from dida.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented, options_of, to_members
 from dida.wire.settings import Duration, parse_duration
 
 T = TypeVar("T")
@@ -132,9 +132,10 @@ class Flow:
         if self._undo:
             undo = self._compensation(self._undo, args, kwargs)
             command = msgspec.structs.replace(command, undo=(undo.name, undo.value), undo_call=undo.call)
-        elif len(chain) == 1 and self._replay.runs_inline(chain[0]):
-            atomic = self._options is None and self._replay.is_idle and self._replay.is_atomic(chain[0])
-            command = msgspec.structs.replace(command, inline=True, atomic=atomic)
+        elif len(chain) == 1 and self._replay.may_run_ahead(chain[0]) and self._replay.is_idle:
+            options = options_of(self._options) if self._options else {}
+            if not any(map(options.get, ("queue", "queue_key", "delay", "deadline"))):
+                command = msgspec.structs.replace(command, atomic=True)
         number, event = await self._replay.outcome(command, since)
         if event.kind == "error":
             raise self._replay.call_failed(StepFailed(name, event.name, event.value, event.id))

@@ -28,7 +28,7 @@ from dida.flows.outputs import Outputs
 from dida.flows.signals import Mailbox
 from dida.flows.tasks import MAX_RANGES, Task, lineage, ranges
 from dida.functions.defaults import defaults_text, read_defaults
-from dida.functions.definition import Stop, is_atomic, runs_inline
+from dida.functions.definition import Stop, may_run_ahead
 from dida.functions.encoding import Codec
 from dida.functions.exception_groups import drop_tracebacks
 from dida.functions.large import Members, no_members
@@ -90,8 +90,7 @@ class Replay:
         """Entered while a value is encoded, hashed or decoded. That time is not the flow's own."""
         self.targets: dict[Any, None] = {}
         """The functions that it has called: tests run these, wherever they are defined."""
-        self.runs_inline: Callable[[object], bool] = runs_inline
-        self.is_atomic: Callable[[object], bool] = is_atomic
+        self.may_run_ahead: Callable[[object], bool] = may_run_ahead
         self._main = main
         self._root: Task | None = None
         self._current: Task | None = None

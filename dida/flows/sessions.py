@@ -31,6 +31,13 @@ class Sessions:
             self.evicted.append(replay)
         return None
 
+    def __contains__(self, run: str) -> bool:
+        return run in self._kept
+
+    def expects(self, turn: Turn) -> bool:
+        """Return True if the turn is the next one of a flow that is here."""
+        return turn.run in self._kept and self._kept[turn.run][0] == (turn.session, turn.number)
+
     def keep(self, turn: Turn, replay: Replay, reply: Turned) -> None:
         """Keep a flow for the turn after this one, unless it has ended."""
         if turn.run in self._kept:

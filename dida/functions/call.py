@@ -82,8 +82,6 @@ class FunctionCall:
     def _own_storage(self) -> Any:
         if self._definition.atomic:
             return _NoStorage("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
-        if self._definition.options.get("inline"):
-            return _NoStorage("an inline step has no storage: add atomic=True and use ctx.state, or remove inline=True")
         return self._guard(self._storage) if self._link.durability == Durability.LIVE else self._storage
 
     async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:

@@ -68,8 +68,7 @@ def operator(function: Any = None, /, **options: Any) -> Any:
 
     :param name: the operator's name; by default the function's.
     :param atomic: run the step as one transaction over ``ctx.state``. The body may run several times.
-    :param inline: when a flow calls it, run it beside that flow and keep no run for it, which is faster. Unless it is
-        ``atomic``, it has no ``ctx.state`` or ``ctx.storage``.
+    :param inline: has no effect, and is accepted for programs that were written for release 0.3.
     :param timeout: seconds for one attempt, or ``math.inf``; by default the worker's ``--operator-timeout``.
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
@@ -140,11 +139,16 @@ class Definition:
                 raise TypeError(f'{self.name} asks for {min(asked)}, which needs engine="dask" or engine="ray"')
             self.options["needs"] = Needs(**asked)
 
-    @property
-    def runs_inline(self) -> bool:
-        """True if it asks to run beside the flow that calls it, and needs no other place."""
+    @cached_property
+    def path_end(self) -> str:
+        """See `file_of`."""
+        return _end_of(inspect.unwrap(self.function).__code__.co_filename)
+
+    @cached_property
+    def may_run_ahead(self) -> bool:
+        """True if it is atomic, and can run in the process of the flow that calls it."""
         elsewhere = self.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
-        return bool(self.options.get("inline")) and not elsewhere
+        return self.atomic and not elsewhere
 
     @cached_property
     def signature(self) -> Signature:
@@ -229,16 +233,10 @@ def definition_of(function: object) -> Definition:
     return found
 
 
-def runs_inline(target: object) -> bool:
-    """Return True for a function that asks to run beside the flow that calls it."""
-    found = getattr(target, "__dida__", None)
-    return isinstance(found, Definition) and found.runs_inline
-
-
-def is_atomic(target: object) -> bool:
-    """Return True for a function whose step is one transaction."""
-    found = getattr(target, "__dida__", None)
-    return isinstance(found, Definition) and found.atomic
+def may_run_ahead(target: object) -> bool:
+    """Return True for an atomic function, or its definition, that can run in the process of its flow."""
+    found = getattr(target, "__dida__", target)
+    return isinstance(found, Definition) and found.may_run_ahead
 
 
 def definition_in(module: object, name: str) -> Definition | None:
@@ -265,9 +263,11 @@ def name_of(target: object) -> str:
 def file_of(target: object) -> str:
     """Return the end of the path of a function's or class's file, by which a worker tells two of one name apart."""
     if isinstance(target, type):
-        path = getattr(sys.modules.get(target.__module__), "__file__", None) or ""
-    else:
-        path = inspect.unwrap(definition_of(target).function).__code__.co_filename if callable(target) else ""
+        return _end_of(getattr(sys.modules.get(target.__module__), "__file__", None) or "")
+    return definition_of(target).path_end if callable(target) else ""
+
+
+def _end_of(path: str) -> str:
     return "/".join(path.split(os.sep)[-PATH_PARTS:]).encode(errors="replace").decode()[-200:]
 
 

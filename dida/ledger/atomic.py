@@ -1,53 +1,67 @@
-"""Atomic inline steps that a worker has run ahead (`dida.chains.worker.run_ahead`), until their batch is committed.
+"""Atomic steps that a worker has run ahead (`dida.chains.worker.run_ahead`), until their batch is committed.
 
-Their writes share that commit with one segment of the flow's history, which has their calls and results and nothing
-else. The flow gets no turn meanwhile, and what it has commanded after the last result waits, so dropping the steps only
-takes emptying that segment. The flow is then replayed, and its call runs like any other inline step.
+Their writes share that commit with their ended runs, and with one segment of the flow's history, which has their calls
+and results and nothing else. The flow gets no turn meanwhile, and what it has commanded after the last result waits, so
+dropping the steps only takes emptying that segment. The flow is then replayed, and its call runs like any other.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import msgspec
-from attrs import Factory, define
+from attrs import Factory, define, evolve
 
 from dida.chains.records import Step
 from dida.chains.run_ids import call_id
-from dida.ledger import inline
+from dida.ledger.commands import configure
 from dida.ledger.effects import CommittedStep, LedgerEffect
 from dida.ledger.flows import Session
 from dida.ledger.history import digest
 from dida.ledger.jobs import Jobs
-from dida.ledger.rows import DONE, Entry, Job, RecordedCommand, Segment
-from dida.ledger.table import Writes
+from dida.ledger.rows import DEFAULT_QUEUE, DONE, Entry, Job, RecordedCommand, Segment
+from dida.ledger.table import Writes, record_of
+from dida.records import Access
 from dida.timestamps import Timestamp
 from dida.versions import Version
-from dida.wire.flows import AtomicSteps, RunAhead, Turned
+from dida.wire.flows import AtomicStep, AtomicSteps, RunAhead, Turned
 
 BACKOFF = 1.0
 """Seconds for which no run of a flow runs ahead once its keys are contended."""
 CONFLICT_COST, MAX_DEBT = 3, 30
 """A conflict wastes as much as so many commits save. Keys count as contended when the waste is that far ahead."""
-ROW_BYTES = 300
+RAN_AHEAD = "it has the flow, and ran ahead"
+"""The reason for a step's worker, as its run shows it."""
+ROW_BYTES = 1500
 """What a step may add to a batch besides its texts."""
 
 
 @define(eq=False)
 class Proposal:
-    """The steps of one turn. Once they are in a batch, `rows` has their segment."""
+    """The steps of one turn. Once they are in a batch, `rows` has their segment and their runs."""
 
     job: Job
     session: Session
     steps: AtomicSteps
     rows: Writes = Factory(dict)
     segment: Segment | None = None
+    children: list[Job] = Factory(list)
 
     @property
     def keys(self) -> set[str]:
         """The users' keys that it checks or writes."""
         return self.steps.checks.keys() | self.steps.writes.keys()
+
+    def note_versions(self, versions: Mapping[str, Sequence[str]]) -> None:
+        """Add the versions that the commit has made to the steps' runs, in memory and so in the archive."""
+        # Deleting an absent record makes no version, and it is then unknown which step has made which.
+        writes = self.steps.writes
+        left = {key: iter(versions[key]) for key in writes if len(versions.get(key, ())) == len(writes[key])}
+        for child, step in zip(self.children, self.steps.steps, strict=True):
+            updates = [Access("updated", key, Version.parse(next(left[key]))) for key in step.written if key in left]
+            if updates:
+                child.steps = (evolve(child.steps[0], records=(*step.reads, *updates)),)
 
     def conflicts(self, checks: Mapping[str, Version | None], written: set[str]) -> bool:
         """Return True if it cannot share a batch with those checks and writes. Only equal reads of a key can."""
@@ -75,13 +89,26 @@ class Proposals:
     def permit(self, job: Job, session: Session) -> RunAhead | None:
         """Return what a worker needs to run ahead in the flow's next turn; None if it must not."""
         jobs, history = self._jobs, self._flows.histories[job.id]
-        if not jobs.environment.shared_commits or jobs.crowded or job.fresh or job.idle_retry or history.spare:
+        environment = jobs.environment
+        if not environment.shared_commits or session.worker in environment.catalog.outdated_workers:
             return None
-        if len(history.commands) <= history.dropped_at or not inline.has_slot(jobs, job, job, len(history.commands)):
+        if job.fresh or job.idle_retry or history.spare or len(history.commands) < history.careful_until:
             return None
-        if job in self._flows.interrupted or jobs.environment.now() < self._contended.get(job.operator, 0.0):
+        if not self._is_allowed(job) or (
+            self._contended and environment.now() < self._contended.get(job.operator, 0.0)
+        ):
             return None
-        return RunAhead(job.generation, session.commands, dict(self._after), job.traceparent)
+        backlog = jobs.backlogs[DEFAULT_QUEUE]
+        if backlog.queued and job not in backlog.running and len(backlog.running) >= environment.room():
+            return None
+        return RunAhead(job.generation, session.commands, dict(self._after), job.traceparent, self._flows.now())
+
+    def _is_allowed(self, job: Job) -> bool:
+        """Return True unless the default queue, the storage or a cancellation keeps a flow from running ahead."""
+        jobs = self._jobs
+        queue = jobs.backlogs[DEFAULT_QUEUE].settings
+        is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key
+        return jobs.environment.upgraded and not (is_limited or jobs.crowded or jobs.halted or job.cancelling)
 
     def add(self, job: Job, session: Session, steps: AtomicSteps) -> None:
         """Keep steps for the next batch."""
@@ -94,12 +121,16 @@ class Proposals:
         checks: dict[str, Version | None] = {}
         written: set[str] = set()
         for it in self.open.values():
-            size = len(msgspec.json.encode(it.steps, enc_hook=str)) * 2 + ROW_BYTES * len(it.steps.steps)
+            count = len(it.steps.steps)
+            inherited = len(msgspec.json.encode(it.job.options))
+            size = 4 * len(msgspec.json.encode(it.steps, enc_hook=str)) + (ROW_BYTES + 2 * inherited) * count
+            records = len(it.keys) + 2 + count
             conflict = it.conflicts(checks, written)
-            if conflict or size > bytes or len(it.keys) + 2 > keys or not self._holds(it):
+            if conflict or size > bytes or records > keys or not self._holds(it):
                 dropped[it] = conflict
                 continue
-            bytes, keys = bytes - size, keys - len(it.keys) - 2
+            bytes -= size
+            keys -= records
             checks |= it.steps.checks
             written.update(it.steps.writes)
             self._record(it)
@@ -110,8 +141,8 @@ class Proposals:
 
     def _holds(self, it: Proposal) -> bool:
         """Return True if nothing has happened to the flow since its turn, and it waits for nothing else."""
-        jobs, job, session = self._jobs, it.job, it.session
-        if self._flows.sessions.get(job) is not session or jobs.crowded or not inline.is_free(jobs, job):
+        job, session = it.job, it.session
+        if self._flows.sessions.get(job) is not session or not self._is_allowed(job):
             return False
         history = self._flows.histories[job.id]
         is_current = (session.events, session.commands) == (len(history.events), len(history.commands))
@@ -123,8 +154,11 @@ class Proposals:
         for number, step in enumerate(it.steps.steps, len(history.commands)):
             start, run = round(step.result.time - step.ms / 1000, 6), call_id(job.id, job.generation, number)
             entries += RecordedCommand("call", start, step.call.name, digest(step.call.value), run), step.result
+            it.children.append(self._child(it, step, run, start))
         it.segment = history.propose(entries)
         it.rows, _ = self._jobs.table.flush()
+        for child in it.children:
+            it.rows |= record_of(child)
         self._depend(it.steps.after)
 
     def settle(self, taken: list[Proposal], committed: Collection[Proposal]) -> list[LedgerEffect]:
@@ -141,7 +175,10 @@ class Proposals:
             history.confirm()
             if job.operator in self._waste:
                 self._waste -= Counter([job.operator])
-            effects += (CommittedStep(child) for child in self._children(it))
+            for child in it.children:
+                self._jobs.table.add_committed(child, it.rows)
+                self._jobs.retention.add(child)
+                effects.append(CommittedStep(child))
             count = len(it.steps.steps)
             session.turns, session.events = session.turns + count, session.events + count
             session.commands += count
@@ -149,18 +186,38 @@ class Proposals:
                 self._resume(job, session, it.steps.then)
         return effects
 
-    def _children(self, it: Proposal) -> list[Job]:
-        """Return the steps as the runs that they stand for, for metrics and traces."""
-        job, children = it.job, []
-        for each in it.steps.steps:
-            self._jobs.warn(job, each.warnings)
-            call = self._flows.histories[job.id].commands[each.result.target]
-            child = Job(call.run, each.call.value, (call.name,), start=call.time, parent=job.id, phase=DONE)
-            child.began, child.ended, child.code = call.time, each.result.time, job.code
-            child.application, child.traceparent = job.application, job.traceparent
-            child.steps = (Step(call.name, it.session.worker, each.result.value, each.ms, call.time),)
-            children.append(child)
-        return children
+    def _child(self, it: Proposal, step: AtomicStep, run: str, start: float) -> Job:
+        """Return the ended run of a step."""
+        job = it.job
+        name = step.call.name
+        self._jobs.number += 1
+        executed = Step(
+            name,
+            it.session.worker,
+            step.result.value,
+            step.ms,
+            start,
+            why=RAN_AHEAD,
+            records=step.reads,
+            printed=step.printed,
+            warnings=step.warnings,
+        )
+        child = Job(
+            run,
+            step.call.value,
+            (name,),
+            number=self._jobs.number,
+            start=round(start, 3),
+            traceparent=job.traceparent,
+            phase=DONE,
+            began=start,
+            ended=step.result.time,
+            code=job.code,
+            steps=(executed,),
+            parent=job.id,
+        )
+        configure(child, job, step.result.target, step.call)
+        return child
 
     def _drop(self, it: Proposal, conflict: bool) -> None:
         job, flows, now = it.job, self._flows, self._jobs.environment.now()
@@ -172,5 +229,5 @@ class Proposals:
             self._contended[job.operator] = now + BACKOFF
         if flows.sessions.get(job) is it.session:
             del flows.sessions[job]
-            flows.histories[job.id].dropped_at = len(flows.histories[job.id].commands)
+            flows.histories[job.id].on_wrong_guess()
         flows.review(job)

@@ -19,6 +19,7 @@ from dida.errors import DidaError
 from dida.ledger.effects import Launch
 from dida.ledger.ledger import Ledger
 from dida.ledger.rows import DONE, RUNNING, Failure, Job, Postponed
+from dida.ledger.step_times import StepTimes
 from dida.wire.flows import Turned
 from dida.wire.grammar import structure
 from dida.wire.live import NEEDS_UPGRADE
@@ -26,6 +27,7 @@ from dida.wire.messages import DURABLE_TTL, FIRST, Epoch, Fenced
 
 UNKNOWN_CALL = 3.0
 """Seconds after which a flow's call fails if no worker has ever listed its operator."""
+WITH_ITS_FLOW = "it has the flow"
 FRESH_HINT = ": dida retry --fresh runs the step from the start, and repeats its changes"
 JOURNAL_EXPIRES = ", but a step that has changed records cannot wait for seven days or more: use flow.sleep"
 
@@ -36,12 +38,13 @@ class Children:
     def __init__(self, ledger: Ledger, runs: Runs) -> None:
         self._ledger = ledger
         self._runs = runs
+        self.times = StepTimes()
 
     def launch(self, launch: Launch, workers: Places) -> RunRecord:
         """Create a child. Unless it is `unassigned` for lack of a worker or of their reports, it must be sent now."""
         job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
         left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.environment.wall()
-        holder, turn = (ledger.table.is_held(job) and ledger.turns.following(job)) or ("", None)
+        holder = self._worker_of_flow(job, workers) if job.parent and not launch.inherited else ""
         wait = ledger.jobs.postponed.latest(job)
         first_epoch = job.epoch + 1 if job.epoch else FIRST.number
         run = RunRecord(
@@ -75,7 +78,7 @@ class Children:
                 limited=bool(ledger.jobs.backlogs[job.queue].settings.rate),
                 updates=job.updates,
                 scheduled=ledger.jobs.families.scheduled_at(job),
-                turn=turn,
+                turn=ledger.turns.following(job) if holder else None,
                 live=True,
                 caller=job.parent,
                 admitted=first_epoch if wait and not launch.inherited else None,
@@ -83,10 +86,26 @@ class Children:
             ),
         )
         self._runs.add_waiting(run)
-        workers = {holder: workers[holder]} if holder in workers else workers
-        if not (launch.inherited or job.cancelling) and placement.can_begin(self._runs, run, workers):
+        workers = {holder: workers[holder]} if holder else workers
+        if not (launch.inherited or job.cancelling) and (holder or placement.can_begin(self._runs, run, workers)):
             placement.begin_again(self._runs, run, workers, now)
+            if holder:
+                run.why[0] = WITH_ITS_FLOW
         return run
+
+    def _worker_of_flow(self, job: Job, workers: Places) -> str:
+        """Return the worker of the job's flow if the step should run there, with the flow's next turn attached."""
+        operator = job.operator
+        if job.deadline is not None or not self.times.is_short(operator):
+            return ""
+        worker = self._ledger.turns.holder(job)
+        catalog = self._runs.catalog
+        if worker not in workers or worker in catalog.outdated_workers:
+            return ""
+        has_thread = self._runs.policy.loads[worker].executing < catalog.threads.get(worker, 0)
+        code = catalog.of(job.code or "")
+        is_able = code.all_found((operator,), {worker: workers[worker]}) and not code.is_pooled(operator)
+        return worker if has_thread and is_able else ""
 
     def interrupt(self, child: str, gently: bool = False) -> RunRecord | None:
         """Fail a child whose job is cancelled, and return it to be fenced. `gently`: not if a worker may have it."""
@@ -168,12 +187,15 @@ class Children:
     def on_done(self, run: RunRecord) -> None:
         """Record a child's success."""
         if job := self.job_of(run):
+            (step,) = run.steps
             self._ledger.depend(run.after)
-            self._ledger.jobs.attempts.on_success(job, run.ended_in, run.steps[0].attempt)
-            if self._ledger.table.is_held(job) and run.parent:
-                self._ledger.turns.on_inline_result(job, run.steps[0], run.updated, run.parent.turn, _turned(run))
+            self._ledger.jobs.attempts.on_success(job, run.ended_in, step.attempt)
+            if job.parent:
+                self.times.add(step.operator, step.ms)
+            if run.parent and run.parent.turn:
+                self._ledger.turns.on_step(job, step, run.stopped, run.updated, run.parent.turn, _turned(run))
             else:
-                self._ledger.jobs.on_step(job, run.steps[0], run.stopped, run.updated)
+                self._ledger.jobs.on_step(job, step, run.stopped, run.updated)
 
     def on_fenced(self, run: RunRecord, epoch: Epoch, shards: Sequence[Fenced] | None) -> None:
         """Record the end of any other child, which is now fenced to `epoch`. No `shards`: its journal has expired."""
@@ -219,7 +241,7 @@ class Children:
 
 
 def _turned(run: RunRecord) -> Turned | None:
-    """Return the commands that came with an inline step's result. If they are invalid, the next turn will say so."""
+    """Return the commands that came with a step's result. If they are invalid, the next turn will say so."""
     try:
         return None if run.flow_commands is None else structure(run.flow_commands, Turned)
     except DidaError:

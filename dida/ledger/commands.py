@@ -6,7 +6,6 @@ from dida.chains.records import Step
 from dida.chains.run_ids import call_id
 from dida.chains.texts import MAX_TRACE, bounded
 from dida.functions.signature import Input
-from dida.ledger import inline
 from dida.ledger.flows import TOO_LONG
 from dida.ledger.history import digest, spellings
 from dida.ledger.jobs import NO_QUEUE, Jobs
@@ -38,8 +37,8 @@ class Commands:
     def __init__(self, jobs: Jobs, retries: Retries) -> None:
         self._jobs, self._flows, self._retries = jobs, jobs.flows, retries
 
-    def apply(self, job: Job, command: Command, worker: str, last: bool = False) -> None:
-        """Carry out a command that is not in the history yet. After the `last` one the flow waits."""
+    def apply(self, job: Job, command: Command, worker: str) -> None:
+        """Carry out a command that is not in the history yet."""
         history = self._flows.histories[job.id]
         if command.kind in ("return", "stop"):
             self._flows.suspend(job)
@@ -63,7 +62,7 @@ class Commands:
         elif self._flows.is_full(job):
             self._flows.fail(job, TOO_LONG)
         else:
-            self._issue(job, command, last)
+            self._issue(job, command)
 
     def _failure(self, job: Job, end: Command, worker: str) -> Failure:
         """Return why a flow has raised. The traceback of a failed call that is the cause goes before its own."""
@@ -78,7 +77,7 @@ class Commands:
             job.idle_retry = False
             self._jobs.table.put(job)
 
-    def _issue(self, job: Job, it: Command, last: bool) -> None:
+    def _issue(self, job: Job, it: Command) -> None:
         history = self._flows.histories[job.id]
         self._progress(job)
         number, now, options = len(history.commands), self._flows.now(), options_of(it.options or CallOptions())
@@ -96,11 +95,8 @@ class Commands:
             self._flows.record(job, Event("result", now, number, spare.value))
         elif it.kind == "call":
             child = Job(run, it.value, tuple(it.name.split()), not_before=options["delay"] and now + options["delay"])
-            _configure(child, job, number, it)
-            if it.inline and last and inline.can_start(self._jobs, job, child) and not self._refusal(job, child):
-                inline.start(self._jobs, job, child)
-            else:
-                self._call(job, child)
+            configure(child, job, number, it)
+            self._call(job, child)
         elif it.kind == "owe":
             row = PendingCompensation(run, it.name, it.value, options["queue"], options=it.options, call=it.call)
             self._jobs.compensations.register(job, run, row)
@@ -123,13 +119,13 @@ class Commands:
             child.queue = queue
 
     def _refusal(self, job: Job, child: Job) -> str:
-        if sum(1 for _ in self._jobs.families.lineage(job)) >= MAX_DEPTH:
+        if job.parent and sum(1 for _ in self._jobs.families.lineage(job)) >= MAX_DEPTH:
             return f"flows are nested {MAX_DEPTH} deep: use a loop or flow.restart"
         if self._jobs.open >= self._jobs.environment.max_backlog + MAX_CHILDREN:
             return f"the backlog is full ({self._jobs.open} runs): start fewer calls at once"
         if (backlog := self._jobs.backlogs.get(child.queue)) is None:
             return NO_QUEUE.format(child.queue)
-        holders = backlog.holders(child, self._jobs.families.lineage(job))
+        holders = backlog.holders(child, self._jobs.families.lineage(job)) if child.queue_key else []
         if holders and len(holders) >= backlog.settings.per_key:
             return (
                 f"{child.operator} would wait forever for key {child.queue_key} in queue {child.queue}, which the flow"
@@ -144,7 +140,7 @@ class Commands:
             return
         self._progress(job)
         if child is not None:
-            _configure(child, job, number, command)
+            configure(child, job, number, command)
         why = self._refusal(job, child) if child else "its run is no longer kept: start a new run"
         if child is None or why:
             self._flows.record(job, Event("error", self._flows.now(), number, why, "BadRequest", call.run))
@@ -153,9 +149,13 @@ class Commands:
             child.code = job.code
 
 
-def _configure(child: Job, parent: Job, number: int, call: Command) -> None:
-    options = call.options or CallOptions()
-    child.set_options(options, parent)
-    child.command, child.undo, child.delay = number, call.undo, options_of(options)["delay"]
+def configure(child: Job, parent: Job, number: int, call: Command) -> None:
+    """Give a child what the call with that number says, and what it inherits from its flow."""
+    if call.options or parent.priority or parent.options or child.command >= 0:  # else it is new, and has the defaults
+        options = call.options or CallOptions()
+        child.set_options(options, parent)
+        child.delay = options_of(options)["delay"]
+    child.command = number
+    child.undo = call.undo
     child.call, child.undo_call = call.call, call.undo_call
     child.application = child.application or parent.application

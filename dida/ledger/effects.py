@@ -85,12 +85,10 @@ class Changed(Struct, frozen=True):
 
     job: Job
     phase: str
-    inline: bool = False
-    """True for the end of an inline step, which has never had a row of its own."""
 
 
 class CommittedStep(Struct, frozen=True):
-    """An atomic inline step has been committed with its flow's history. The job stands for it, and is not stored."""
+    """An atomic step that has run ahead has been committed with its flow's history, as this ended job."""
 
     job: Job
 

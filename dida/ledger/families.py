@@ -46,9 +46,12 @@ class Families:
 
     def scheduled_at(self, job: Job) -> float:
         """Return the time of the schedule that a job or its outermost ancestor stands for; 0 if there is none."""
-        return next((each.not_before for each in self.lineage(job) if each.schedule), 0.0)
+        while not job.schedule and job.parent in self._jobs:
+            job = self._jobs[job.parent]
+        return job.not_before if job.schedule else 0.0
 
     def root(self, job: Job) -> str:
         """Return the id of a job's outermost ancestor, or its own."""
-        *_, top = self.lineage(job)
-        return top.parent or top.id
+        while job.parent in self._jobs:
+            job = self._jobs[job.parent]
+        return job.parent or job.id

@@ -68,8 +68,8 @@ class Flows:
         self.sessions: dict[Job, Session] = {}
         self.refusals: dict[Job, str] = {}
         """Why a worker has refused the last turn of a flow."""
-        self.interrupted: set[Job] = set()
-        """Flows that got an event or lost a turn during an inline step. Their workers no longer run ahead."""
+        self.result_times: dict[Job, float] = {}
+        """For a call that is ending, the time that its flow has already seen for the result."""
 
     def history(self, job: Job) -> History:
         """Return a run's history, which is created if there is none."""
@@ -193,7 +193,6 @@ class Flows:
         for timer in (*self._timers_of(job), (0.0, job.id, _OVERFLOW)):
             self._jobs.timers.discard(timer)
         self.refusals.pop(job, None)
-        self.interrupted.discard(job)
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
 
@@ -209,14 +208,15 @@ class Flows:
         else:
             self.record(job, Event("timeout", self.now(), number))
 
-    def on_child_ended(self, parent: Job, child: Job, result: Event | None = None) -> None:
-        """Record the result or error of a call in its parent's history. An inline step brings its own event."""
+    def on_child_ended(self, parent: Job, child: Job) -> None:
+        """Record the result or error of a call in its parent's history."""
         history, number = self.history(parent), child.command
         if child.warnings:
             self._jobs.warn(parent, child.warnings)
         if parent.phase not in ENDED and [call.run for call in history.commands[number : number + 1]] == [child.id]:
             if child.failure is None:
-                self.record(parent, result or Event("result", self.now(), number, child.steps[-1].output))
+                time = self.result_times.get(child) or self.now()
+                self.record(parent, Event("result", time, number, child.steps[-1].output))
             elif parent.phase != COMPENSATING and number in history.open:
                 default = "Cancelled" if child.phase == CANCELLED else "RunFailed"
                 name, text = child.failure.error or (default, child.failure.reason)

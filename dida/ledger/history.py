@@ -77,9 +77,9 @@ class History:
         "_segments",
         "_table",
         "bytes",
+        "careful_until",
         "carried",
         "commands",
-        "dropped_at",
         "events",
         "inbox",
         "names",
@@ -138,8 +138,8 @@ class History:
         self.bytes = 0
         self.proposed: int | None = None
         """The first command that may still be withdrawn (`dida.ledger.atomic`)."""
-        self.dropped_at = -1
-        """The command whose step was last dropped after it had run ahead."""
+        self.careful_until = 0
+        """Until it has so many commands, the flow is given no event before that is recorded."""
 
     def __iter__(self) -> Iterator[Entry]:
         return (entry for segment in self._segments for entry in segment.entries)
@@ -166,6 +166,13 @@ class History:
         self._table.put(segment)
         self._load()
         self.overdue = overdue
+
+    def on_wrong_guess(self) -> None:
+        """Note that the flow may have seen an event that is not recorded, and so may have to be replayed.
+
+        The pause grows with the history, so all such replays together cost a bounded amount for each step.
+        """
+        self.careful_until = len(self.commands) * 3 // 2 + 1
 
     def mark_seen(self, events: int) -> None:
         """Record that the flow has reacted to so many events."""

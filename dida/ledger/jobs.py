@@ -6,9 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import islice
 
-from sortedcontainers import SortedKeyList, SortedSet
+from sortedcontainers import SortedSet
 
-from dida.chains.archived import position
 from dida.chains.records import Step
 from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
@@ -45,6 +44,7 @@ from dida.ledger.rows import (
     Postponed,
     Queue,
 )
+from dida.ledger.start_order import StartOrder
 from dida.ledger.streams import Streams
 from dida.ledger.table import Table
 from dida.ledger.unique import UniqueRuns
@@ -73,8 +73,7 @@ class Jobs:
         self.halted = False
         """True while it is so full that no run or turn may start."""
         self.open = 0
-        self.by_start = SortedKeyList(key=lambda job: position(job.start, job.id))
-        """The open runs, in the order of listings."""
+        self.by_start = StartOrder()
         self.number = 0
         self.scheduled: Counter[str] = Counter()
         """The open runs of each schedule."""
@@ -105,7 +104,7 @@ class Jobs:
         self._load()
 
     def _load(self) -> None:
-        for call in list(self.table[InlineCall].values()):  # under a new leader they are ordinary children
+        for call in list(self.table[InlineCall].values()):
             self.table.remove(call)
             self.table.put(call.job)
         jobs = sorted(self.all.values(), key=lambda job: job.number)
@@ -188,18 +187,24 @@ class Jobs:
         self.by_start.remove(job)
         self.scheduled[job.schedule] -= 1
         self.unsaved[job] += 1
-        self.timers.discard((job.not_before, job.id))
+        if job.not_before:
+            self.timers.discard((job.not_before, job.id))
         self.backlogs[job.queue].remove(job)
 
     def enter(self, job: Job, phase: str) -> None:
         """Store a run's new phase, and announce it once that is committed."""
         job.phase = phase
-        (self.parked.add if phase == PARKED else self.parked.discard)(job)
+        if phase == PARKED:
+            self.parked.add(job)
+        elif self.parked:
+            self.parked.discard(job)
         self.table.put(job)
         self.table.effects.append(Changed(job, phase))
 
     def warn(self, job: Job, new: Iterable[str]) -> None:
         """Add warnings to a run, without duplicates and up to a limit."""
+        if not new:
+            return
         warnings = tuple(dict.fromkeys([*job.warnings, *new]))[:MAX_WARNINGS]
         if warnings != job.warnings:
             job.warnings = warnings

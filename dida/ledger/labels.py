@@ -47,6 +47,8 @@ class LabelledSteps:
         return need.label if need else ""
 
     def _need_of(self, job: Job) -> Need | None:
+        if not (self._environment.catalog.has_labels or self._environment.catalog.has_pools):
+            return None
         catalog = self._environment.catalog.of(self._code() if job.code is None else job.code)
         operator = job.operator
         label = catalog.label_of(operator)
@@ -86,8 +88,8 @@ class LabelledSteps:
 
     def on_end(self, job: Job) -> None:
         """Stop counting a run's step."""
-        need = self._running.pop(job, None)
-        if need:
+        if job in self._running:
+            need = self._running.pop(job)
             self._counts[need] -= 1
             if need.pool:
                 self._pool_ends.setdefault(need.label, deque(maxlen=MAX_AHEAD)).append(self._environment.now())

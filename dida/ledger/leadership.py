@@ -4,7 +4,7 @@ Every commit replaces the leader row by version, which is both fence and heartbe
 scheduler leads. Clocks decide when a standby tries, never who is right. Commits carry no ids: a repeated one is
 refused, and the leader row then shows whose commit got through.
 
-A batch may also have atomic inline steps, with their checks and writes of users' keys. If it is refused because of
+A batch may also have atomic steps, with their checks and writes of users' keys. If it is refused because of
 those keys, it is sent again without the steps that use them. Each attempt writes a different leader row, because a late
 copy of a refused attempt may still be committed.
 
@@ -44,6 +44,9 @@ POLL = 0.2
 """Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
 LINGER = 0.003
 """Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
+REQUEST_LINGER = 0.001
+"""Seconds that a small batch waits for the next request of a client that has just got its reply."""
+SMALL_BATCH = 4
 SLOW_COMMIT = 0.05
 """Seconds of a commit beyond which rate-limited queues wait, since its starts would run into the next ones."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
@@ -219,6 +222,8 @@ class Leadership:
                     if isinstance(effect, Changed):
                         ledger.jobs.on_saved(effect)
                 yield effects
+                if _expects_request(effects, ledger.table.effects):
+                    yield Sleep(REQUEST_LINGER, light=True)
             else:
                 yield Sleep(max(0.001, idle), light=True)
 
@@ -247,7 +252,11 @@ class Leadership:
         if not taken:
             yield from self._write(batch)
             return []
-        return proposals.settle(taken, (yield from self._commit(batch, taken)))
+        earlier = self._storage
+        committed = yield from self._commit(batch, taken)
+        for each in committed if self._storage is not earlier else ():  # otherwise the reply was lost
+            each.note_versions(self._storage.get("user_versions", {}))
+        return proposals.settle(taken, committed)
 
     def _apply(self, batch: Writes, staging: list[str]) -> Work[None]:
         for piece in _pieces(batch):
@@ -322,6 +331,12 @@ class Leadership:
                 self.problem = ""
                 merge_into(self._after, reply.object.get("after", {}))
                 return reply
+
+
+def _expects_request(committed: list[LedgerEffect], pending: list[LedgerEffect]) -> bool:
+    """Return True if a client that submits in a loop would otherwise wait behind a commit of a few outcomes."""
+    is_small = 0 < len(pending) <= SMALL_BATCH
+    return is_small and Acknowledge in map(type, committed) and Acknowledge not in map(type, pending)
 
 
 def _request(row: Leader, version: Version | None, writes: Writes, steps: Sequence[Proposal]) -> LedgerCommit:

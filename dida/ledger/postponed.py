@@ -24,7 +24,7 @@ class PostponedSteps:
 
     def pending(self, job: Job) -> Postponed | None:
         """Return the same, but only until the next attempt is launched."""
-        return None if job.phase == RUNNING else self.latest(job)
+        return self._rows.get(job.id) if self._rows and job.phase != RUNNING else None
 
     def add(self, job: Job, row: Postponed) -> None:
         """Store a wait, and begin it."""
@@ -40,7 +40,7 @@ class PostponedSteps:
 
     def forget(self, job: Job) -> None:
         """Note that a run's step has ended, whether or not it was ever postponed."""
-        row = self.latest(job)
-        if row is not None:
+        if job.id in self._rows:
+            row = self._rows[job.id]
             self._jobs.timers.discard((row.until, job.id))
             self._jobs.table.remove(row)

@@ -20,6 +20,8 @@ _Entry = tuple[int, int, int, Job]
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
     """Return what a started run holds: its place in a series, and its queue key. A compensation may have both."""
+    if not (job.serial or job.queue_key):
+        return []
     return [(True, job.schedule or job.owner or f"\n{job.options.get('unique')}")] * job.serial + [
         (False, job.queue_key)
     ] * bool(job.queue_key)
@@ -126,10 +128,6 @@ class Backlog:
         if settings.paused or not (self._ready and room) or len(self.running) >= (settings.concurrency or room):
             return NEVER
         return self.until_start(now)
-
-    def outranks(self, job: Job, or_equals: bool) -> bool:
-        """Return True if a run with a higher priority, or with the same one, may be waiting for a slot."""
-        return bool(self._ready) and -self._ready[0][0] + or_equals > job.priority
 
     def until_start(self, now: float) -> float:
         """Return the seconds until the rate allows another start."""

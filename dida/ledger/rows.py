@@ -144,7 +144,7 @@ class Job(Row, eq=False):
     @property
     def operator(self) -> str:
         """That of the current step, or of the last one."""
-        return self.operators[min(len(self.steps), len(self.operators) - 1)]
+        return self.operators[min(len(self.steps), len(self.operators) - 1) if self.steps else 0]
 
     @property
     def child(self) -> str:
@@ -153,7 +153,7 @@ class Job(Row, eq=False):
 
 
 class InlineCall(Row, eq=False):
-    """The open inline step of a flow, whose id it has. It holds the `job` for as long as that has no row of its own."""
+    """An open call as release 0.3 could store it, under the id of its flow. Loading gives the job a row of its own."""
 
     job: Job
 

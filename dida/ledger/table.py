@@ -30,6 +30,11 @@ def parts(text: str) -> list[str]:
     return [text[start : start + PART] for start in range(0, len(text), PART)]
 
 
+def record_of(row: Row) -> Writes:
+    """Return the write for a short row that enters its table only if that is committed."""
+    return {f"{TAGS[type(row)]}/{row.id}": _encode(row).decode()}
+
+
 def _names(key: str, count: int) -> Iterator[str]:
     return (f"+{number}/{key}" if number else key for number in range(count))
 
@@ -46,8 +51,6 @@ class Table:
         """The hashes of the blobs that each stored row names, if it names any."""
         self._rows: dict[type[Row], dict[str, Any]] = {kind: {} for kind in TAGS}
         self._dirty: dict[tuple[type[Row], str], None] = {}
-        self._held: dict[Row, Row] = {}
-        """Rows that are stored only inside another one, each with that."""
         self._long: dict[str, int] = {}
         """The number of records of each row that has several."""
         decoders = {
@@ -71,24 +74,15 @@ class Table:
 
     def put(self, row: Row) -> None:
         """Add a row, or note that it has changed. It is encoded at the next flush, as it is then."""
-        if self._held and (holder := self._held.pop(row, None)):
-            self.remove(holder)
         self._rows[type(row)][row.id] = row
         self._dirty[type(row), row.id] = None
 
-    def hold(self, row: Row, holder: Row) -> None:
-        """Add a row that is stored only inside `holder`. The first `put` gives it a record of its own instead."""
-        self.put(holder)
-        self._rows[type(row)][row.id], self._held[row] = row, holder
-
-    def is_held(self, row: Row) -> bool:
-        """Return True while a row has no record of its own."""
-        return row in self._held
-
-    def remove_held(self, row: Row) -> None:
-        """Delete such a row and its holder."""
-        del self._rows[type(row)][row.id]
-        self.remove(self._held.pop(row))
+    def add_committed(self, row: Row, records: Writes) -> None:
+        """Add a row whose `record_of` is among these records, which are committed."""
+        self._rows[type(row)][row.id] = row
+        text = records[f"{TAGS[type(row)]}/{row.id}"]
+        if text and PREFIX in text:
+            self.blobs[type(row), row.id] = digests_in(text)
 
     def is_dirty(self, row: Row) -> bool:
         """Return True if the row will be written by the next flush."""

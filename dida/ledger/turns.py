@@ -2,6 +2,9 @@
 
 A turn changes nothing by itself, so it waits for no commit, and a lost one is simply begun again. Commands that are in
 the history already must match it; only later ones are carried out.
+
+The turn after a call can travel with that call. Its worker then gives the result to the flow before the leader has
+recorded it, and reports both together. Those commands count only if the history has gained exactly that event.
 """
 
 from __future__ import annotations
@@ -9,9 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from itertools import count
 
+from msgspec.structs import replace
+
 from dida.chains.catalog import Places
 from dida.chains.records import Step
-from dida.ledger import inline
 from dida.ledger.atomic import Proposals
 from dida.ledger.commands import Commands
 from dida.ledger.effects import Changed
@@ -20,7 +24,7 @@ from dida.ledger.history import difference
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import RUNNING, Job
 from dida.timestamps import Timestamp
-from dida.wire.flows import INLINE, SEMANTICS, Event, RunAhead, Turn, Turned, page, turn_after
+from dida.wire.flows import SEMANTICS, Event, RunAhead, Turn, Turned, page
 
 IN_FLIGHT = 200
 DEADLINE = 40.0
@@ -72,14 +76,24 @@ class Turns:
             self.in_flight[job.id] = session.worker, turn
             yield session.worker, turn
 
-    def following(self, child: Job) -> tuple[str, Turn] | None:
-        """Return the worker that holds an inline step's flow, and the turn for its result; None if others are due."""
+    def holder(self, child: Job) -> str:
+        """Return the worker that holds a child's flow, if the child's current step is all that the flow waits for."""
+        job = self._jobs.all.get(child.parent)
+        session = job and self._idle_session(job)
+        if job is None or not session or len(child.steps) + 1 < len(child.operators):
+            return ""
+        history = self._flows.histories[job.id]
+        call = history.open.get(child.command)
+        is_sole = call is not None and call.run == child.id and len(history.open) == 1
+        return session.worker if is_sole and len(history.commands) >= history.careful_until else ""
+
+    def following(self, child: Job) -> Turn:
+        """Return the turn for the result of a child that has a `holder`."""
         job = self._jobs.all[child.parent]
-        if job in self._flows.interrupted or (session := self._idle_session(job)) is None:
-            return None
-        result = Event("result", child.began, child.command, name=INLINE)
+        session = self._flows.sessions[job]
+        result = Event("result", self._flows.now(), child.command)
         ahead = self.proposals.permit(job, session)
-        return session.worker, self.turn(job, session.id, session.turns, (result,), "", job.code or "", ahead)
+        return self.turn(job, session.id, session.turns, (result,), "", job.code or "", ahead)
 
     def turn(
         self,
@@ -121,23 +135,26 @@ class Turns:
         )
         return session if is_idle and job not in self._flows.runnable and not self._jobs.halted else None
 
-    def on_inline_result(
-        self, child: Job, step: Step, journalled: bool, sent: Turn | None, reply: Turned | None
-    ) -> None:
-        """Record the result of an inline step. Its worker's `reply` counts only if nothing has happened meanwhile."""
-        job = self._jobs.all[child.parent]
-        session = self._idle_session(job)
-        if not (sent and reply and session and (session.id, session.turns) == (sent.session, sent.number)):
-            if sent:
-                self._flows.interrupted.add(job)
-            result = Event("result", self._flows.now(), child.command, step.output, INLINE)
-            inline.finish(self._jobs, child, step, result, journalled)
+    def on_step(self, child: Job, step: Step, stop: bool, journalled: bool, sent: Turn, reply: Turned | None) -> None:
+        """Record a step with which a turn has travelled, and that turn's `reply` if nothing has happened meanwhile."""
+        flows = self._flows
+        job = self._jobs.all.get(sent.run)
+        session = job and self._idle_session(job)
+        is_next = session and (session.id, session.turns) == (sent.session, sent.number)
+        if not (job and session and is_next and reply and reply.time):
+            if job is not None:
+                flows.histories[job.id].on_wrong_guess()
+            self._jobs.on_step(child, step, stop, journalled)
             return
-        turn = turn_after(sent, step.output, step.start, step.ms)
-        inline.finish(self._jobs, child, step, turn.events[0], journalled)
-        self._flows.runnable.pop(job, None)
-        self.in_flight[job.id] = session.worker, turn
-        self.on_reply(turn, reply)
+        flows.result_times[child] = reply.time
+        self._jobs.on_step(child, step, stop, journalled)
+        del flows.result_times[child]
+        seen = Event("result", reply.time, sent.events[0].target, step.output)
+        if flows.histories[job.id].events[session.events :] == [seen]:
+            turn = replace(sent, events=(seen,))
+            flows.runnable.pop(job, None)
+            self.in_flight[job.id] = session.worker, turn
+            self.on_reply(turn, reply)
 
     def tick(self, there: Collection[str]) -> None:
         """Try the stalled flows again, and give up on the workers that are not `there`; call it now and then."""
@@ -165,7 +182,7 @@ class Turns:
         if found := self._answered(turn):
             worker = self._flows.sessions.pop(job := found[0]).worker
             if turn.ahead:  # one of its steps may have killed the worker
-                self._flows.interrupted.add(job)
+                self._flows.histories[job.id].on_wrong_guess()
             self._flows.refusals[job] = why and f"on {worker} {why}"
             self.stalled[job] = None
             if died:
@@ -183,6 +200,7 @@ class Turns:
         flows.refusals.pop(job, None)
         if reply is None:
             del flows.sessions[job]
+            flows.histories[job.id].on_wrong_guess()
             flows.review(job)
             return
         session.turns, session.events = session.turns + 1, session.events + len(turn.events)
@@ -216,7 +234,7 @@ class Turns:
             if session.commands >= len(history.commands):
                 if session.outputs:
                     flows.record_outputs(job, session)
-                self._commands.apply(job, command, session.worker, command is reply.commands[-1] and not reply.more)
+                self._commands.apply(job, command, session.worker)
             elif differs := difference(history.commands[session.commands], command):
                 self._diverged(job, session, differs)
             elif command.kind == "call" and session.commands in history.open:

@@ -215,6 +215,18 @@ class TakeTurn(Message):
     turn: Turn
 
 
+class StartCall(Message):
+    """Begins an attempt, and asks for the turn that gives its result to the calling flow.
+
+    `Answered` follows the attempt's `Done`, with None if the turn was not taken.
+    """
+
+    start: Start
+    turn: Turn
+    age: float
+    """The seconds for which the step has been on its worker, with its earlier attempts."""
+
+
 class Loaded(Message):
     """A runner's first message. A plain folder, whose files are imported on demand, has an empty manifest."""
 
@@ -228,7 +240,7 @@ class Found(Message):
 
 
 class Answered(Message):
-    """Answers `Describe` or `TakeTurn`."""
+    """Answers `Describe`, `TakeTurn` or `StartCall`."""
 
     members: dict[str, Any] | None
 
@@ -253,5 +265,5 @@ class Beat(Message):
 
 ToAttempt = Result | Settle | StopSoon | End
 FromAttempt = Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
-ToRunner = Start | ToAttempt | Find | Describe | TakeTurn
+ToRunner = Start | ToAttempt | Find | Describe | TakeTurn | StartCall
 ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat

@@ -70,7 +70,7 @@ class ExecutionPolicy:
     label: str = ""
     """The label that its worker must have."""
     may_run_ahead: bool = False
-    """True for an atomic inline step."""
+    """True for an atomic step that can run in the process of its flow."""
     has_abort_hooks: bool = False
     """True if the application wants to hear of attempts that hang or lose their process."""
 
@@ -147,7 +147,7 @@ def policy_of(target: Target, timeout: float) -> ExecutionPolicy:
         max_backoff=max(0.0, options.get("max_backoff", max(FUNCTION_MAX_BACKOFF, policy.backoff))),
         final_timeout=is_final(target, TimeoutError()),
         label=target.label,
-        may_run_ahead=target.atomic and target.runs_inline,
+        may_run_ahead=target.may_run_ahead,
     )
 
 

@@ -10,8 +10,8 @@ import gc
 import os
 import sys
 from collections.abc import Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from threading import Lock, Thread
 from typing import Any, NoReturn
 
@@ -30,7 +30,7 @@ from twisted.python.failure import Failure
 from dida.chains.worker.effects import StepFailed
 from dida.errors import DidaError
 from dida.functions.resources import CLOSE_TIMEOUT
-from dida.protocols.clock import steady
+from dida.protocols.clock import monotonic, steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.runner import messages as m
 from dida.runner.attempt import Attempt
@@ -53,11 +53,10 @@ from dida.runner.process.launch import (
     prepare_process,
     print_in_order,
 )
+from dida.runner.step_threads import StepThreads
 from dida.runner.turns import Turns
 from dida.wire.deployments import Manifest
-
-MAX_THREADS = 10_000
-"""The worker decides how many steps run at a time."""
+from dida.wire.flows import turn_after
 
 _log = Logger()
 
@@ -70,16 +69,21 @@ class SharedRunner:
         self._code = code
         self._deployment = launch.source.deployment
         self._loader = Loader(reactor, launch.timeout)
-        self._threads = ThreadPoolExecutor(MAX_THREADS, "operators")
+        self._threads = StepThreads()
         self._turns = Turns(reactor, self._loader)
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()
         self._attempts: dict[int, Attempt] = {}
+        self._calls: dict[int, tuple[m.StartCall, float]] = {}
+        """For each attempt that a turn follows, its message and when its step has arrived at the worker."""
         self._operators: dict[str, Operator] = {}
 
     def on_message(self, message: m.ToRunner) -> None:
         """Act on a message from the worker."""
+        if isinstance(message, m.StartCall):
+            self._calls[message.start.id] = message, monotonic() - message.age
+            message = message.start
         if isinstance(message, m.Start):
             printed = ForwardedPrinted(self._channel, message.id)
             attempt = self._attempts[message.id] = Attempt(message, self._channel, printed, imports.copy())
@@ -101,12 +105,13 @@ class SharedRunner:
     def beat(self) -> None:
         """Tell the worker that this process is responsive, and whether it should be replaced all the same."""
         self._decline_if_blocked()
+        self._turns.interrupt_late()
         was_blocked = self._loop is not None and max(self._loop.delay, self._loop.longest_delay) > BLOCKED_AFTER
         self._channel.send(m.Beat(0, bool(was_blocked or self._loader.threads.stuck or self._turns.stuck)))
 
     def stop(self) -> None:
         """Let its idle threads end."""
-        self._threads.shutdown(wait=False)
+        self._threads.stop()
         self._loader.threads.stop()
         self._turns.stop()
         if self._loop is not None:
@@ -138,16 +143,15 @@ class SharedRunner:
 
     def _submit(self, attempt: Attempt, operator: Operator) -> None:
         try:
-            self._threads.submit(self._run_in_thread, attempt, operator)
+            self._threads.start(partial(self._run_in_thread, attempt, operator))
         except RuntimeError:
-            attempt.receive(m.End(attempt.start.id, "cancelled"))  # it is queued nevertheless
             raise lacking("threads (ulimit -u)") from None
 
     def _run_in_thread(self, attempt: Attempt, operator: Operator) -> None:
         if attempt.start.abort:
             self._finish(attempt.run_abort_hooks(operator, lambda work: self._running_loop().wait(work)))
         else:
-            self._finish(attempt.run(operator))
+            self._finish(attempt.run(operator), has_thread=True)
 
     def _running_loop(self) -> Loop:
         with self._starting_loop:
@@ -162,9 +166,24 @@ class SharedRunner:
                 if self._loop.waiting.pop(attempt, None) is not None:
                     self._finish(m.Declined(attempt.start.id))
 
-    def _finish(self, last: m.Message) -> None:
-        if self._attempts.pop(last.id, None) is not None:
-            self._channel.send(last)
+    def _finish(self, last: m.Message, has_thread: bool = False) -> None:
+        """Send an attempt's last message. With `has_thread`, the caller's thread is free to run a flow's code."""
+        if self._attempts.pop(last.id, None) is None:
+            return
+        self._channel.send(last)
+        if last.id not in self._calls:
+            return
+        if has_thread:
+            self._continue_flow(last, *self._calls.pop(last.id))
+        else:
+            with suppress(RuntimeError):  # there is no thread for it, and the worker will stop waiting
+                self._threads.start(partial(self._continue_flow, last, *self._calls.pop(last.id)))
+
+    def _continue_flow(self, last: m.Message, call: m.StartCall, began: float) -> None:
+        members = None
+        if isinstance(last, m.Done) and isinstance(last.outcome, str):
+            members = self._turns.take_here(turn_after(call.turn, last.outcome, monotonic() - began))
+        self._channel.send(m.Answered(call.id, members))
 
     # --- questions --------------------------------------------------------------------------------
 

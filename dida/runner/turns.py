@@ -1,4 +1,8 @@
-"""Runs the turns of flows, in threads of their own: neither busy operators nor a flow's endless loop hold up others."""
+"""Runs the turns of flows, in threads of their own: neither busy operators nor a flow's endless loop hold up others.
+
+A turn that has travelled with a call runs in the thread that has executed the step. Nobody waits long for its answer.
+If that is late or missing, the leader sends the turn again, and whatever is wrong with it is reported then.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import ctypes
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from math import inf
 from threading import Lock, get_ident
@@ -15,6 +20,7 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import asdict
 from twisted.internet.defer import Deferred
 
+from dida.blobs.references import PREFIX
 from dida.chains.worker.effects import StepFailed
 from dida.errors import Unavailable
 from dida.flows.definition import FlowDefinition
@@ -22,6 +28,7 @@ from dida.flows.errors import place
 from dida.flows.large import fetch, needs_fetching, save
 from dida.flows.replay import Replay
 from dida.flows.sessions import Sessions
+from dida.functions.definition import may_run_ahead
 from dida.protocols.links import ignored
 from dida.runner.code.app import AppCode
 from dida.runner.code.source import Code
@@ -40,6 +47,7 @@ STALL = 1.0
 MAX_CONVERTING = 25.0
 """The most seconds of a turn that count as encoding and decoding. The turn must still meet its deadline."""
 MIN_EXTENSION = 0.05
+_UNTIMED = nullcontext()
 
 
 class _Stopwatch:
@@ -74,13 +82,18 @@ class Turns:
         self._sessions = Sessions()
         self._running: dict[Replay, tuple[int, float]] = {}
         """With the thread and the start of each."""
+        self._attached: dict[Replay, tuple[int, float]] = {}
+        """The same for the turns in the threads of steps."""
+        self._late: dict[Replay, float] = {}
+        """Those of them that were interrupted and have not ended, with the time of the interruption."""
         self._lock = Lock()
+        """Guards those three, and the sessions."""
         self._printed: WeakKeyDictionary[Replay, FlowPrinted] = WeakKeyDictionary()
 
     @property
     def stuck(self) -> int:
         """The number of threads in which a flow has run out of time and has not ended."""
-        return self._threads.stuck
+        return self._threads.stuck + sum(self._now() > since + MAX_CONVERTING for since in list(self._late.values()))
 
     def stop(self) -> None:
         """Let the threads end."""
@@ -89,7 +102,8 @@ class Turns:
 
     async def take(self, turn: Turn, code: Code) -> dict[str, Any] | None:
         """Run a turn, and return the members of its reply; None if its session is not here. Raises Unavailable."""
-        replay = self._sessions.take(turn)
+        with self._lock:
+            replay = self._sessions.take(turn)
         while self._sessions.evicted:
             evicted = self._sessions.evicted.pop()
             Deferred.fromCoroutine(self._bounded(evicted, evicted.close, turn.deadline)).addErrback(ignored)
@@ -111,7 +125,49 @@ class Turns:
             if not replay.closed:
                 Deferred.fromCoroutine(self._bounded(replay, replay.close, turn.deadline)).addErrback(ignored)
             raise
-        self._sessions.keep(turn, replay, turned)
+        with self._lock:
+            self._sessions.keep(turn, replay, turned)
+        return self._members(replay, turned)
+
+    def take_here(self, turn: Turn) -> dict[str, Any] | None:
+        """Run the turn that follows a step in the calling thread. Return None if it is left to the leader."""
+        with self._lock:
+            is_wanted = self._sessions.expects(turn) and not turn.events[0].value.startswith(PREFIX)
+            replay = self._sessions.take(turn) if is_wanted else None
+            if replay is None:
+                return None
+            self._attached[replay] = get_ident(), self._now()
+        replay.converting = _UNTIMED
+        turned = None
+        try:
+            try:
+                taken = replay.take(turn)
+                turned = save(replay, turn, taken) if replay.unsaved and not (taken.fatal or taken.problem) else taken
+            finally:
+                with self._lock:  # no interruption is sent after this
+                    self._attached.pop(replay, None)
+        except (Unavailable, Blocked):
+            turned = None
+        with self._lock:
+            if self._late.pop(replay, None) is not None:
+                turned = None
+            if turned is None or turn.run in self._sessions:
+                self._sessions.evicted.append(replay)
+            else:
+                self._sessions.keep(turn, replay, turned)
+        return None if turned is None else {**self._members(replay, turned), "time": turn.events[0].time}
+
+    def interrupt_late(self) -> None:
+        """Stop the turns that have run out of time in the threads of steps. Call it now and then."""
+        with self._lock:
+            for replay, (thread, began) in list(self._attached.items()):
+                if self._now() > began + self._limit:
+                    del self._attached[replay]
+                    self._late[replay] = self._now()
+                    replay.closed = True
+                    _interrupt(thread)
+
+    def _members(self, replay: Replay, turned: Turned) -> dict[str, Any]:
         members = {**asdict(turned), "printed": self._printed[replay].take_lines()}
         return {name: value for name, value in members.items() if value}
 
@@ -128,6 +184,7 @@ class Turns:
             raise StepFailed("is no longer a flow")
         replay = definition.replay(turn.run, turn.input, turn.scheduled)
         replay.mistakes.strict = isinstance(code, AppCode)
+        replay.may_run_ahead = lambda target: may_run_ahead(code.known(target) if isinstance(target, str) else target)
         outputs = replay.outputs
         self._printed[replay] = FlowPrinted(lambda: outputs.is_replaying)
         replay.prepare(self._printed[replay].enter)
@@ -159,7 +216,7 @@ class Turns:
         with self._lock:  # the thread cannot leave the call meanwhile
             if running := self._running.get(replay):
                 frames = list(traceback.walk_stack(sys._current_frames()[running[0]]))
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(running[0]), ctypes.py_object(Blocked))
+                _interrupt(running[0])
         if running is None or abs(left) > STALL:
             raise Unavailable("the worker was too busy for the turn")
         where = place(reversed(frames), replay.file)
@@ -168,3 +225,7 @@ class Turns:
         return Turned(
             fatal=f"ran for {self._limit:g} s without waiting{where}: end the loop, or move the work into an operator"
         )
+
+
+def _interrupt(thread: int) -> None:
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(Blocked))

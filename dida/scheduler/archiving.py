@@ -103,10 +103,8 @@ class Archiver:
         self._writer.stop()
         self.archive.close()
 
-    def add(self, run: RunRecord | Job, inline: bool) -> None:
-        """Archive a run that has just ended. An `inline` step without tags is only in its flow's tree."""
-        if inline and isinstance(run, Job) and not run.option("tags"):
-            return
+    def add(self, run: RunRecord | Job) -> None:
+        """Archive a run that has just ended."""
         if self._pending_bytes > MAX_PENDING:
             self._behind = True
         elif entry := self._ended.entry(run):

@@ -121,7 +121,7 @@ class SchedulerNode(ClientVerbs):
         self._keeping = keeping
         self.driver = Driver(reactor, self.workers, self.storage_client, keeping, self._on_event)
         replicas, new_id = self.storage_client.replicas, lambda: secrets.token_hex(3)
-        context = Context(me, runs, self.workers, replicas, self.driver.tasks, self._now, time_of_day, new_id)
+        context = Context(me, runs, self.workers, replicas, self.driver.tasks, reactor.seconds, time_of_day, new_id)
         self.machine = SchedulerMachine(context, failover, keeping is not None, max_backlog)
         self.machine.plain.debug = debug
         self.election = self.machine.election
@@ -281,7 +281,7 @@ class SchedulerNode(ClientVerbs):
             self._router.on_role()
             return
         if self._archiver is not None:
-            self._archiver.add(event.run, event.inline)
+            self._archiver.add(event.run)
         if self._on_end is not None or event.run.id in self.results:
             self.results.call(event.run.id, view := self.machine.view_of(event.run))
             if self._on_end is not None:

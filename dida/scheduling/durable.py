@@ -87,7 +87,7 @@ class Term:
                 self._context.activity.on_step(
                     job.operator, job.code or "", job.steps[0].ms, False, self._context.now()
                 )
-                self._on_changed(Changed(job, DONE, inline=True))
+                self._on_changed(Changed(job, DONE))
             case Streamed():
                 self.ledger.jobs.streams.on_saved(effect)
                 self._context.tasks.notify(("stream", effect.run))
@@ -129,7 +129,7 @@ class Term:
             if change.phase == FAILED and runs.catalog.is_flow(job.operator, code):
                 activity.on_step(job.operator, code, 1000 * seconds, True, now)
         if job.phase in ENDED and job not in self.ledger.jobs.unsaved:
-            self._perform(RunEnded(job, change.inline))
+            self._perform(RunEnded(job))
 
     def on_step_ended(self, run: RunRecord) -> None:
         """Record the outcome of a step. One that has not succeeded is fenced first."""

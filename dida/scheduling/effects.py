@@ -128,7 +128,6 @@ class RunEnded(Struct):
     """The outcome of a run is stored, so clients may hear it."""
 
     run: RunRecord | Job
-    inline: bool = False
 
 
 class NewRole(Struct):

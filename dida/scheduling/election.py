@@ -24,7 +24,7 @@ from dida.wire.messages import LedgerRead, Ok, Reply, Status
 T = TypeVar("T")
 
 LIVE_FORMAT = 3
-"""The format of the ledger that live runs and inline steps need."""
+"""The format of the ledger that live runs need."""
 PROBE_TIMEOUT = 0.5
 """Seconds for the storage to say whether it holds a ledger."""
 STORAGE_TIMEOUT = 3.0

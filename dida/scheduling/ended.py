@@ -88,7 +88,7 @@ class Ended:
         unsaved = [job for job in jobs.unsaved if job.phase in ENDED] if jobs else []
         few: list[RunRecord | Job] = [*plain, *unsaved]
         few.sort(key=lambda run: position(run.start, run.id), reverse=True)
-        many = jobs.by_start.irange_key(None, first, reverse=True) if jobs else ()
+        many = jobs.by_start.back_from(first) if jobs else ()
         for run in merge(few, many, key=lambda run: position(run.start, run.id), reverse=True):
             if (at := position(run.start, run.id)) <= first:
                 term = self._machine.term

@@ -1,4 +1,4 @@
-"""Atomic inline steps in a simulation: they run ahead with the real code, and their commits are accounted for.
+"""Atomic steps in a simulation: they run ahead with the real code, and their commits are accounted for.
 
 `deposit` adds one to a till, whether it runs ahead or on its own. `move` is a transfer between the bank's accounts, and
 declines unless it runs ahead, because simulated steps on their own have no multi-key commit.
@@ -36,6 +36,8 @@ class AtomicSteps:
         self._world, self._bank = world, bank
         self._deposits: set[str] = set()
         """The ids of the calls of `deposit` in committed histories."""
+        self.ran_ahead: set[str] = set()
+        """The ids of the calls whose runs were first committed as ended."""
 
     # --- workers --------------------------------------------------------------------------------
 
@@ -46,7 +48,7 @@ class AtomicSteps:
         if members is None or turn.ahead is None:
             then(members)
             return
-        work = run_ahead(world.states[worker.name], turn, structure(members, Turned), lambda: 1000 + world.cluster.now)
+        work = run_ahead(world.states[worker.name], turn, structure(members, Turned))
 
         def resume(given: Any) -> None:
             try:
@@ -124,7 +126,9 @@ class AtomicSteps:
         """Each deposit that a history records is in a till, once."""
         world = self._world
         alone = sum(failed.get(child, 1) for child, names in world.started.items() if names == ("deposit",))
-        expected = alone + len(self._deposits - jobs.keys())
+        expected = alone + len(self._deposits & self.ran_ahead)
         found = sum(int(entry.value or 0) for key in TILLS if (entry := world.store_of(key).current(key)))
+        for run in sorted(self._deposits - jobs.keys()):
+            yield f"the call {run} has no run"
         if found != expected:
             yield f"the tills have {found} deposits, and the ledger accounts for {expected}"

@@ -11,22 +11,19 @@ from collections.abc import Iterator
 from itertools import chain
 
 import msgspec
-from msgspec.structs import replace
 
 from dida.chains.messages import Execute
-from dida.chains.records import Step
 from dida.ledger.leadership import Leader
-from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, InlineCall, Job, Postponed, Schedule, Segment
+from dida.ledger.rows import DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Job, Postponed, Schedule, Segment
 from dida.ledger.table import LEADER, Table, Writes
 from dida.replication.keys import stored_key
 from dida.simulate.atomic import AtomicSteps
-from dida.simulate.flows import FLOWS, INLINE_STEPS, judge_flows, root_of
-from dida.simulate.operators import INITIAL, Done
+from dida.simulate.flows import FLOWS, judge_flows, root_of
+from dida.simulate.operators import ATOMIC, INITIAL, Done
 from dida.simulate.runs import SimulatedRuns, Told
 from dida.simulate.scheduler import POOLED
 from dida.versions import Version
 from dida.wire.durable import ChangeQueue, ChangeSchedule
-from dida.wire.flows import INLINE, Event
 from dida.wire.messages import LedgerCommit, LedgerRead, Ok, Reply, Request
 
 FRESH = "fresh"
@@ -95,11 +92,14 @@ class Audit:
         self._records |= rows
         assert all(text for key, text in rows.items() if key.startswith("Job/")), "a run has disappeared"
         table = Table({key: text for key, text in rows.items() if text is not None})
-        self._add_inline_steps(table)
         self.atomic.on_commit(request, table[Segment], proposed)
         before, self.jobs = self.jobs, self.jobs | table[Job]
         self.open = [job.id for job in self.jobs.values() if job.phase not in ENDED]
+        self.waits |= table[Postponed]
         for job in table[Job].values():
+            if job.id not in before and job.phase == DONE and job.operator in ATOMIC:
+                self.atomic.ran_ahead.add(job.id)
+                continue
             old = before.get(job.id) or Job(job.id, job.input, job.operators)
             assert job.phase != PARKED, f"{job.id} is parked: {job.failure}"
             self._check_wait(old, job, table[Postponed].get(job.id))
@@ -110,20 +110,9 @@ class Audit:
         for schedule in table[Schedule].values():
             self._check_ticks(schedule)
 
-    def _add_inline_steps(self, batch: Table) -> None:
-        """Give the inline steps of a batch the rows that ordinary children would have."""
-        for segment in batch[Segment].values():
-            for event in (each for each in segment.entries if isinstance(each, Event) and each.name == INLINE):
-                place = segment.id.rpartition("/")[0], event.target
-                for job in (self.jobs[id] for id in self.open if id not in batch[Job]):
-                    if (job.parent, job.command) == place:
-                        batch[Job][job.id] = replace(job, phase=DONE, steps=(Step(job.operator, "", event.value, 0.0),))
-        batch[Job].update((call.job.id, call.job) for call in batch[InlineCall].values())
-
     def _check_wait(self, old: Job, job: Job, new: Postponed | None) -> None:
         """A postponed step makes no update while it waits, and is not launched before its time."""
         if new is not None:
-            self.waits[job.id] = new
             self.failed[old.child] = job.updates
         if not self.has(f"Postponed/{job.id}"):
             return
@@ -192,9 +181,11 @@ class Audit:
             assert all(job.ended and each.began >= job.ended for each in active), (
                 f"{job.id} exceeds the limit of its key"
             )
-        for other in () if job.parent and job.operator in INLINE_STEPS else others:  # it may keep its flow's slot
+        for other in others:
             if other.id not in before and other.start + 0.001 > job.began:
                 continue  # it arrived in the same batch, but after that start
+            if other.id in self.waits and other.id in before and before[other.id].phase == RUNNING:
+                continue  # it was postponed in the same batch, perhaps after that start
             if other.phase == QUEUED and other.operator in POOLED and job.operators[0] not in POOLED:
                 continue  # a run that waits for a process holds up only those that need one too
             if other.phase == QUEUED and not (other.not_before or other.serial or root_of(other, self.jobs).retry_id):

@@ -15,8 +15,7 @@ from dida.ledger.rows import DONE, FAILED, Job
 
 SIGNALS = "abc"
 """The values that are sent to a listener, one after the other."""
-INLINE_STEPS = ("flaky", "looks", "transfer", "two", "deposit", "move")
-"""The programs that ask to run inline. They use the storage, as atomic steps do."""
+RELAYED = ("flaky", "looks", "transfer", "two")
 
 
 async def _book(flow: Flow, operator: str) -> str:
@@ -53,9 +52,9 @@ async def listener(flow: Flow, heard: str) -> str:
 
 
 async def relay(flow: Flow, input: str) -> str:
-    """Call inline steps in a row, some of them racing a timer. Each call shows what the flow has seen before it."""
+    """Call steps in a row, some of them racing a timer. Each call shows what the flow has seen before it."""
     for number in range(5):
-        call = flow.call(flow.random.choice(INLINE_STEPS[:4]), f"{number} {flow.now().timestamp()}")
+        call = flow.call(flow.random.choice(RELAYED), f"{number} {flow.now().timestamp()}")
         input += str(await (flow.first(flow.sleep(0.02), call) if number % 2 else call))[:4]
         if number == 0:
             flow.on_failure("acts", "relay")

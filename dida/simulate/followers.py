@@ -11,7 +11,7 @@ from dida.chains.messages import Ended, Failed, ReportTo
 from dida.chains.worker.effects import Report
 from dida.chains.worker.state import WorkerState
 from dida.flows.sessions import Sessions
-from dida.simulate.flows import FLOWS, INLINE_STEPS
+from dida.simulate.flows import FLOWS
 from dida.simulate.operators import ATOMIC, Done
 from dida.simulate.process import Process
 from dida.wire.flows import Turn
@@ -49,7 +49,7 @@ class Followers:
         if replay is None and turn.number:
             return None
         replay = replay or FLOWS[turn.flow].replay(turn.run, turn.input)
-        replay.runs_inline, replay.is_atomic = INLINE_STEPS.__contains__, ATOMIC.__contains__
+        replay.may_run_ahead = ATOMIC.__contains__
         sessions.keep(turn, replay, turned := replay.take(turn))
         members: dict[str, Any] = unstructure(turned)
         return members

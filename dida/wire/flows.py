@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from dida.blobs.references import value_reference
 from dida.permissions import Permission
+from dida.records import Access
 from dida.versions import Version
 from dida.wire.messages import Counter, Name, Request, Timestamp
 from dida.wire.options import ClientId, Option, SingleRunOptions, add_fields
@@ -34,6 +35,9 @@ ENTRY_BYTES = 200
 SHOWN = 60
 """The characters of a call's input that a history keeps; of a longer one it also has a hash."""
 INLINE = "inline"
+"""Release 0.3 gave this name to the result of a call for which it kept no run."""
+TURN_WAIT = 0.25
+"""The most seconds for which the report of a step waits for the turn that has travelled with it."""
 TURN_SECONDS = 5.0
 """The longest that a flow's code may take for one page of events."""
 
@@ -43,7 +47,7 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
 
     - start: `id` seeds its random numbers; after a restart, `value` is its input. `form` is that of the input,
       and `semantics` the version of the rules.
-    - result: the call `target` has returned `value`. Its `name` is INLINE if it was an inline step.
+    - result: the call `target` has returned `value`.
     - error: the call `target`, run `id`, has raised the type `name` with the message `value`.
     - timeout: the time of the wait `target` is over.
     - signal: `name` was sent with `value`, under the sender's `id`.
@@ -104,22 +108,22 @@ class Command(Struct, frozen=True, omit_defaults=True):
     """The ranges of the later calls that cannot be reactions to it: the items of a `map` that had begun before."""
     call: CallInfo | None = None
     undo_call: CallInfo | None = None
-    inline: bool = False
-    """True if a call may be an inline step (`dida.ledger.inline`). The leader decides."""
     atomic: bool = False
-    """True if it is atomic too, has no options, and is all that the flow waits for. Such a call may run ahead."""
+    """True if the call is atomic, needs nothing of its queue, and is all that the flow waits for. It may run ahead."""
     request: bool = False
     """True if a wait is that of `flow.request`. This is only shown: a replay does not compare it."""
 
 
 class RunAhead(Struct, frozen=True, array_like=True, gc=False):
-    """Lets a worker run atomic inline steps within a turn (`dida.chains.worker.run_ahead`)."""
+    """Lets a worker run atomic steps within a turn (`dida.chains.worker.run_ahead`)."""
 
     generation: int
     commands: int
     """The number of the turn's first command. These two determine the ids of the steps."""
     after: Timestamp
     traceparent: str
+    time: float = 0.0
+    """The leader's time of day. A leader of release 0.3, which would keep no runs for the steps, leaves it out."""
 
 
 class Progress(Struct, frozen=True, array_like=True, gc=False):
@@ -186,6 +190,10 @@ class AtomicStep(Struct, frozen=True, array_like=True, gc=False):
     result: Event
     ms: float
     warnings: tuple[str, ...]
+    printed: str = ""
+    reads: tuple[Access, ...] = ()
+    written: tuple[str, ...] = ()
+    """The keys that it has given a value, whose versions only the commit decides."""
 
 
 class AtomicSteps(Struct, frozen=True, array_like=True, gc=False):
@@ -218,12 +226,17 @@ class Turned(Struct, frozen=True, omit_defaults=True):
     outputs: Sequence[Output] = ()
     needs_upgrade: bool = False
     """True if the `problem` is that the first turn had no `progress`."""
+    time: float = 0.0
+    """If the turn has travelled with a call, the time of the result that the flow has seen."""
 
 
-def turn_after(turn: Turn, output: str, start: float, ms: float) -> Turn:
-    """Complete the turn that follows an inline step with its result. Worker and leader arrive at the same one."""
+def turn_after(turn: Turn, output: str, seconds: float) -> Turn:
+    """Complete the turn that has travelled with a call, whose step has taken so long to give that output.
+
+    Its time counts from the leader's, so a worker's wrong clock never enters a history.
+    """
     (event,) = turn.events
-    return replace(turn, events=(replace(event, time=round(max(event.time, start + ms / 1000), 6), value=output),))
+    return replace(turn, events=(replace(event, time=round(event.time + seconds, 6), value=output),))
 
 
 def page(items: Sequence[T], first: int = 0, used: int = 0) -> Sequence[T]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from inspect import cleandoc
+from operator import attrgetter
 from typing import Annotated, Any, TypedDict, TypeVar, get_args, get_type_hints
 
 from msgspec import Meta, Struct
@@ -115,12 +116,13 @@ def add_fields(
         namespace.setdefault("__annotations__", {}).setdefault(option.member, option.type)
         namespace.setdefault(option.member, option.default)
     namespace["option_fields"] = {name: option.member for name, option in options.items()}
+    namespace["option_values"] = attrgetter(*namespace["option_fields"].values())
     namespace["duration_fields"] = {options[name].member for name in DURATIONS & options.keys()}
 
 
 def options_of(message: Any) -> dict[str, Any]:
     """Return the options in a Struct that has called `add_fields`, by name."""
-    return {name: getattr(message, field) for name, field in message.option_fields.items()}
+    return dict(zip(message.option_fields, message.option_values(message), strict=True))
 
 
 class _Validated(Struct):

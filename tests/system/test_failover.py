@@ -1,4 +1,4 @@
-"""Durable runs, queue limits, schedules and inline steps across scheduler failures, as a mock API sees them.
+"""Durable runs, queue limits, schedules and flows across scheduler failures, as a mock API sees them.
 
 `make failover` runs this at full size; DURABLE_RUNS sets the number of runs.
 """
@@ -164,12 +164,12 @@ def test_every_acknowledged_run_ends_and_no_finished_step_repeats(system):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_inline_transfers_apply_once_and_no_recorded_call_repeats(system):
+def test_transfers_apply_once_and_no_recorded_call_repeats(system):
     urls = [f"127.0.0.1:{system.ports[id]}" for id in ("sc1", "sc2")]
     faults = "kill_leader kill_workers pause_leader kill_storage_node_and_leader kill_everything"
-    with payments.paying(lambda: dida.connect(*urls)) as (progress, runs_inline):
+    with payments.paying(lambda: dida.connect(*urls)) as (progress, runs_ahead):
         for fault in faults.split() * max(1, RUNS // 2500):
-            until("steps run inline", runs_inline)
+            until("steps run ahead", runs_ahead)
             getattr(system, fault)()
             progress(fault)
 

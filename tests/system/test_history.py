@@ -41,7 +41,7 @@ async def buy(flow: dida.Flow, text: str) -> str:
     flow.tag(stage="paying")
     return await flow.call(pay, text)
 
-@dida.operator(inline=True)
+@dida.operator(atomic=True)
 def note(text: str) -> str:
     return text
 
@@ -227,16 +227,15 @@ def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_pa
 
 
 def test_the_calls_of_a_flow_are_archived_although_the_ledger_is_full(tmp_path, stack):
-    """A full ledger drops a successful call at once. An inline step is only in its flow's tree."""
+    """A full ledger drops a successful call at once."""
     d = System(tmp_path, stack).connect()
     for _ in range(35):
         d.options(durable=True).call("pay", "filler")
     d.set_queue("slow", concurrency=5)
     (flow := d.submit("spread", 3)).value()
     assert [each.get("parent") for each in d.runs(queue="slow").runs] == [flow.id] * 3
-    (inline := d.options(tags={"waits": "until inline steps are allowed"}).submit("notes")).value()
-    assert [each["inline"] for each in inline.children().children] == [True]
-    assert ids(d, operator="note") == []
+    (flow := d.submit("notes")).value()
+    assert [each.get("parent") for each in d.runs(operator="note").runs] == [flow.id]
 
 
 def test_archived_and_recent_runs_are_deleted_by_their_ids(tmp_path, stack):

@@ -42,6 +42,8 @@ class Speculate(Struct, frozen=True):
     request: Execute
     buffer: WriteBuffer
     seconds: float
+    turn: Turn
+    """The turn that follows the step, as in `Parent`."""
 
 
 class Secure(Struct, frozen=True):
@@ -77,7 +79,10 @@ class Report(Struct, frozen=True):
 
 
 class TakeTurn(Struct, frozen=True):
-    """Give a turn to a flow that this worker holds. Gives its reply's members, or None if that is not possible."""
+    """Give a turn to a flow that this worker holds. Gives its reply's members, or None if they do not come soon.
+
+    The runner of the step before may have taken it already. The members then have the `time` that it has chosen.
+    """
 
     turn: Turn
 
@@ -105,6 +110,8 @@ class Outcome(Struct, frozen=True):
     stop: bool = False
     """True if it ends its chain early."""
     warnings: tuple[str, ...] = ()
+    printed: str = ""
+    """What the step has printed, if it has run ahead."""
 
 
 class StepFailed(Exception):
@@ -154,7 +161,7 @@ class RunnerLost(StepFailed):
 
 
 class StepTooSlow(Exception):
-    """A step that runs ahead has not ended in time. It goes on, but its outcome is ignored."""
+    """A step that runs ahead has not ended in time."""
 
 
 class StepSuperseded(Exception):

@@ -1,17 +1,16 @@
-"""Running ahead: a worker executes a flow's next atomic inline steps within its turn, and buffers their writes.
+"""Running ahead: a worker executes a flow's next atomic steps within its turn, and buffers their writes.
 
 Nothing leaves the worker but the turn's reply, so there is nothing to fence or to resume. The leader commits the buffer
 together with the flow's history (`dida.ledger.atomic`), or drops it. A step that does anything but succeed soon is left
-out, and then runs like any other inline step.
+out, and then runs like any other call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 from msgspec.structs import replace
 
+from dida.blobs.references import PREFIX
 from dida.chains.messages import Execute, Parent
 from dida.chains.records import Assignment, KnownValue, Meta
 from dida.chains.run_ids import call_id
@@ -19,68 +18,78 @@ from dida.chains.worker.effects import Outcome, Speculate, StepFailed, StepLost,
 from dida.chains.worker.state import WorkerState
 from dida.chains.worker.write_buffer import WriteBuffer
 from dida.errors import DidaError
-from dida.wire.flows import INLINE, AtomicStep, AtomicSteps, Command, Event, Turn, Turned
+from dida.wire.flows import TURN_WAIT, AtomicStep, AtomicSteps, Command, Event, Turn, Turned, turn_after
 from dida.wire.grammar import structure
 from dida.wire.options import MAX_DEADLINE
 
 MAX_STEPS = 16
-MAX_SECONDS = 0.25
+MAX_SECONDS = TURN_WAIT
 """The limits of one turn."""
 MAX_BYTES = 100_000
 """Of the reply to such a turn."""
-SLOW_FOR = 30.0
-"""Seconds for which an operator does not run ahead after it was too slow or too large for that."""
-MAX_SLOW = 1000
 
 
-def run_ahead(worker: WorkerState, turn: Turn, first: Turned, wall: Callable[[], float]) -> Work[Turned]:
+def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
     """Return the reply to a turn, whose flow has answered with `first`, with the steps that could run ahead."""
     assert turn.ahead is not None
     ends, number = worker.now() + MAX_SECONDS, turn.ahead.commands + len(first.commands) - 1
     meta = Meta("", "", after=dict(turn.ahead.after), traceparent=turn.ahead.traceparent)
+    clock_offset = max(turn.ahead.time, first.time, *(event.time for event in turn.events[-1:])) - worker.now()
     known: tuple[KnownValue, ...] = ()
     steps: list[AtomicStep] = []
     buffer, reply = WriteBuffer(bytes=sum(len(each.value) for each in first.commands[:-1])), first
-    while len(steps) < MAX_STEPS and (call := _atomic_call(reply, alone=bool(steps))) and (now := worker.now()) < ends:
+    while len(steps) < MAX_STEPS and (call := _atomic_call(reply, alone=bool(steps))):
+        now = worker.now()
+        if steps and now + 2 * steps[-1].ms / 1000 >= ends:
+            break
         if now < worker.slow.get(call.name, now) or buffer.bytes + len(call.value) > MAX_BYTES // 4:
             break
-        run, start, trial = call_id(turn.run, turn.ahead.generation, number + len(steps)), wall(), buffer.copy()
+        run = call_id(turn.run, turn.ahead.generation, number + len(steps))
+        start = clock_offset + now
+        trial = buffer.copy()
+        events = (Event("result", start, number + len(steps)),)
+        attached = replace(
+            turn, number=turn.number + len(steps) + 1, events=events, input="", ahead=None, progress=None
+        )
         request = _request(worker, turn, call, replace(meta.copy(), run=f"{run}~0.0"), run, start, known)
         try:
-            outcome: Outcome = yield Speculate(request, trial, ends - now)
+            outcome: Outcome = yield Speculate(request, trial, ends - now, attached)
         except StepTooSlow:
             if ends - now > MAX_SECONDS / 2:
-                _set_aside(worker, call.name)
+                worker.set_aside(call.name)
             break
         except (StepFailed, StepLost):
             break
-        if outcome.stop or not trial.usable or trial.bytes + len(outcome.output) > MAX_BYTES // 2:
+        if (
+            outcome.stop
+            or not trial.usable
+            or trial.bytes + len(outcome.output) + len(outcome.printed) > MAX_BYTES // 2
+        ):
             if not steps:
-                _set_aside(worker, call.name)
+                worker.set_aside(call.name)
+            break
+        if outcome.output.startswith(PREFIX):  # the flow would have to fetch it
+            worker.set_aside(call.name)
             break
         seconds = worker.now() - now
         worker.counts["executed"] += 1
         worker.took(call.name, "done", seconds)
-        result = Event("result", round(start + seconds, 6), number + len(steps), outcome.output, INLINE)
-        steps.append(AtomicStep(call, result, round(1000 * seconds, 3), outcome.warnings))
-        buffer, meta, known = trial, request.meta, outcome.known
-        buffer.bytes += len(outcome.output) + len(call.value)
-        members = yield TakeTurn(
-            replace(turn, number=turn.number + len(steps), events=(result,), input="", ahead=None, progress=None)
-        )
+        following = turn_after(attached, outcome.output, seconds)
         try:
-            reply = structure(members, Turned)
+            reply = structure((yield TakeTurn(following)), Turned)
         except DidaError:  # the session is gone
             return first
+        result = replace(following.events[0], time=reply.time or following.events[0].time)
+        written = tuple(key for key, values in trial.writes.items() if values is not buffer.writes.get(key))
+        ms = round(1000 * seconds, 3)
+        steps.append(AtomicStep(call, result, ms, outcome.warnings, outcome.printed, outcome.records, written))
+        buffer, meta, known = trial, request.meta, outcome.known
+        buffer.bytes += len(outcome.output) + len(outcome.printed) + len(call.value)
     if not steps:
         return first
     atomic = AtomicSteps(steps, buffer.checks, buffer.writes, meta.after, reply)
     whole = replace(first, commands=first.commands[:-1], more=True, atomic=atomic)
     return whole if _fits(whole, min(MAX_BYTES, worker.outcomes.max_line // 2)) else first
-
-
-def _set_aside(worker: WorkerState, operator: str) -> None:
-    worker.slow = dict(list(worker.slow.items())[-MAX_SLOW:]) | {operator: worker.now() + SLOW_FOR}
 
 
 def _atomic_call(reply: Turned, alone: bool) -> Command | None:

@@ -18,10 +18,14 @@ from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.timing import Timing
 from dida.errors import SUPERSEDED, DidaError, Unavailable
 from dida.metrics import LONG_BOUNDS, Durations
+from dida.wire.flows import TURN_WAIT
 from dida.wire.messages import Epoch, Ok
 
 MAX_OPERATORS_COUNTED = 100
 """The most operators, with their outcomes, that have metrics of their steps; all others share one."""
+SLOW_FOR = 30.0
+"""Seconds for which an operator does not run ahead after it was too slow or too large for that."""
+MAX_SLOW = 1000
 COUNTS = ("executed", "failed", "retried", "went_back", "passed_on", "handed_elsewhere")
 
 
@@ -90,8 +94,14 @@ class WorkerState:
         """Return the request as a new execution, which fences the older ones first."""
         return replace(request, epoch=Epoch(request.epoch.number + 1, self.incarnation), ask=True)
 
+    def set_aside(self, operator: str) -> None:
+        """Keep an operator from running ahead for a while."""
+        self.slow = dict(list(self.slow.items())[-MAX_SLOW:]) | {operator: self.now() + SLOW_FOR}
+
     def took(self, operator: str, outcome: str, seconds: float) -> None:
-        """Count a step for the metrics."""
+        """Count a step for the metrics. An operator that is still too slow stays set aside."""
+        if seconds > TURN_WAIT and operator in self.slow:
+            self.set_aside(operator)
         if (operator, outcome) not in self.durations:
             operator = operator if len(self.durations) < MAX_OPERATORS_COUNTED else "others"
             self.durations.setdefault((operator, outcome), Durations(LONG_BOUNDS))

@@ -12,8 +12,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dida.blobs.references import PREFIX
 from dida.chains import redo
-from dida.chains.messages import Adopt, Completed, Execute, Returned
+from dida.chains.messages import Adopt, Completed, Ended, Execute, Returned
 from dida.chains.worker.attempts import Attempts, StepMoved
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import (
@@ -33,7 +34,7 @@ from dida.chains.worker.reports import LineTooLong
 from dida.chains.worker.state import WorkerState, superseded
 from dida.errors import DidaError, Unreachable
 from dida.timestamps import merged
-from dida.wire.flows import turn_after
+from dida.wire.flows import TURN_WAIT, Turn, turn_after
 from dida.wire.messages import Ok
 
 MAX_PASSES = 50
@@ -198,15 +199,8 @@ class StepMachine:
                 yield Secure(done, written, min(self._budget.granted, SECURE_SECONDS))
                 done = self._now(done)
             ended = self._worker.outcomes.ended(done, self._printed(), stop)
-            # The report waits for the turn, so that is taken here only if the clock of the deadline can be stopped.
-            if done.parent and done.parent.turn and self._budget.flexible and not self._budget.stopping:
-                step = done.assignment
-                self._budget.set_exempt(True, self._worker.now())
-                turn = turn_after(done.parent.turn, step.output, step.start, step.ms)
-                if turn.ahead:  # the next steps read what this one has written
-                    turn = replace(turn, ahead=replace(turn.ahead, after=merged(turn.ahead.after, done.meta.after)))
-                turned = yield TakeTurn(turn)
-                ended = self._worker.outcomes.with_turn(ended, turned)
+            if done.parent and done.parent.turn and done.left > 4 * TURN_WAIT and not self._budget.stopping:
+                ended = yield from self._with_turn(ended, done.parent.turn)
             yield Report(ended, done)
             return
         except DidaError as problem:
@@ -217,6 +211,19 @@ class StepMachine:
             failed = StepFailed(f"was executed, but the outcome of its run has {problem}")
         failed.mark = done.assignment.mark
         raise failed
+
+    def _with_turn(self, ended: Ended, attached: Turn) -> Work[Ended]:
+        """Give the step's result to its flow, and return the report with the flow's next commands."""
+        step = ended.chain[-1]
+        if step.output.startswith(PREFIX):  # fetching a large value would hold up the report
+            return ended
+        turn = turn_after(attached, step.output, step.ms / 1000)
+        if turn.ahead and turn.ahead.after != ended.after:  # the next steps read what this one has written
+            turn = replace(turn, ahead=replace(turn.ahead, after=merged(turn.ahead.after, ended.after)))
+        members = yield TakeTurn(turn)
+        if members is None:
+            return ended
+        return self._worker.outcomes.with_turn(ended, {"time": turn.events[0].time, **members})
 
     def _go_back(self, request: Execute, lost: StepLost) -> Work[Execute | None]:
         """Return the request from the step on by which the lost updates have entered the run."""

@@ -58,8 +58,11 @@ class ChildProcess(ProcessProtocol):
 
     def send(self, message: m.Message) -> None:
         """Write a message, unless the process has ended."""
+        self._write(grammar.to_json(message) + b"\n")
+
+    def _write(self, lines: bytes) -> None:
         if not self.has_exited and m.FROM_WORKER in self._pipes:
-            self._writer.write(grammar.to_json(message) + b"\n")
+            self._writer.write(lines)
 
     def kill_group(self) -> None:
         """Kill the process together with the programs that it has started."""

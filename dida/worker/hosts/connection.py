@@ -23,6 +23,7 @@ from dida.runner.failures import UnawaitedCalls
 from dida.runner.policy import ExecutionPolicy
 from dida.runner.printing import Printed
 from dida.runner.storage import ENDED
+from dida.wire.flows import Turn
 from dida.wire.messages import Request
 from dida.worker.server.run_storage import RunStorage
 
@@ -37,6 +38,21 @@ Host = Callable[["Connection"], Awaitable[m.Done]]
 """Has an attempt executed somewhere. It opens the connection, and raises StepFailed if no `Done` comes in time."""
 
 _log = Logger()
+
+
+class AttachedTurn:
+    """The turn that follows an attempt. A host that holds the flow takes it by itself, and sets `answer`."""
+
+    def __init__(self, turn: Turn, now: float) -> None:
+        self.turn = turn
+        self.arrived = now
+        self.answer: Deferred[m.Answered | None] | None = None
+
+    def cancel(self) -> None:
+        """Stop expecting the answer."""
+        if self.answer is not None:
+            self.answer.cancel()
+            self.answer = None
 
 
 class Connection:
@@ -59,6 +75,7 @@ class Connection:
         self.printed = printed
         self.abort: tuple[m.Interruption, str] | None = None
         """If this is set, the abort hooks are called for an earlier attempt, in place of the operator."""
+        self.attached: AttachedTurn | None = None
         self.done: Deferred[Any] = Deferred()
         """It fires when the attempt has really ended, which may be long after its timeout."""
         self.is_open = False

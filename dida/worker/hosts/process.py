@@ -6,6 +6,7 @@ import os
 import select
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -20,9 +21,10 @@ from dida.runner.printing import MAX_LOGGED
 from dida.runner.process.crashes import ending, failed_import, place_in
 from dida.runner.process.interpreter import python_command
 from dida.runner.process.table import resident_memory
+from dida.wire import grammar
 from dida.wire.deployments import Manifest
 from dida.worker.hosts.child import ChildProcess
-from dida.worker.hosts.connection import Connection
+from dida.worker.hosts.connection import AttachedTurn, Connection
 
 STUCK_AFTER = 2.0
 """The seconds past its timeout after which a step counts as stuck."""
@@ -67,6 +69,7 @@ class RunnerProcess(ChildProcess):
         self._questions: dict[int, Deferred[Any]] = {}
         self._due: dict[int, float] = {}
         """When the timeout of each step is up. A step without one can still be stuck after it was cancelled."""
+        self._gathered: list[bytes] = []
         self._printed = b""
         self._last_line = ""
         self._refusal = ""
@@ -114,13 +117,21 @@ class RunnerProcess(ChildProcess):
         """Return the bytes of its resident memory, or 0 if they are not known."""
         return resident_memory(self.pid)
 
-    def begin(self, connection: Connection) -> Deferred[Any]:
+    def begin(self, connection: Connection, attached: AttachedTurn | None = None) -> Deferred[Any]:
         """Send an attempt to the runner, and return its `Done` or `Declined`."""
         id = self._new_id()
         self.steps[id] = connection
         self.steps_begun += not connection.abort
         self._due[id] = self.used + finite(connection.limit)
-        self.send(connection.open(id, self.send, "lines"))
+        start = connection.open(id, self.send, "lines")
+        if attached is None:
+            self.send(start)
+        else:
+            attached.cancel()  # another runner may have declined the attempt
+            attached.answer = self.ask(
+                partial(m.StartCall, start=start, turn=attached.turn, age=self.used - attached.arrived)
+            )
+            attached.answer.addErrback(lambda lost_or_cancelled: None)
         return connection.done
 
     def ask(self, question: Callable[[int], m.Message]) -> Deferred[Any]:
@@ -133,6 +144,23 @@ class RunnerProcess(ChildProcess):
         self.send(question(id))
         return answer
 
+    def send(self, message: m.Message) -> None:
+        """Write a message. Those for a busy runner go together, so that the two processes change places less often."""
+        line = grammar.to_json(message) + b"\n"
+        if self._gathered:
+            self._gathered.append(line)
+        elif len(self.steps) + self.open_turns > 1:
+            self._gathered.append(line)
+            self._reactor.callLater(0, self._flush)
+        else:
+            self._write(line)
+
+    def _flush(self) -> None:
+        lines = b"".join(self._gathered)
+        self._gathered.clear()
+        if lines and self._closed is None:
+            self._write(lines)
+
     def _new_id(self) -> int:
         self.used = self._reactor.seconds()
         return next(self._ids)
@@ -141,6 +169,7 @@ class RunnerProcess(ChildProcess):
         """Let it close its resources and end. One that has not loaded its code yet is killed."""
         self.retired = True
         if self._closed is None and not self.has_exited:
+            self._flush()
             self._closed = self._reactor.seconds()
             if self.manifest is None:
                 self.kill()

@@ -157,7 +157,10 @@ class Runners(RunnerGroup):
         """The runner may have been retired while the step waited for a thread. The result is then None."""
         if self._has_limits:
             self._retire_if_used_up(runner)
-        return runner.begin(connection) if runner.usable else succeed(None)
+        attached = connection.attached
+        if attached and (runner is not self._shared or attached.turn.run in self._suspects):
+            attached = None
+        return runner.begin(connection, attached) if runner.usable else succeed(None)
 
     def _too_late(self, runner: RunnerProcess, connection: Connection, late: TimedOut, left: float) -> StepFailed:
         """Return the failure of a step that has timed out. It is RunnerLost if another one may have held it up."""

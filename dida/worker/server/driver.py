@@ -37,6 +37,7 @@ from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.runner.failures import CodeLacking
 from dida.wire.messages import Error, Reply
+from dida.worker.hosts.connection import AttachedTurn
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.execution import Operators, WrongWorker
 from dida.worker.server.live import LiveChannel
@@ -104,6 +105,8 @@ class StepTask:
         self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
         self._work = self._machine.run()
         self._waiting: Deferred[Any] | None = None
+        turn = request.parent.turn if request.parent else None
+        self._attached = AttachedTurn(turn, driver.state.now()) if turn else None
 
     def resume(self, given: Any) -> None:
         """Give the machine the result of its last effect, and perform the next ones."""
@@ -136,6 +139,8 @@ class StepTask:
             if self._waiting is not None:
                 self._waiting.cancel()
             self._work.close()
+            if self._attached is not None:
+                self._attached.cancel()
             self._driver.on_end()
 
     def perform(self, effect: Effect) -> Deferred[Any] | None:
@@ -155,7 +160,7 @@ class StepTask:
                 scheduler = driver.state.leader.address_of(self._machine.request)
                 driver.pool.send(scheduler.host, scheduler.port, message, seconds, self.resume)
             case TakeTurn():
-                self._drive(None, driver.turns.take(effect.turn))
+                driver.turns.take_soon(effect.turn, self._attached, self.resume)
             case Secure():
                 self._drive(None, self._secure(effect))
             case Fence(request):
@@ -186,7 +191,7 @@ class StepTask:
         live = LiveChannel(driver.reactor, driver.pool, driver.state.leader, request) if is_live else None
         try:
             step = request, driver.storage, effect.budget, effect.history, self._printed
-            execute = partial(driver.operators.execute, *step, live=live)
+            execute = partial(driver.operators.execute, *step, live=live, attached=self._attached)
             if request.code or driver.versions.app is not None:
                 url = driver.state.leader.scheduler_of(request)
                 outcome = await driver.versions.run(request.code, url, effect.budget, execute)
@@ -195,6 +200,8 @@ class StepTask:
             if live is not None:
                 await live.finish()
         except StepFailed as problem:
+            if self._attached is not None:
+                self._attached.cancel()
             if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
             elif problem.trace and self in driver.tasks:

@@ -31,7 +31,7 @@ from dida.runner.policy import MAX_TIMEOUT, NO_TIMEOUT, ExecutionPolicy, engine_
 from dida.runner.printing import Printed
 from dida.runner.threads import Threads, TimedOut
 from dida.wire.live import NEEDS_FORMAT
-from dida.worker.hosts.connection import Connection, Host
+from dida.worker.hosts.connection import AttachedTurn, Connection, Host
 from dida.worker.hosts.group import RunnerLimits, RunnerSettings
 from dida.worker.hosts.isolated import Bounds, IsolatedHost
 from dida.worker.hosts.local import LocalHost
@@ -159,6 +159,7 @@ class Operators:
         runners: Runners | None = None,
         buffer: WriteBuffer | None = None,
         live: LiveCalls | None = None,
+        attached: AttachedTurn | None = None,
     ) -> Outcome:
         """Execute the request's next operator, within its run's budget. Without `runners` it is in the own folder.
 
@@ -186,7 +187,7 @@ class Operators:
         elif policy.isolation == "pool":
             host = (runners or self).pool.execute
         if buffer is not None and not policy.may_run_ahead:
-            raise StepFailed("is no longer an atomic inline step")
+            raise StepFailed("can no longer run ahead")
         label = policy.label or (runners.manifest.labels.get(name, "") if runners and runners.manifest else "")
         if label and label not in self.labels:
             raise WrongWorker(f"the label {label}: start a worker with --label {label}")
@@ -208,6 +209,7 @@ class Operators:
         if self._tracer_provider is not None:
             request = _in_own_span(request, self._tracer_provider)
         connection = Connection(request, policy, storage, limit, budget, printed)
+        connection.attached = attached
         self._connections.add(connection)
         try:
             return await connection.execute(host, history)
@@ -217,7 +219,7 @@ class Operators:
             raise
         finally:
             self._connections.remove(connection)
-            if connection.interruption and policy.has_abort_hooks:
+            if connection.interruption and policy.has_abort_hooks and buffer is None:
                 self.on_abort(connection)
 
     async def call_abort_hooks(self, aborted: Connection, runners: Runners) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from attrs import Factory, define
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 from dida.chains.journal import History
@@ -16,13 +18,17 @@ from dida.chains.worker.run_ahead import run_ahead
 from dida.chains.worker.state import WorkerState
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError
-from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
-from dida.wire.flows import Turn, Turned
+from dida.runner import messages as m
+from dida.runner.threads import TimedOut, within
+from dida.wire.flows import TURN_WAIT, Turn, Turned
 from dida.wire.grammar import structure, unstructure
 from dida.wire.messages import Ok, Reply
+from dida.worker.hosts.connection import AttachedTurn
 from dida.worker.server.execution import Operators
 from dida.worker.server.versions import Versions
+
+Members = Mapping[str, Any] | None
 
 
 @define(eq=False)
@@ -45,40 +51,87 @@ class TurnDriver:
     async def answer(self, turn: Turn) -> Reply:
         """Run a turn. Raises Unavailable."""
         reply = await self.versions.answer(turn)
-        if turn.ahead is None or not isinstance(reply, Ok) or self.storage.replicas.unknown or self.state.leaving:
-            return reply
+        first = self._before_atomic_call(turn, reply.object)
+        return reply if first is None else Ok((), await self._run_ahead(turn, first))
+
+    def take_soon(self, turn: Turn, attached: AttachedTurn | None, then: Callable[[Members], None]) -> None:
+        """Pass on the members of the reply to the turn after a step, or None if they take longer than TURN_WAIT."""
+        is_waiting = True
+
+        def finish(members: Members = None) -> None:
+            nonlocal is_waiting
+            if is_waiting:
+                is_waiting = False
+                self._deadlines.cancel(deadline)
+                then(members)
+
+        def go_on(members: Members) -> None:
+            first = self._before_atomic_call(turn, members) if members and is_waiting else None
+            if first is None:
+                finish(members)
+            else:
+                self._deadlines.cancel(deadline)  # running ahead has its own
+                Deferred.fromCoroutine(self._run_ahead(turn, first)).addCallback(finish)
+
+        deadline = self._deadlines.add(TURN_WAIT, finish)
+        self._take(turn, attached).addCallback(go_on)
+
+    def _take(self, turn: Turn, attached: AttachedTurn | None) -> Deferred[Members]:
+        """Return the members of a turn's reply. If there are none, the leader's own turn will find out why."""
+        if attached is None or attached.answer is None:
+            return Deferred.fromCoroutine(self._ask(turn))
+        return attached.answer.addCallback(self._members_of, turn)
+
+    async def _ask(self, turn: Turn) -> Members:
+        with suppress(DidaError):
+            reply = await self.versions.answer(turn)
+            return reply.object if isinstance(reply, Ok) else None
+        return None
+
+    def _members_of(self, answer: m.Answered | None, turn: Turn) -> Members:
+        if answer is None or answer.members is None or answer.members.get("needs_upgrade"):
+            return None
+        return self.versions.reply_to(turn, answer.members).object
+
+    def _before_atomic_call(self, turn: Turn, members: Mapping[str, Any]) -> Turned | None:
+        """Return a flow's answer if it ends with a call that can run ahead."""
+        if turn.ahead is None or not turn.ahead.time or self.state.leaving:
+            return None
         try:
-            first = structure(reply.object, Turned)
+            first = structure(members, Turned)
         except DidaError:
-            return reply  # the leader reports what is wrong with it
-        work = run_ahead(self.state, turn, first, time_of_day)
+            return None  # the leader reports what is wrong with it
+        return first if first.commands and first.commands[-1].atomic and not self.storage.replicas.unknown else None
+
+    async def _run_ahead(self, turn: Turn, first: Turned) -> Mapping[str, Any]:
+        work = run_ahead(self.state, turn, first)
+        attached = None
         try:
             effect = next(work)
             while True:
                 if isinstance(effect, TakeTurn):
-                    effect = work.send(await self.take(effect.turn))
+                    members = await within(self._deadlines, self._take(effect.turn, attached), TURN_WAIT)
+                    effect = work.send(None if isinstance(members, TimedOut) else members)
                     continue
                 assert isinstance(effect, Speculate)
-                outcome = await self._speculate(effect)
+                attached = AttachedTurn(effect.turn, self.reactor.seconds())
+                outcome = await self._speculate(effect, attached)
                 effect = work.throw(outcome) if isinstance(outcome, Exception) else work.send(outcome)
         except StopIteration as end:
-            return reply if end.value is first else Ok((), unstructure(end.value))
+            whole: Mapping[str, Any] = unstructure(end.value)
+            return whole
+        finally:
+            if attached is not None:
+                attached.cancel()
 
-    async def take(self, turn: Turn) -> Mapping[str, Any] | None:
-        """Return the members of a turn's reply; None if there is none."""
-        try:
-            reply = await self.answer(turn)
-        except DidaError:
-            return None  # the leader's own turn will meet the same problem, and report it
-        return reply.object if isinstance(reply, Ok) else None
-
-    def _speculate(self, effect: Speculate) -> Deferred[Outcome | Exception]:
-        """A step that is too slow is left to end by itself, because stopping it would cost its runner."""
+    def _speculate(self, effect: Speculate, attached: AttachedTurn) -> Deferred[Outcome | Exception]:
+        """A step that is too slow is cancelled, so that it does not go on beside its ordinary run."""
         result: Deferred[Outcome | Exception] = Deferred()
         budget = Budget(effect.request, self.reactor.seconds())
 
         def late() -> None:
-            attempt.cancel() if budget.queued else result.callback(StepTooSlow())
+            result.callback(StepFailed() if budget.queued else StepTooSlow())
+            attempt.cancel()
 
         def ended(outcome: Any) -> None:
             self._attempts.discard(attempt)
@@ -88,19 +141,21 @@ class TurnDriver:
                 result.callback(outcome if isinstance(outcome, Outcome | StepLost) else StepFailed())
 
         deadline = self._deadlines.add(effect.seconds, late)
-        self._attempts.add(attempt := Deferred.fromCoroutine(self._attempt(effect, budget)))
+        self._attempts.add(attempt := Deferred.fromCoroutine(self._attempt(effect, budget, attached)))
         attempt.addBoth(ended)
         return result
 
-    async def _attempt(self, effect: Speculate, budget: Budget) -> Outcome:
+    async def _attempt(self, effect: Speculate, budget: Budget, attached: AttachedTurn) -> Outcome:
         request = effect.request
         assert request.parent is not None
         printed = self.operators.log.of(request.parent.run, request.assignment.operator, 0, request.parent.root)
         step = request, self.storage, budget, History(request), printed
-        execute = partial(self.operators.execute, *step, buffer=effect.buffer)
+        execute = partial(self.operators.execute, *step, buffer=effect.buffer, attached=attached)
         try:
             if request.code or self.versions.app is not None:
-                return await self.versions.run(request.code, "", budget, execute)
-            return await execute()
+                outcome = await self.versions.run(request.code, "", budget, execute)
+            else:
+                outcome = await execute()
         finally:
-            printed.end()
+            text = printed.end()
+        return replace(outcome, printed=text)

@@ -92,6 +92,10 @@ class Versions:
             if problem.lack or not is_new:  # a flow that is under way waits until the code is repaired
                 raise Unavailable(f"it {problem}") from None
             members = {"problem": str(problem)}
+        return self.reply_to(turn, members)
+
+    def reply_to(self, turn: Turn, members: dict[str, Any] | None) -> Reply:
+        """Return the reply that has a runner's answer, and log what the flow has printed. Raises Unavailable."""
         if members and members.get("needs_upgrade"):  # an older leader would take the problem for the flow's own
             raise Unavailable(f"it {members['problem']}")
         if members and "printed" in members:

@@ -1,4 +1,4 @@
-"""The turn that follows an inline step holds back the step's report, and must not make it miss its deadline."""
+"""The turn that follows a step holds back the step's report, and must not make it miss its deadline."""
 
 import pytest
 
@@ -8,20 +8,20 @@ from dida.chains.worker.effects import Outcome, Report, TakeTurn
 from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.state import WorkerState
 from dida.chains.worker.step import StepMachine
-from dida.wire.flows import INLINE, Event, Turn
+from dida.wire.flows import Event, Turn
 
 
-def after_the_step(worker, flexible):
-    """Return the machine's work, and its first effect after an inline step has succeeded."""
-    turn = Turn("flow", "main", "1.0", 1, (Event("result", 0.0, 0, name=INLINE),))
+def after_the_step(worker, left):
+    """Return the machine's work, and its first effect after a step has succeeded."""
+    turn = Turn("flow", "main", "1.0", 1, (Event("result", 1000.0, 0),))
     request = Execute(
         meta=Meta(run="child~0.0", scheduler="localhost:1"),
         input="",
         next=0,
         size=1,
         chain=(Assignment("step", 0, "w1", "localhost", 2),),
-        left=2.0,
-        flexible=flexible,
+        left=left,
+        flexible=True,
         parent=Parent(run="child", position=0, previous="", term=1, turn=turn),
     )
     worker.on_execute(request)
@@ -35,13 +35,15 @@ def worker():
     return WorkerState("w1", "life", lambda: 0.0, Outcomes())
 
 
-def test_a_step_with_a_deadline_of_its_own_is_reported_at_once(worker):
-    _, effect = after_the_step(worker, flexible=False)
+def test_a_step_that_is_close_to_its_deadline_is_reported_at_once(worker):
+    _, effect = after_the_step(worker, left=0.2)
     assert isinstance(effect, Report)
 
 
-def test_the_default_deadline_stands_still_during_the_turn(worker):
-    _work, effect = after_the_step(worker, flexible=True)
-    (budget,) = worker.budgets
+@pytest.mark.parametrize(
+    ("members", "reported"), [(None, None), ({}, {"time": 1000.0}), ({"time": 1000.5}, {"time": 1000.5})]
+)
+def test_the_report_has_the_time_that_the_flow_saw(worker, members, reported):
+    work, effect = after_the_step(worker, left=60.0)
     assert isinstance(effect, TakeTurn)
-    assert (budget.left(now=30.0), budget.changed) == (2.0, True)
+    assert work.send(members).message.turned == reported

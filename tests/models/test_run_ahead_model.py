@@ -1,4 +1,4 @@
-"""An exhaustive model of atomic inline steps, whose writes share a commit with their flow's history.
+"""An exhaustive model of atomic steps that run ahead, whose writes share a commit with their flow's history.
 
 It shows that a commit that is all or nothing is enough: the
 leader answers a refusal by sending the batch again without the stale steps, which become ordinary children.
@@ -33,6 +33,7 @@ RULES = {
     "a staged batch has no atomic steps": LOST_UPDATE,
     "a batch replaces the leader row by version": TWICE,
     "a result leaves after its commit": UNCOMMITTED,
+    "the ended runs of the steps are in their batch": "a step has no run",
     "a stale step takes its successors with it": OUT_OF_ORDER,
     "that includes a successor that an earlier refusal made a child": OUT_OF_ORDER,
     "the rest of a refused batch is sent again": "a row is lost",
@@ -70,6 +71,8 @@ class Store(NamedTuple):
     other: bool = False
     records: frozenset = frozenset()
     """Pairs of a key and its version, which is negative while the key is deleted."""
+    runs: frozenset = frozenset()
+    """The steps in the history that are stored as ended runs."""
     applied: tuple = ()
     staged: frozenset = frozenset()
     locked: str = ""
@@ -203,11 +206,14 @@ class Model:
             store = store._replace(staged=store.staged | batch.steps)
         history, children = store.history | names(batch.steps), store.children | batch.children
         store = store._replace(history=history, children=children, other=store.other or batch.other)
+        if self.rule["the ended runs of the steps are in their batch"]:
+            store = store._replace(runs=store.runs | names(batch.steps))
         return store._replace(mark=batch.mark), None
 
     def saved(self, state, batch):
         """Note that a batch is committed. If it is an earlier attempt, steps that were dropped count after all."""
         leader, done = state.leader, names(batch.steps)
+        state = state._replace(store=state.store._replace(runs=state.store.runs | done))  # at the latest now
         ahead = frozenset(step for step in leader.ahead if step.name not in done)
         history, children = leader.history | done, leader.children | batch.children
         demoted, other = leader.demoted - done - children, leader.other and not batch.other
@@ -281,6 +287,8 @@ def leftovers(state):
         yield "a locked key delays the heartbeat"
     elif not store.other:
         yield "a row is lost"
+    if store.history - store.runs:
+        yield "a step has no run"
     if not store.locked and not set(store.applied) == store.history | state.finished == set(KEYS):
         yield "a flow never ends"
 

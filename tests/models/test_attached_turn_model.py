@@ -1,12 +1,13 @@
-"""An exhaustive model of inline steps: one flow with two calls and a compensation, and one change of leader.
+"""An exhaustive model of turns that travel with calls: a flow with two calls and a compensation, and a new leader.
 
 The flow registers a refund and calls a charge. Its second call takes the first thing that it sees afterwards: a signal,
 or the charge's result with its time. A signal, a cancellation, the takeover and one mishap each come at any moment, or
-never. In a mishap a step raises, a session is evicted, or a worker is given up for lost and may go on regardless. The
-tests combine any three of the four, since all four together have almost a million states.
+never. In a mishap a step fails, perhaps after its runner has given the flow a result, a turn is too slow for the
+report, a session is evicted, or a worker is given up for lost and may go on regardless. The tests combine any three of
+the four, since all four together have too many states.
 
 The model imports nothing from the product. A commit is one step, and so is a turn with its reply. The fence of a
-deposed leader's batches, and the epochs of ordinary children, are in test_ledger_model.py.
+deposed leader's batches, and the epochs of calls, are in test_ledger_model.py.
 """
 
 from itertools import combinations
@@ -21,27 +22,19 @@ LATE = "a step runs after its compensation"
 NEVER_ENDS = "the run never ends"
 
 RULES = {
-    "go follows the commit of the command": "a step runs without its intent",
-    "go is withheld from a step that has ended meanwhile": LATE,
-    "a leader with no recent commit does not say go": LATE,
-    "a worker refuses go from a lower term": LATE,
-    "the call is stored in the batch of its command": NEVER_ENDS,
-    "the call is removed in the batch of its outcome": "a recorded step runs again",
-    "a call beside an unfinished one is an ordinary child": NEVER_ENDS,
-    "a result is recorded with the worker's time": DIVERGES,
+    "a call is launched after the commit of its command": "a step runs without its intent",
+    "a leader with no recent commit launches nothing": LATE,
+    "a worker refuses a launch from a lower term": LATE,
+    "the call ends in the batch of its result": "a recorded step runs again",
+    "a result is recorded with the time that the flow saw": DIVERGES,
     "commands are dropped if an event was recorded meanwhile": DIVERGES,
-    "meanwhile begins at the session's last turn, not at go": DIVERGES,
     "commands are dropped if the session is another": DIVERGES,
-    "a flow whose commands are dropped is replayed": NEVER_ENDS,
+    "a flow whose commands are dropped gets a turn": NEVER_ENDS,
     "a result uses up a turn of the session": DIVERGES,
-    "a step that raises becomes a child": NEVER_ENDS,
-    "the step of a lost worker becomes a child": NEVER_ENDS,
     "the report of a lost worker is ignored": LATE,
-    "a new leader turns the stored call into a child": NEVER_ENDS,
-    "the child has the id of the step": LATE,
     "a new leader waits for the workers' reports": LATE,
     "a new leader adopts the steps that workers report": LATE,
-    "compensation waits for an inline step": LATE,
+    "compensation waits for an open call": LATE,
 }
 """Each with a promise that is broken without it."""
 
@@ -80,8 +73,6 @@ class Rows(NamedTuple):
     commands: tuple = ()
     seen: int = 0
     """The number of events that the commands answer."""
-    inline: Call | None = None
-    """The flow's one row for an inline call."""
     children: frozenset = frozenset()
     refunded: bool = False
 
@@ -89,15 +80,11 @@ class Rows(NamedTuple):
     def returned_or_cancelled(self):
         return "return" in self.commands or "cancelled" in self.commands
 
-    @property
-    def unfinished(self):
-        return self.children | {self.inline} - {None}
-
     def has_result(self, call):
         return any(isinstance(event, Result) and event.call == call.id for event in self.events)
 
     def without(self, call):
-        return self._replace(inline=None if self.inline == call else self.inline, children=self.children - {call})
+        return self._replace(children=self.children - {call})
 
 
 class Session(NamedTuple):
@@ -116,15 +103,13 @@ class Leader(NamedTuple):
     """The calls that it knows to be in flight."""
     informed: bool = True
     """The workers have reported, or have had the time to."""
-    inherited: Call | None = None
-    """An inline call of its predecessor that it has not made a child."""
 
 
 class Execution(NamedTuple):
     call: Call
     term: int
     session: tuple | None = None
-    """The id of the session that gets the result; None for an ordinary child."""
+    """The id of the session that gets the result; None if no turn is attached."""
     stage: str = "sent"
     """Then "running", and "succeeded" or "raised" while its report is under way."""
     position: int | None = None
@@ -142,7 +127,7 @@ class State(NamedTuple):
     """The highest term that the first leader's worker knows."""
     executions: frozenset = frozenset()
     belated: Execution | None = None
-    """A go that the deposed leader has yet to send."""
+    """A launch that the deposed leader has yet to send."""
     repeated: bool = False
     mishap: bool = False
 
@@ -211,26 +196,20 @@ class Model:
             if execution.stage == "running":
                 rest = state._replace(executions=state.executions - {execution}, mishap=True)
                 yield rest.executing(execution._replace(stage="raised"))
+            if execution.commands is not None:
+                rest = state._replace(executions=state.executions - {execution}, mishap=True)
+                for stage in ("succeeded", "raised"):
+                    yield rest.executing(execution._replace(stage=stage, commands=None))
         if not leader.informed:  # the worker is cut off from the new leader, and still follows the old one
             yield state.abandoned(leader.term - 1).led(informed=True)
         elif leader.waiting:
-            lost = state.abandoned(leader.term).led(session=None)
-            if leader.rows.inline is None or self.rule["the step of a lost worker becomes a child"]:
-                lost = lost.led(rows=self.promote(leader.rows), waiting=frozenset())
-            yield lost
-
-    def promote(self, rows):
-        """Turn the inline call, if there is one, into an ordinary child."""
-        if rows.inline is None:
-            return rows
-        child = rows.inline if self.rule["the child has the id of the step"] else rows.inline._replace(id=-1)
-        return rows._replace(inline=None, children=rows.children | {child})
+            yield state.abandoned(leader.term).led(session=None, waiting=frozenset())
 
     def take_over(self, state):
         """A report that is under way reaches the new leader, or is lost with the old one."""
-        rows = self.promote(state.rows) if self.rule["a new leader turns the stored call into a child"] else state.rows
-        belated = None if self.rule["a leader with no recent commit does not say go"] else self.go(state.leader)
-        leader = Leader(1, rows, state.rows, informed=False, inherited=rows.inline)
+        may_launch = not self.rule["a leader with no recent commit launches nothing"]
+        belated = next(self.launches(state.leader), None) if may_launch else None
+        leader = Leader(1, state.rows, state.rows, informed=False)
         state = state._replace(leader=leader, belated=belated)
         for stages in (("sent", "running"), ("sent", "running", "succeeded", "raised")):
             executions = frozenset(each for each in state.executions if each.stage in stages and not each.lost)
@@ -242,8 +221,6 @@ class Model:
             yield self.commit(state)
         if rows.seen < len(rows.events) and not rows.returned_or_cancelled:
             yield self.turn(state)
-        if go := self.go(leader):
-            yield self.dispatch(state, go)
         if not leader.informed:
             reported = {each.call for each in state.executions if each.stage != "sent" and each.term < leader.term}
             adopted = reported & rows.children if self.rule["a new leader adopts the steps that workers report"] else ()
@@ -253,15 +230,13 @@ class Model:
         if "cancelled" in rows.commands:
             yield from self.compensate(state)
         else:
-            for call in rows.children & leader.saved.children - leader.waiting:
-                yield self.dispatch(state, Execution(call, leader.term))
+            for execution in self.launches(leader):
+                yield self.dispatch(state, execution)
 
     def commit(self, state):
         rows = stored = state.leader.rows
-        if not self.rule["the call is stored in the batch of its command"]:
-            stored = rows._replace(inline=None)
-        if not self.rule["the call is removed in the batch of its outcome"]:
-            stored = rows._replace(inline=rows.inline or state.rows.inline)
+        if not self.rule["the call ends in the batch of its result"]:
+            stored = rows._replace(children=rows.children | state.rows.children)
         return state.led(saved=rows)._replace(rows=stored)
 
     def turn(self, state):
@@ -281,24 +256,18 @@ class Model:
         rows = state.leader.rows
         for command in commands[len(rows.commands) :]:
             rows = rows._replace(commands=(*rows.commands, command))
-            if not isinstance(command, Call):
-                continue
-            if rows.unfinished and self.rule["a call beside an unfinished one is an ordinary child"]:
+            if isinstance(command, Call):
                 rows = rows._replace(children=rows.children | {command})
-            else:
-                rows = rows._replace(inline=command)
         return state.led(rows=rows._replace(seen=len(rows.events)), session=Session(session, rows.events))
 
-    def go(self, leader):
-        """Return the execution that the leader may ask for now, if any. Only the leader that stored the call does."""
-        rows = leader.rows
-        call = (leader.saved if self.rule["go follows the commit of the command"] else rows).inline
-        if call is None or call == leader.inherited or call in leader.waiting | rows.children or rows.has_result(call):
-            return None
-        if call != rows.inline and self.rule["go is withheld from a step that has ended meanwhile"]:
-            return None
-        position = None if self.rule["meanwhile begins at the session's last turn, not at go"] else len(rows.events)
-        return Execution(call, leader.term, leader.session and leader.session.id, position=position)
+    def launches(self, leader):
+        """Yield the executions that the leader may ask for now. A sole call may have its turn attached, or not."""
+        rows, session = leader.rows, leader.session
+        stored = leader.saved if self.rule["a call is launched after the commit of its command"] else rows
+        for call in rows.children & stored.children - leader.waiting:
+            yield Execution(call, leader.term)
+            if session and session.events == rows.events and len(rows.children) == 1:
+                yield Execution(call, leader.term, session.id, position=len(rows.events))
 
     def dispatch(self, state, execution):
         state = state.executing(execution).led(waiting=state.leader.waiting | {execution.call})
@@ -307,16 +276,16 @@ class Model:
     def compensate(self, state):
         """End the steps that are not in flight, and refund once no step is left."""
         rows = state.leader.rows
-        for call in rows.unfinished - state.leader.waiting:
+        for call in rows.children - state.leader.waiting:
             yield state.led(rows=rows.without(call))
-        awaited = rows.unfinished if self.rule["compensation waits for an inline step"] else rows.children
+        awaited = rows.children if self.rule["compensation waits for an open call"] else ()
         if not (awaited or rows.refunded):
             yield state.noted(refunded=True)
 
     def advance(self, state, execution):
         state = state._replace(executions=state.executions - {execution})
         if execution.stage == "sent":
-            refused = execution.term < state.followed and self.rule["a worker refuses go from a lower term"]
+            refused = execution.term < state.followed and self.rule["a worker refuses a launch from a lower term"]
             yield state if refused else state.executing(execution._replace(stage="running"))
         elif execution.stage == "running":
             yield self.finish(state, execution._replace(stage="succeeded"))
@@ -327,35 +296,33 @@ class Model:
 
     def finish(self, state, execution):
         """The worker gives the result to the session, if it still has that, and reports the next commands with it."""
-        if (session := state.session(execution.session)) is None:
+        session = state.session(execution.session)
+        if session is None or len(session.events) != execution.position:
             return state.executing(execution)
         events = (*session.events, Result(execution.call.id, "worker"))
-        report = execution._replace(position=execution.position or len(session.events), commands=flow(events))
+        report = execution._replace(commands=flow(events))
         return state.holding(session._replace(events=events)).executing(report)
 
     def hear(self, state, report):
         leader, rows, call = state.leader, state.leader.rows, report.call
         answered = state.led(waiting=leader.waiting - {call})
-        if call not in rows.unfinished:
+        if call not in rows.children:
             yield answered
         elif report.stage == "succeeded":
             yield from self.record(answered, report)
-        elif call != rows.inline:
-            yield answered
         else:
-            yield answered.led(rows=self.promote(rows)) if self.rule["a step that raises becomes a child"] else state
+            yield answered
 
     def record(self, state, report):
         """Record a result. Dropping its commands is always allowed, so a stricter test for taking them is safe too."""
         session, rows = state.leader.session, state.leader.rows
-        stated = report.session and self.rule["a result is recorded with the worker's time"]
+        stated = report.commands and self.rule["a result is recorded with the time that the flow saw"]
         events = (*rows.events, Result(report.call.id, "worker" if stated else "leader"))
         state = state.led(rows=rows.without(report.call)._replace(events=events))
         if report.commands is None or rows.returned_or_cancelled:
             yield state
             return
-        dropped = state.led(session=None)
-        yield dropped if self.rule["a flow whose commands are dropped is replayed"] else dropped.noted(seen=len(events))
+        yield state if self.rule["a flow whose commands are dropped gets a turn"] else state.noted(seen=len(events))
         quiet = report.position == len(rows.events)
         same = session is not None and session.id == report.session
         if (quiet or not self.rule["commands are dropped if an event was recorded meanwhile"]) and (
@@ -389,7 +356,7 @@ def violations(state):
 
 
 def leftovers(state):
-    if not ("return" in state.rows.commands or state.rows.refunded) or state.rows.unfinished:
+    if not ("return" in state.rows.commands or state.rows.refunded) or state.rows.children:
         yield NEVER_ENDS
 
 
@@ -406,5 +373,5 @@ def test_every_rule_is_necessary(rule):
 
 
 def test_compensation_cannot_wait_for_a_lost_worker():
-    """A worker that is given up for lost can still charge after the refund, as it can with an ordinary child."""
+    """A worker that is given up for lost can still charge after the refund."""
     assert Model(("cancel", "mishap")).breaks(LIMIT)

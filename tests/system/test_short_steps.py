@@ -1,4 +1,4 @@
-"""Inline steps on real processes, while workers and leaders die. `make chaos SCENARIO=flows` runs the large size."""
+"""Short steps on real processes, while workers and leaders die. `make chaos SCENARIO=flows` runs the large size."""
 
 import random
 import re
@@ -8,6 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
+from dida.ledger.atomic import RAN_AHEAD
+from dida.ledger.children import WITH_ITS_FLOW
 from tests.support.apps import write
 from tools.harness.netcat import ask, object_of
 from tools.harness.nodes import until
@@ -22,27 +24,27 @@ def note(file, text):
     with open(file, "a") as log:
         log.write(text + "\\n")
 
-@dida.operator(inline=True)
+@dida.operator
 def step(file: str, number: int) -> int:
     note(file, str(number))
     time.sleep(0.01)
     return os.getpid()
 
-@dida.operator(inline=True, atomic=True)
+@dida.operator(atomic=True)
 def count(ctx) -> None:
     ctx.state.update("count", int, lambda n: n + 1, default=0)
 
 @dida.flow
 async def steps(flow, file: str, size: int) -> bool:
     for number in range(size):
-        pid = await flow.call(step, file, number)
+        await flow.call(step, file, number)
         await flow.call(count)
-    return pid == os.getpid()
+    return True
 
 class Keys(enum.StrEnum):
     TOTAL = "total"
 
-@dida.operator(inline=True, atomic=True)
+@dida.operator(atomic=True)
 def add(ctx, key: str, how: str = "") -> tuple[int, str]:
     total = ctx.state.update(Keys.TOTAL if key == "total" else key, int, lambda n: n + 1, default=0)
     if how == "fail":
@@ -50,7 +52,7 @@ def add(ctx, key: str, how: str = "") -> tuple[int, str]:
     time.sleep(0.6 * (how == "slow"))
     return total, ctx.run
 
-@dida.operator(inline=True, atomic=True)
+@dida.operator(atomic=True)
 async def clear(ctx, key: str) -> bool:
     return await ctx.state.delete(key)
 
@@ -64,7 +66,7 @@ async def adds(flow, key: str, hows: list[str]) -> list[int]:
             seen.append(-int(failure.message))
     return seen
 
-@dida.operator(inline=True, timeout=120)
+@dida.operator(timeout=120)
 def charge(ctx, file: str) -> None:
     note(file, f"began {ctx.idempotency_key}")
     while not os.path.exists(file + ".go"):
@@ -79,36 +81,103 @@ def refund(file: str) -> None:
 async def pay(flow, file: str) -> None:
     flow.on_failure(refund, file)
     await flow.call(charge, file)
+
+@dida.operator
+def quick() -> None:
+    pass
+
+@dida.flow
+async def ponders(flow, file: str) -> None:
+    await flow.call(quick)
+    while not os.path.exists(file):
+        time.sleep(0.01)
+    print("pondered")
+
+@dida.operator(atomic=True)
+def speak(ctx) -> None:
+    ctx.state.set(ctx.run, 1)
+    print("spoken")
+
+@dida.flow
+async def speaks(flow) -> None:
+    await flow.options(tags={"kind": "speech"}).call("speak")
+
+@dida.operator(retries=1, backoff=0.8)
+def hiccup(ctx, fails: bool) -> None:
+    assert not fails or ctx.attempt > 1
+
+@dida.flow
+async def timed(flow) -> float:
+    for _ in range(20):
+        await flow.call(hiccup, False)
+    began = flow.now()
+    await flow.call(hiccup, True)
+    return (flow.now() - began).total_seconds()
 """
 
 
 @pytest.fixture(scope="module")
 def system(tmp_path_factory):
-    folder = write(tmp_path_factory.mktemp("inline"), {"tasks.py": TASKS})
+    folder = write(tmp_path_factory.mktemp("short"), {"tasks.py": TASKS})
     with DurableSystem(folder, "s1 w1 w2 sc1 sc2", worker="--modules tasks") as made:
         yield made
 
 
 @pytest.fixture
 def d(system):
-    def runs_inline():
+    def is_fast():
         run = client.submit("steps", str(system.folder / "probe"), 1)
-        return run.value(60) and all(each.get("inline") for each in run.children().children)
+        return run.value(60) and reasons(client, run)[-1] == RAN_AHEAD
 
     with system.connect() as client:
-        until("the leader has asked its standby", runs_inline, 60)
+        until("the leader has asked its standby", is_fast, 60)
         yield client
+
+
+def reasons(d, run):
+    """Return why each call of a flow has got its worker."""
+    return [d.find(each["run"]).status()["steps"][0]["why"] for each in run.children().children]
 
 
 def lines(file):
     return file.read_text().splitlines() if file.exists() else []
 
 
-def test_a_step_runs_in_the_process_of_its_flow_and_is_shown(system, d, tmp_path):
+def test_every_call_is_a_run(system, d, tmp_path):
     run = d.submit("steps", str(tmp_path / "log"), 3)
-    assert (run.value(), d.runs(operator="step", since=run.status()["start"]).runs) == (True, [])
+    run.value()
+    for name in ("step", "count"):
+        assert sum(each.get("parent") == run.id for each in d.runs(operator=name).runs) == 3
     shown = CliRunner().invoke(main, ["show", run.id, "--url", system.urls("scheduler")["sc1"]]).stdout
     assert [len(re.findall(f"─ {name}  done", shown)) for name in ("step", "count")] == [3, 3], shown
+
+
+def test_a_slow_turn_does_not_hold_back_the_outcome_of_its_step(d, tmp_path):
+    def reason_for_a_step_before_a_slow_turn():
+        (file := tmp_path / "go").unlink(missing_ok=True)
+        run = d.submit("ponders", str(file))
+        until("the step is done", lambda: [each["phase"] for each in run.children().children] == ["done"])
+        file.touch()
+        run.value()
+        assert [line.text for line in run.logs()] == ["pondered"]
+        return reasons(d, run)
+
+    until("the turn has travelled", lambda: reason_for_a_step_before_a_slow_turn() == [WITH_ITS_FLOW], 60)
+
+
+def test_a_step_that_has_run_ahead_keeps_its_tags_output_and_records(d):
+    def call_that_ran_ahead():
+        (run := d.submit("speaks")).value()
+        return reasons(d, run) == [RAN_AHEAD] and d.find(run.children().children[0]["run"])
+
+    call = until("a call by name runs ahead", call_that_ran_ahead, 60)
+    assert [line.text for line in call.logs()] == ["spoken"]
+    assert call.id in [each["run"] for each in d.runs(tags={"kind": "speech"}).runs]
+    assert [each["run"] for each in d.runs(record=call.id, operator="speak").runs] == [call.id]
+
+
+def test_the_flows_time_includes_the_pause_before_a_retry(d):
+    assert d.call("timed") > 0.5
 
 
 def test_consecutive_atomic_steps_share_a_commit_and_keep_their_versions(system, d):

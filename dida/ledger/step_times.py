@@ -1,0 +1,27 @@
+"""How long the recent steps of each operator have taken. Only short steps are kept on the worker of their flow."""
+
+from __future__ import annotations
+
+SHORT_MS = 50.0
+"""Beyond this, choosing the best worker gains more than saving the request for a turn does."""
+WEIGHT = 0.25
+"""The share of the newest step in an operator's average."""
+MAX_OPERATORS = 10_000
+
+
+class StepTimes:
+    """An operator's steps do not count as short until one of them has ended."""
+
+    def __init__(self) -> None:
+        self._averages: dict[str, float] = {}
+
+    def add(self, operator: str, ms: float) -> None:
+        """Note the milliseconds that a step has taken."""
+        average = self._averages.get(operator, ms)
+        if len(self._averages) >= MAX_OPERATORS:
+            self._averages.clear()
+        self._averages[operator] = average + WEIGHT * (ms - average)
+
+    def is_short(self, operator: str) -> bool:
+        """Return True if the operator's recent steps were short."""
+        return self._averages.get(operator, SHORT_MS) < SHORT_MS
