@@ -33,7 +33,7 @@ CHAINS = {
     "chain-state": (4, "ReadWriteOperator", 500),
 }
 """Rows of chains of three: storage nodes, operator, number of runs for each second of `--seconds`."""
-ROWS = (*REQUESTS, *CHAINS)
+ROWS = (*REQUESTS, *CHAINS, "calls")
 HERE = Path(__file__).resolve().parent.parent
 
 
@@ -114,6 +114,16 @@ def pairs_of(row: str, given: argparse.Namespace) -> Iterator[tuple[Turn, Turn]]
                 yield (second, first) if number % 2 else (first, second)
 
 
+def calls_in(clone: Path, python: str) -> dict[str, int]:
+    """Return the Python calls that a flow and a job take in a clone of release 0.3 or later."""
+    words = [python, "-P", str(HERE / "benchmarks" / "calls.py")]
+    environment = os.environ | {"PYTHONPATH": str(clone)}
+    ended = subprocess.run(words, cwd=clone, env=environment, stdout=PIPE, text=True, timeout=600, check=False)
+    if ended.returncode:
+        raise SystemExit(f"counting the calls in {clone} failed")
+    return {name: int(calls) for name, calls in map(str.split, ended.stdout.splitlines())}
+
+
 def main(words: Sequence[str]) -> int:
     """Run the command; return 1 if a limit is passed."""
     options = argparse.ArgumentParser(prog="make compare", description=__doc__)
@@ -141,7 +151,7 @@ def main(words: Sequence[str]) -> int:
         )
     print("row                old /s    new /s  ratio  old CPU s  new CPU s  ratio  quartiles")
     passed = []
-    for row in given.rows:
+    for row in (each for each in given.rows if each != "calls"):
         pairs = list(pairs_of(row, given))
         old, new = (Turn(*map(median, zip(*turns, strict=True))) for turns in zip(*pairs, strict=True))
         speed = median(after.rate / before.rate for before, after in pairs)
@@ -152,6 +162,13 @@ def main(words: Sequence[str]) -> int:
             flush=True,
         )
         passed += [row] if ratio > given.most else []
+    if "calls" in given.rows:
+        old_calls = calls_in(given.other, given.python)
+        for name, calls in calls_in(HERE, sys.executable).items():
+            print(
+                f"Python calls per {name}: old {old_calls[name]:,}, new {calls:,}, ratio {calls / old_calls[name]:.2f}"
+            )
+            passed += [f"calls per {name}"] if calls > given.most * old_calls[name] else []
     print(
         f"CPU seconds per 100,000 requests; limit {given.most}"
         + (f", exceeded by {', '.join(passed)}" if passed else "")

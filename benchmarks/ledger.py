@@ -90,14 +90,27 @@ def job_rate(system: Chains, count: int, job: str = JOB) -> float:
     return count / (time.perf_counter() - begun)
 
 
+def _dbos(bench: Bench, stack: ExitStack, measurement: str, count: int, target: Target) -> list[Other]:
+    """Start DBOS and return its side of a row, or nothing if it is not installed."""
+    dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
+    return [("DBOS", partial(dbos, measurement, bench.scaled(count)), target)] if dbos else []
+
+
 def queues(bench: Bench) -> Iterator[Row]:
-    """Jobs per second, from the first submission to the last outcome."""
-    with durable_system(("--operators", str(OPERATORS))) as system, ExitStack() as stack:
-        dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
-        others = [("DBOS", partial(dbos, "queue", bench.scaled(200)), at_least(5))] if dbos else []
-        yield in_turns_row(
-            bench, "queues", "queued jobs finished", "/s", partial(job_rate, system, bench.scaled(2000)), others
-        )
+    """Jobs per second, and the time until one is stored while the earlier ones run."""
+
+    def submit() -> float:
+        p50 = one_by_one(system.port, JOB, bench.scaled(200), "ok").p50
+        _drain(system)
+        return p50
+
+    with durable_system() as system, ExitStack() as stack:
+        others = _dbos(bench, stack, "queue", 200, at_least(6))
+        rate = partial(job_rate, system, bench.scaled(2000))
+        yield in_turns_row(bench, "queues", "queued jobs finished", "/s", rate, others)
+    with durable_system() as system, ExitStack() as stack:
+        others = _dbos(bench, stack, "enqueue-p50", 200, at_most(1.5))
+        yield in_turns_row(bench, "queues", "one durable submit, p50", "ms", submit, others)
 
 
 def cpu_per_job(bench: Bench, system: Chains, job: str = JOB) -> float:
@@ -151,33 +164,29 @@ def backlog(bench: Bench) -> Iterator[Row]:
     yield Row(group="backlog", what=f"failover, {many:,} queued", dida=Figure.median(taken, "s"), beside=(timeout,))
 
 
+def flow_rate(bench: Bench, system: Chains, name: str = "in_a_row") -> float:
+    """Return how many flows of three steps end in a second."""
+    return pipelined(system.port, repeat(f"#r {_flow(name, 3)}", bench.scaled(400)), AT_ONCE, b"#r ok done")
+
+
 def flows(bench: Bench) -> Iterator[Row]:
-    """Flows of three steps in a row: ordinary and inline empty ones, and inline ones that each update a record."""
-
-    def rate(name: str) -> float:
-        return pipelined(system.port, repeat(f"#r {_flow(name, 3)}", bench.scaled(400)), AT_ONCE, b"#r ok done")
-
-    with durable_system() as system, ExitStack() as stack:
-        dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
-        temporal = bench.peer(stack, "Temporal", peers.workflows("temporal", bench.peers_python))
-        until("steps run inline", lambda: _runs_inline(system))
-        for what, name, theirs, least, most in (
-            ("3 steps", "in_a_row", "", 2.3 / 1.25, 2.3 * 1.25),
-            ("3 inline steps", "inline_in_a_row", "", 3, 2),
-            ("3 inline updates", "atomic_in_a_row", "updates-", 3.5, 1.3),
-        ):
-            others = [("DBOS", partial(dbos, f"{theirs}rate", bench.scaled(100)), at_least(least))] if dbos else []
-            yield in_turns_row(bench, "flows", f"flow of {what}, {AT_ONCE} at once", "/s", partial(rate, name), others)
-            others = [("DBOS", partial(dbos, f"{theirs}p50", bench.scaled(60)), at_most(most))] if dbos else []
-            if temporal and name == "in_a_row":
+    """Flows of three steps in a row, which are empty or each update a record. Each row has fresh systems."""
+    for what, name, theirs, least, most in (
+        ("3 steps", "in_a_row", "", 2.2, 2),
+        ("3 atomic updates", "atomic_in_a_row", "updates-", 4.5, 0.8),
+    ):
+        with durable_system() as system, ExitStack() as stack:
+            others = _dbos(bench, stack, f"{theirs}rate", 100, at_least(least))
+            rate = partial(flow_rate, bench, system, name)
+            yield in_turns_row(bench, "flows", f"flow of {what}, {AT_ONCE} at once", "/s", rate, others)
+        with durable_system() as system, ExitStack() as stack:
+            others = _dbos(bench, stack, f"{theirs}p50", 60, at_most(most))
+            if not theirs and (
+                temporal := bench.peer(stack, "Temporal", peers.workflows("temporal", bench.peers_python))
+            ):
                 others.append(("Temporal", partial(temporal, "p50", bench.scaled(10)), at_most(0.1)))
             p50 = partial(flow_p50, bench, system, name)
             yield in_turns_row(bench, "flows", f"flow of {what}, one at a time, p50", "ms", p50, others)
-
-
-def _runs_inline(system: Chains) -> bool:
-    run = object_of(ask(system.port, _flow("inline_in_a_row", 1)))["run"]
-    return "inline" in object_of(ask(system.port, f"tree {run}"))["children"][0]
 
 
 def children(bench: Bench) -> Iterator[Row]:

@@ -14,6 +14,7 @@ from benchmarks.backup import backup
 from benchmarks.bench import Bench
 from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
+from benchmarks.calls import calls
 from benchmarks.cluster import resize, slow_server
 from benchmarks.delays import delays
 from benchmarks.durable import durable
@@ -363,6 +364,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "queues": ledger.queues,
     "backlog": ledger.backlog,
     "flows": ledger.flows,
+    "calls": calls,
     "runners": runners,
     "pool": pool,
     "live": live,

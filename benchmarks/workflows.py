@@ -26,8 +26,12 @@ POLL = 0.05
 """Seconds between DBOS's polls of its queue. Its default of one second would dominate a short measurement."""
 
 
-def _serve(flows: Mapping[str, Callable[[], object]], **batches: Callable[[int], None]) -> None:
-    """`flows` are by the prefix of their measurements."""
+def _serve(
+    flows: Mapping[str, Callable[[], object]],
+    drain: Callable[[], None] = lambda: None,
+    **batches: Callable[[int], None],
+) -> None:
+    """`flows` are by the prefix of their measurements. `drain` waits for the work that one has left."""
 
     def concurrently(run: Callable[[], object], count: int) -> None:
         with ThreadPoolExecutor(AT_ONCE) as pool:
@@ -36,10 +40,13 @@ def _serve(flows: Mapping[str, Callable[[], object]], **batches: Callable[[int],
     for prefix, run in flows.items():
         batches[f"{prefix}rate"] = partial(concurrently, run)
         concurrently(run, 20)
+    drain()
     print("ready", flush=True)
     for what, count in map(str.split, sys.stdin):
         if what.endswith("p50"):
-            print(1000 * median(repeat(flows[what.removesuffix("p50")], number=1, repeat=int(count))), flush=True)
+            times = repeat(flows[what.removesuffix("p50")], number=1, repeat=int(count))
+            drain()
+            print(1000 * median(times), flush=True)
         else:
             begun = time.perf_counter()
             batches[what](int(count))
@@ -73,6 +80,9 @@ def _dbos(url: str) -> None:
     def enqueue(count: int) -> None:
         for handle in [queue.enqueue(queued, "x" * 100) for _ in range(count)][-1:]:
             handle.get_result(polling_interval_sec=POLL)
+        drain()
+
+    def drain() -> None:
         while dbos.list_queued_workflows(limit=1):
             time.sleep(POLL)
 
@@ -86,7 +96,12 @@ def _dbos(url: str) -> None:
     set_up()
     queue = dbos.register_queue("jobs", polling_interval_sec=POLL)
     enqueue(5)
-    _serve({"": flow, "updates-": lambda: updating(randrange(1000))}, queue=enqueue)
+    flows = {
+        "": flow,
+        "updates-": lambda: updating(randrange(1000)),
+        "enqueue-": partial(queue.enqueue, queued, "x" * 100),
+    }
+    _serve(flows, drain, queue=enqueue)
 
 
 class Three:

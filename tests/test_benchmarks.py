@@ -235,5 +235,5 @@ def test_a_missing_peer_is_left_out_with_the_reason(monkeypatch):
     brief = rows.Bench(seconds=0.05, turns=1)
     assert [(row.dida.value > 0, row.ratio, row.reached) for row in rows.GROUPS["flows"](brief)] == [
         (True, None, None)
-    ] * 6
+    ] * 4
     assert brief.notes == ["DBOS is left out: no initdb", "Temporal is left out: no temporal"]

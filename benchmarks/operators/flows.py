@@ -26,20 +26,9 @@ async def sleeper(flow: dida.Flow, seconds: int) -> None:
     await flow.sleep(seconds)
 
 
-@dida.operator(inline=True)
-def inline(number: int) -> None:
-    pass
-
-
-@dida.operator(inline=True, atomic=True)
+@dida.operator(atomic=True)
 def count(ctx: dida.Context, key: str) -> None:
     ctx.state.update(key, int, lambda number: number + 1, default=0)
-
-
-@dida.flow
-async def inline_in_a_row(flow: dida.Flow, calls: int) -> None:
-    for number in range(calls):
-        await flow.call(inline, number)
 
 
 @dida.flow
