@@ -38,7 +38,7 @@ def test_runs(start_node, port):
 
 
 def test_the_first_commit_raises_the_format(tmp_path, start_node, port):
-    """Until then older releases can open the directory. A restored backup has the new format, and the ledger."""
+    """Until then older releases can open the directory. A restored backup has the ledger, and the format for it."""
 
     def format_of(directory):
         return json.loads((tmp_path / directory / "identity.json").read_text())["format"]
@@ -50,7 +50,7 @@ def test_the_first_commit_raises_the_format(tmp_path, start_node, port):
     assert "memory" not in object_of(node.ask('ledger-commit {"writes": {"count": "row"}}'))
     assert archive.backup(tmp_path / "s1", tmp_path / "new").records == 2
     archive.restore(tmp_path / "new", tmp_path / "restored")
-    assert format_of("s1") == format_of("restored") == 2
+    assert (format_of("s1"), format_of("restored")) == (4, 2)  # only a log has commits by reference
     restored = start_node("dida-storage", "--id", "s1", "--replica", "1", "--data", "restored", port=free_port())
     assert restored.ask("read count").startswith("ok 44 4.1")
     assert restored.ask("ledger-read count").startswith("ok row 1.1")
