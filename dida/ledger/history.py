@@ -172,7 +172,8 @@ class History:
 
         The pause grows with the history, so all such replays together cost a bounded amount for each step.
         """
-        self.careful_until = len(self.commands) * 3 // 2 + 1
+        length = len(self.commands)
+        self.careful_until = length + min(length // 2, 50) + length // 20 + 1
 
     def mark_seen(self, events: int) -> None:
         """Record that the flow has reacted to so many events."""

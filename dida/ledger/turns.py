@@ -49,13 +49,24 @@ class Turns:
         self._term = term
         self._numbers = count()
         self._losses: dict[str, int] = {}
+        self._paused: dict[Job, float] = {}
+        """The flows that get no turn for now, each with the time at which that ends."""
+
+    def pause(self, job: Job) -> None:
+        """Give a flow no turn until `resume`, or for DEADLINE, so that its history comes to rest."""
+        self._paused[job] = self._jobs.environment.now() + DEADLINE
+
+    def resume(self, job: Job) -> None:
+        """End a flow's pause."""
+        if self._paused.pop(job, None) is not None:
+            self._flows.review(job)
 
     def due(self, workers: Places) -> Iterator[tuple[str, Turn]]:
         """Yield the turns to send now, with their workers. Each must be followed by `on_reply` or `on_lost`."""
         jobs, flows = self._jobs, self._flows
         while workers and flows.runnable and not jobs.halted and len(self.in_flight) < IN_FLIGHT:
             job, _ = flows.runnable.popitem(last=False)
-            if job.id in self.in_flight or job in self.proposals.open:
+            if job.id in self.in_flight or job in self.proposals.open or job in self._paused:
                 continue
             session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.environment.catalog
             if session is None or session.worker not in workers:
@@ -71,7 +82,8 @@ class Turns:
             input, code = "" if session.turns else flows.input_of(job).text, job.code or ""
             events = tuple(page(history.events, session.events, 4 * len(input)))
             is_last = session.events + len(events) == len(history.events) and job.id not in jobs.families.children
-            ahead = self.proposals.permit(job, session) if is_last else None
+            is_free = is_last and not any(each.kind == "call" for each in history.open.values())  # as after a retry
+            ahead = self.proposals.permit(job, session) if is_free else None
             turn = self.turn(job, session.id, session.turns, events, input, code, ahead)
             self.in_flight[job.id] = session.worker, turn
             yield session.worker, turn
@@ -80,7 +92,7 @@ class Turns:
         """Return the worker that holds a child's flow, if the child's current step is all that the flow waits for."""
         job = self._jobs.all.get(child.parent)
         session = job and self._idle_session(job)
-        if job is None or not session or len(child.steps) + 1 < len(child.operators):
+        if job is None or not session or job in self._paused or len(child.steps) + 1 < len(child.operators):
             return ""
         history = self._flows.histories[job.id]
         call = history.open.get(child.command)
@@ -161,6 +173,9 @@ class Turns:
         for worker, turn in list(self.in_flight.values()):
             if worker not in there:
                 self.on_lost(turn)
+        for job, until in list(self._paused.items()):
+            if until <= self._jobs.environment.now():
+                self.resume(job)
         stalled, self.stalled = self.stalled, {}
         for job in stalled:
             self._flows.review(job)

@@ -14,7 +14,6 @@ from contextlib import suppress
 from contextvars import ContextVar, Token
 from typing import Any
 
-from dida.protocols.clock import time_of_day
 from dida.runner import messages as m
 from dida.runner.log_levels import own_logs
 from dida.runner.log_lines import LineCutter, level_of_write, with_level
@@ -112,15 +111,15 @@ class FlowPrinted(Printed):
 
     def __init__(self, is_replaying: Callable[[], bool]) -> None:
         self._is_replaying = is_replaying
-        self._taken: list[tuple[float, str, str]] = []
-        self._cutter = LineCutter(lambda level, text: self._taken.append((time_of_day(), level, text)))
+        self._taken: list[tuple[str, str]] = []
+        self._cutter = LineCutter(lambda level, text: self._taken.append((level, text)))
 
     def write(self, data: bytes, level: str = STDOUT) -> None:
         if not self._is_replaying():
             self._cutter.write(data, level)
 
-    def take_lines(self) -> list[tuple[float, str, str]]:
-        """Return the time, level and text of each line since the last call."""
+    def take_lines(self) -> list[tuple[str, str]]:
+        """Return the level and text of each line since the last call."""
         self._cutter.end()
         lines, self._taken = self._taken, []
         return lines

@@ -20,8 +20,8 @@ from dida.wire.grammar import structure
 from dida.wire.live import PARENT_STAYS, ListOutdated, Upgrade
 from dida.wire.messages import Error, Ok
 
-TRIES = 5
-"""How often a flow is replayed while its history keeps changing."""
+TRIES = 8
+"""How often a flow is replayed while its history keeps changing. It is paused after the first time."""
 PAGE = 1000
 
 
@@ -64,7 +64,9 @@ class Upgrades:
             members["parent"] = parent.id
             if not request.dry_run:
                 return Ok((), {**members, "to": jobs.code or None, "upgraded": False, "reason": PARENT_STAYS})
-        for _ in range(TRIES):
+        for attempt in range(TRIES):
+            if attempt:
+                ledger.turns.pause(job)
             before, code = self._state(ledger, job), jobs.code
             reason = self._missing(ledger, job, code) or (yield from self._replay(ledger, job, code))
             if self._election.state.ledger is not ledger:
@@ -75,7 +77,9 @@ class Upgrades:
                 continue
             break
         else:
-            reason = f"its history changed during each of {TRIES} replays: try again when it is waiting"
+            reason = f"its history changed during each of {TRIES} replays: try again when it is less busy"
+        self._election.guarded(ledger.turns.resume, job)
+        self._election.wake()
         reason = reason or self._missing(ledger, job, code)
         reply = Ok(
             (), {**members, "to": code or None, "upgraded": not reason, **({"reason": reason} if reason else {})}

@@ -297,7 +297,7 @@ class LocalScheduler:
             with capturing():
                 reply = replay.take(fetch(replay, turn))
                 self._sessions.keep(turn, replay, reply := save(replay, turn, reply) if replay.unsaved else reply)
-            for _, level, text in self._printed[replay].take_lines():
+            for level, text in self._printed[replay].take_lines():
                 self.log(turn.root, turn.run, turn.flow, 0, level, text)
             self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
             self._catalog.add(replay.targets)

@@ -102,6 +102,34 @@ def speak(ctx) -> None:
 async def speaks(flow) -> None:
     await flow.options(tags={"kind": "speech"}).call("speak")
 
+@dida.operator
+def say(number: int) -> None:
+    print("step", number)
+
+@dida.flow
+async def dialogue(flow) -> None:
+    for number in range(30):
+        await flow.call(say, number)
+        print("flow", number)
+
+@dida.operator(atomic=True)
+def require(file: str) -> None:
+    os.stat(file)
+    print("found")
+
+@dida.flow
+async def requires(flow, file: str) -> None:
+    await flow.call(require, file)
+
+@dida.operator(atomic=True)
+def tick(ctx) -> None:
+    ctx.state.update("ticks", int, lambda n: n + 1, default=0)
+
+@dida.flow
+async def endless(flow) -> None:
+    while True:
+        await flow.call(tick)
+
 @dida.operator(retries=1, backoff=0.8)
 def hiccup(ctx, fails: bool) -> None:
     assert not fails or ctx.attempt > 1
@@ -174,6 +202,29 @@ def test_a_step_that_has_run_ahead_keeps_its_tags_output_and_records(d):
     assert [line.text for line in call.logs()] == ["spoken"]
     assert call.id in [each["run"] for each in d.runs(tags={"kind": "speech"}).runs]
     assert [each["run"] for each in d.runs(record=call.id, operator="speak").runs] == [call.id]
+
+
+def test_a_flows_lines_follow_those_of_its_step(d):
+    (run := d.submit("dialogue")).value()
+    assert [line.text for line in run.logs()] == [f"{who} {number}" for number in range(30) for who in ("step", "flow")]
+
+
+def test_a_retried_call_does_not_also_run_ahead(d, tmp_path):
+    run = d.submit("requires", str(file := tmp_path / "file"))
+    assert run.outcome().state == "failed"
+    file.touch()
+    run.retry()
+    run.value()
+    assert [line.text for line in run.logs()] == ["found"]
+
+
+def test_a_flow_that_never_waits_can_be_upgraded(d):
+    run = d.submit("endless")
+    until("it has a long history", lambda: d.state.get("ticks", int, default=0) > 1500, 60)
+    (result,) = d.upgrade(run.id)
+    run.cancel()
+    assert result.upgraded, result.reason
+    until("it is cancelled", lambda: run.status().phase == "cancelled")
 
 
 def test_the_flows_time_includes_the_pause_before_a_retry(d):

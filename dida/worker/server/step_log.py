@@ -42,9 +42,9 @@ class LogOfSteps:
         return Printed(log, keep)
 
     def of_flow(self, turn: Turn, lines: Iterable[Sequence[Any]]) -> None:
-        """Log and keep what a flow has printed in a turn: the time, level and text of each line."""
-        for time, level, text in lines:
-            self.keep(turn.root or turn.run, LogLine(time, level, text, turn.run, turn.flow))
+        """Log and keep what a flow has printed in a turn: the level and text of each line."""
+        for level, text in lines:
+            self.keep(turn.root or turn.run, LogLine(time_of_day(), level, text, turn.run, turn.flow))
             if self._has_room():
                 _log.info("run {run}: {flow} printed: {line}", run=turn.run, flow=turn.flow, line=text[:MAX_LOGGED])
 
