@@ -265,13 +265,11 @@ class Membership:
         ballot = self._ballot
         if ballot is None or ballot.number != message.number or ballot.base is not None:
             return
-        if has is not None and has.component not in ("", peer):
-            return  # `peer` was asked, and a later life of its process answered: that has nothing of what `peer` had
         if not any(m.component == peer for m in (*ballot.members, *ballot.leaving)):
-            if has is not None or outside:
+            if has is not None or outside:  # if a later life of its process has answered, this heir is dead
                 ballot.answered.add(peer)
                 self._push_on(ballot, now)
-        elif has is not None:
+        elif has is not None and has.component in ("", peer):  # a later life has nothing of what `peer` had
             ballot.have[peer] = has.have
             ballot.prepared[peer] = set(has.prepared)
             ballot.supports_transactions &= has.transactions

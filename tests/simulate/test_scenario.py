@@ -144,3 +144,8 @@ def test_a_node_that_survives_a_blackout_keeps_its_disk():
     (bug,) = [bug for bug in BUGS if bug.name == "a restarted group does not wait for old leases"]
     with bug.in_force():
         assert Simulation(10, plan=plan_of(10, {"tellers": "0", "durable": "0", **bug.plan})).run() == []
+
+
+def test_a_change_of_the_view_does_not_wait_for_an_heir_that_has_restarted():
+    """In this seed all members are leaving, and a node that was to succeed them joins again in a new process."""
+    assert Simulation(1311353).run() == []
