@@ -12,6 +12,7 @@ from dida.versions import Version
 
 MAX_OPERATORS = 1000
 """The most operators of one chain."""
+_TASK_NAME = re.compile(r"(?=.{1,200}$)[\w<][\w<>]*([.:-]+[\w<>]+)+")
 
 
 def is_child(run: str) -> bool:
@@ -22,6 +23,11 @@ def is_child(run: str) -> bool:
 def is_class_name(name: str) -> bool:
     """Return True if an operator's class can have that name."""
     return name.isidentifier() and not iskeyword(name)
+
+
+def is_operator_name(name: str) -> bool:
+    """Return True if an operator can have that name. The tasks of frameworks have names such as `shop.send-mail`."""
+    return is_class_name(name) or bool(_TASK_NAME.fullmatch(name))
 
 
 @attrs_compatible

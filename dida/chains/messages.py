@@ -26,6 +26,7 @@ from dida.wire.runs import (
     Cancel,
     Changes,
     ClientId,
+    Continuation,
     Drain,
     FindBlobs,
     ListOperators,
@@ -92,6 +93,7 @@ class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     failures: Counter = 0
     """The number of attempts that count against the step's retries."""
     runners_lost: Counter = 0
+    continuation: Continuation | None = None
 
 
 class Execute(Request, frozen=True, kw_only=True):

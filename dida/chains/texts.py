@@ -25,7 +25,7 @@ MAX_TRACE = 8000
 MAX_FRAMES = 20
 MAX_REASON = 4000
 """The most characters of the reason why a run failed."""
-_CALLERS = ("dida.runner", "dida.functions", "dida.django")
+_CALLERS = ("dida.runner", "dida.functions", "dida.django", "dida.celery")
 """The packages whose frames lie between the start of an attempt and the user's code."""
 
 

@@ -14,10 +14,11 @@ from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
 from dida.client.results import RunStatus
+from dida.client.shared import test_client
 from dida.client.sync import Client
 from dida.django import api, transactions
-from dida.django.arguments import Parameters, TaskCall, enqueued_call
-from dida.django.client import Options, connected, read_options, test_client
+from dida.django.arguments import TaskCall, enqueued_call, parameters_of
+from dida.django.client import Options, connected, read_options
 from dida.django.registry import find_task, operator_name
 from dida.django.results import result_of
 from dida.django.submission import Submission
@@ -148,7 +149,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         if call is None:
             call = TaskCall([], {})
             with suppress(InvalidValue):  # then the run has failed, and its error says so
-                call = Parameters(task, operators[0]).read(run.input)
+                call = TaskCall(*parameters_of(task, operators[0]).read(run.input))
         return result_of(task, replace(call, backend=self.alias), run)
 
 

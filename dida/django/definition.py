@@ -14,7 +14,7 @@ from django.utils import timezone
 from dida.blobs.references import Reference, expanded, pack
 from dida.chains.texts import output_of
 from dida.django import api
-from dida.django.arguments import Parameters, TaskCall, enqueued_call
+from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.backend import Backend
 from dida.django.registry import given_name, operator_name
 from dida.django.results import local_time, new_result, note_class, update, worker_ids
@@ -61,7 +61,7 @@ class _TaskSignature:
         self._library = api.library_of(task)
         self._name = name
         self._worker = worker
-        self._parameters = Parameters(task, name)
+        self._parameters = parameters_of(task, name)
         self.text, self.schema, self.result = self._parameters.text, self._parameters.schema, codec(Any)
 
     def references(self, text: str) -> list[Reference]:
@@ -73,7 +73,7 @@ class _TaskSignature:
         if call and call.django_task != self._task.module_path and not given_name(self._task):
             meant, path = shown(call.django_task), self._task.module_path
             raise InvalidValue(f"the call means the task {meant}, but {self._name} is {path}: rename one")
-        return Bound({"call": call or self._parameters.read(text, form)})
+        return Bound({"call": call or TaskCall(*self._parameters.read(text, form))})
 
     def result_of(self, call: TaskCall, context: BaseContext) -> Any:
         """Return the `TaskResult` of an attempt that begins now."""

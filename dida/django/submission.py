@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.chains.run_ids import computed
+from dida.client.shared import submit
 from dida.client.sync import Client
 from dida.django import api
 from dida.django.arguments import TaskCall
 from dida.django.client import Options, connected
 from dida.django.registry import operator_name
 from dida.django.results import new_result
-from dida.errors import BadRequest, Forbidden, NoSuchOperator
-from dida.ledger.jobs import NO_QUEUE
+from dida.errors import NoSuchOperator
 
 _numbers = count(1)
 
@@ -54,19 +54,7 @@ class Submission:
 
     def send(self, began: float) -> None:
         """Store the run. Its queue is created if the system does not have it. Raises DidaError."""
-        queue = self._call.queue_name
         with connected(self._options, began + self._options.timeout, self._action) as client:
-            try:
-                self._start(client)
-                return
-            except BadRequest as problem:
-                if problem.words != (NO_QUEUE.format(queue),):
-                    raise
-            try:
-                client.set_queue(queue)
-            except Forbidden:
-                hint = f"add [queues.{queue}] to dida.toml and deploy, or run dida queue set {queue}"
-                raise Forbidden(f"there is no queue {queue}, and only an admin may create one: {hint}") from None
             self._start(client)
 
     def _start(self, client: Client) -> None:
@@ -75,7 +63,7 @@ class Submission:
         talk = client.options(durable=True, queue=call.queue_name, priority=call.priority, delay=delay)._talk
         request = replace(talk.request(self._input, [self._operator], None, ""), id=self._request_id)
         try:
-            client._drive(talk.start(request, keep_id=True))
+            submit(client, request)
         except NoSuchOperator as problem:
             hint = f"the workers find tasks in each app's tasks.py, and in [app] modules ({problem.words[-1]})"
             raise NoSuchOperator(self._operator, f"cannot {self._action}: {hint}") from None

@@ -27,7 +27,7 @@ from dida.functions.definition import Definition, call_info, encode_call, name_o
 from dida.functions.encoding import codec, encode
 from dida.functions.live import check_name, to_json_text
 from dida.functions.signature import Input
-from dida.records import MAX_OPERATORS, is_class_name
+from dida.records import MAX_OPERATORS, is_operator_name
 from dida.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
 from dida.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented, options_of, to_members
 from dida.wire.settings import Duration, parse_duration
@@ -149,7 +149,7 @@ class Flow:
 
     def _name(self, target: Target) -> str:
         name = name_of(target)
-        if not (isinstance(name, str) and is_class_name(name)):
+        if not (isinstance(name, str) and is_operator_name(name)):
             raise InvalidValue(f"{target!r} is not an operator: give a decorated function, a class or a name")
         self._replay.targets[target] = None
         return name

@@ -66,6 +66,12 @@ class StepLink:
         """True once the worker has stopped waiting for the attempt, and has had the abort hooks called."""
         self.on_progress: Callable[[float, float | None], object] = lambda done, total: None
         """Passes on the progress that the step reports, and returns at once."""
+        self.on_begin: Callable[[float | None, bool], object] = lambda timeout, is_repeatable: None
+        self.ending: tuple[str, str] | None = None
+        """The kind and the description of an ending that the step's code could not see.
+
+        It is that of an attempt on this worker which had called `on_begin`, or in an epilogue that of the run.
+        """
 
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dida.errors import BadRequest, InvalidValue
 from dida.functions.exception_groups import leaves
 from dida.wire.options import MAX_DELAY
+from dida.wire.runs import Continuation
 from dida.wire.settings import Duration, seconds_of
 
 
@@ -24,6 +25,15 @@ class Retry(Exception):
         if isinstance(after, bool) or seconds > MAX_DELAY:
             raise InvalidValue(f"invalid wait of dida.Retry {after!r}: give a duration of at most ten years")
         self.after = float(seconds)
+
+
+class Continue(Retry):
+    """A `Retry` that also changes the step's input, and perhaps its run's place. It is for adapters."""
+
+    def __init__(self, after: float, continuation: Continuation, why: str) -> None:
+        super().__init__(after)
+        self.continuation = continuation
+        self.why = why
 
 
 def requested_wait(problem: BaseException) -> float | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dida.errors import BadRequest, Unavailable
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
-from dida.wire.live import OTHER_ARGUMENTS, Emit, FromAttempt, Items, Once
+from dida.wire.live import BEGUN, OTHER_ARGUMENTS, Emit, FromAttempt, Items, Once
 from dida.wire.messages import Epoch
 
 MAX_RECORDS, MAX_BYTES = 10_000, 2**26
@@ -139,6 +139,10 @@ class Attempts:
             root = self._jobs.families.root(job)
             self._jobs.streams.supersede(root, job, row.began, lambda chunk: chunk.items.step == job.id)
         self.forget(job)
+
+    def has_begun(self, job: Job) -> bool:
+        """Return True if a run's step has recorded that it must not begin again."""
+        return BEGUN in self._records.get(job.id, ())
 
     def bytes_of(self, run: str) -> int:
         """Return about the memory that the records of a run's step take."""

@@ -7,6 +7,7 @@ from itertools import chain, islice
 from dida.errors import BadRequest
 from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Interrupt
+from dida.ledger.epilogues import is_epilogue
 from dida.ledger.flows import Flows
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.queues import Backlog
@@ -40,8 +41,9 @@ class Cancellation:
         return True
 
     def purge(self, backlog: Backlog) -> int:
-        """Cancel the queued runs of a queue, except compensations, and return their number."""
-        jobs = list(islice((job for job in backlog.queued if not (job.began or self._is_immune(job))), MAX_PURGED))
+        """Cancel the queued runs of a queue, except compensations and epilogues, and return their number."""
+        wanted = (job for job in backlog.queued if not (job.began or self._is_immune(job) or is_epilogue(job)))
+        jobs = list(islice(wanted, MAX_PURGED))
         for job in jobs:
             self.cancel(job)
         return len(jobs)

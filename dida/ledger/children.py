@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from dida.chains import endings, placement
 from dida.chains.catalog import Places
 from dida.chains.journal import outcome_of
@@ -47,9 +49,13 @@ class Children:
         holder = self._worker_of_flow(job, workers) if job.parent and not launch.inherited else ""
         wait = ledger.jobs.postponed.latest(job)
         first_epoch = job.epoch + 1 if job.epoch else FIRST.number
+        input, previous, call = job.input, job.steps[-1].output if job.steps else "", job.call
+        if wait and wait.input is not None:
+            input, previous = (input, wait.input) if job.steps else (wait.input, "")
+            call = call and replace(call, form="")
         run = RunRecord(
             id=launch.child,
-            input=job.input,
+            input=input,
             chain=[Assignment(job.operator, 0, "", "", 0)],
             started=now,
             ends=now + left,
@@ -62,7 +68,7 @@ class Children:
             incarnation=self._runs.incarnation,
             unassigned=True,
             code=job.code or "",
-            call=job.call,
+            call=call,
             defaults={0: job.defaults} if job.defaults else {},
             last_retry=(0, job.attempts[0], wait.error if wait else "") if job.attempts[0] else None,
             failures=job.attempts[1],
@@ -71,7 +77,7 @@ class Children:
             parent=Parent(
                 run=job.id,
                 position=len(job.steps),
-                previous=job.steps[-1].output if job.steps else "",
+                previous=previous,
                 term=ledger.term,
                 root=ledger.jobs.families.root(job) if job.parent else "",
                 began=job.began,
@@ -237,6 +243,12 @@ class Children:
         job.attempts = run.failed_attempt + 1, asked.failures
         ledger.depend(run.after)
         wait = Postponed(job.id, until, asked.error, asked.runners_lost, since)
+        earlier = ledger.jobs.postponed.latest(job)
+        wait.input = earlier.input if earlier else None
+        if asked.continuation and ledger.environment.may_postpone:
+            wait.input = asked.continuation.input
+            ledger.jobs.attempts.forget(job)
+            ledger.jobs.postponed.move(job, asked.continuation)
         ledger.jobs.on_postponed(job, wait, epoch.number, updates)
 
 

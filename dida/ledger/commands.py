@@ -8,7 +8,7 @@ from dida.chains.texts import MAX_TRACE, bounded
 from dida.functions.signature import Input
 from dida.ledger.flows import TOO_LONG
 from dida.ledger.history import digest, spellings
-from dida.ledger.jobs import NO_QUEUE, Jobs
+from dida.ledger.jobs import Jobs
 from dida.ledger.retries import Retries
 from dida.ledger.rows import (
     CANCELLED,
@@ -21,6 +21,7 @@ from dida.ledger.rows import (
     PendingCompensation,
     RecordedCommand,
 )
+from dida.wire.durable import NO_QUEUE
 from dida.wire.flows import CallOptions, Command, Event
 from dida.wire.options import options_of
 

@@ -17,6 +17,7 @@ from dida.ledger.attempts import Attempts
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Changed, Launch, LedgerEnvironment, Release
+from dida.ledger.epilogues import epilogue_of
 from dida.ledger.families import Families
 from dida.ledger.flows import Flows
 from dida.ledger.history import digest
@@ -50,10 +51,10 @@ from dida.ledger.table import Table
 from dida.ledger.unique import UniqueRuns
 from dida.ledger.waiters import Waiters
 from dida.versions import Version
+from dida.wire.durable import NO_QUEUE
 
 MAX_RUNNING = 5000
 """The most runs that hold a slot, over all queues."""
-NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
 BATCH_SIZE = 1000
 """The most timers that fire in one batch."""
 
@@ -362,6 +363,8 @@ class Jobs:
 
     def end(self, job: Job, phase: str) -> None:
         """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
+        if phase != DONE and (epilogue := epilogue_of(job, phase, self.postponed.latest(job), self.number)):
+            self.add(epilogue)
         self.waiters.remove(job)
         self.postponed.forget(job)
         if job.flow:

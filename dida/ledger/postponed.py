@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import RUNNING, WAITING, Job, Postponed
+from dida.wire.runs import Continuation
 
 
 class PostponedSteps:
@@ -32,6 +33,17 @@ class PostponedSteps:
         self._jobs.labels.on_end(job)
         self._jobs.enter(job, WAITING)
         self.wait(job)
+
+    def move(self, job: Job, to: Continuation) -> None:
+        """Give a running job the queue and the priority that its step has asked for."""
+        backlogs = self._jobs.backlogs
+        job.priority = job.priority if to.priority is None else to.priority
+        if to.queue and to.queue not in backlogs:
+            self._jobs.warn(job, [f"{job.operator} stays in queue {job.queue}, because there is no queue {to.queue}"])
+        elif to.queue not in ("", job.queue):
+            backlogs[job.queue].remove(job)
+            job.queue = to.queue
+            backlogs[job.queue].hold(job)
 
     def wait(self, job: Job) -> None:
         """Give up the run's slot, and set the timer of its stored wait."""

@@ -260,6 +260,8 @@ class Postponed(Row, eq=False):
     """How often the step has lost its runner."""
     since: float = 0.0
     """When the wait began."""
+    input: str | None = None
+    """What the step has chosen as the input of its later attempts (`Continuation`)."""
 
 
 class OnceRecord(Row, eq=False):

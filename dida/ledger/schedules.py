@@ -12,7 +12,7 @@ from dida.ledger.conditions import etag
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER
 from dida.ledger.rows import DEFAULT_QUEUE, ENDED, Job, LastOutcome, Schedule
-from dida.records import is_class_name
+from dida.records import is_operator_name
 from dida.wire.durable import ChangeSchedule
 from dida.wire.options import ScheduleOptions, options_of, sent
 
@@ -69,7 +69,7 @@ class Schedules:
         if bool(spec.cron) == bool(spec.every) or not spec.operators:
             raise BadRequest("a schedule needs operators, and either cron or every")
         for name in spec.operators:
-            if not is_class_name(name):
+            if not is_operator_name(name):
                 raise BadRequest(f"{name!r} is not the name of an operator: see dida operators")
         if old is None and len(self._all) >= MAX_SCHEDULES:
             raise BadRequest(f"there are {MAX_SCHEDULES} schedules already: delete one")

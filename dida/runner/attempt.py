@@ -74,6 +74,8 @@ class Attempt:
         self._link = StepLink(*start.link)
         self._link.emit = self._emit
         self._link.on_progress = self._on_progress
+        self._link.on_begin = lambda timeout, is_repeatable: channel.send(m.Begun(start.id, timeout, is_repeatable))
+        self._link.ending = start.ending
         self._storage: StorageCalls | None = None
         self._interruption: m.Interruption | None = None
         self._is_done = False

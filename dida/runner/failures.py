@@ -12,7 +12,7 @@ import traceback
 from dida.chains.texts import NotAnOutput, raised
 from dida.chains.worker.effects import StepFailed
 from dida.functions.definition import is_final
-from dida.functions.retry import requested_wait
+from dida.functions.retry import Continue, requested_wait
 from dida.protocols.shortage import Lacking
 from dida.runner.messages import Failed
 from dida.runner.policy import ExecutionPolicy, Operator
@@ -48,6 +48,8 @@ def lacking(what: str) -> StepFailed:
 
 def failure_of(problem: BaseException, operator: Operator) -> Failed:
     """Return the failure of an attempt that has ended with an exception."""
+    if isinstance(problem, Continue):
+        return Failed(problem.why, retry_after=problem.after, continuation=problem.continuation)
     wait = requested_wait(problem)
     if wait is not None:
         return Failed(f"raised dida.Retry to wait {wait:.10g} s", retry_after=wait)
@@ -56,7 +58,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
     if isinstance(problem, Lacking):
         problem = lacking(problem.what)
     if isinstance(problem, StepFailed):
-        return Failed(str(problem), problem.lack)
+        return Failed(str(problem), problem.lack, problem.final, problem.error, problem.trace)
     if type(problem).__module__ == "asyncio.exceptions" and type(problem).__name__ == "CancelledError":
         problem.args = problem.args or ("it cancelled its own task",)
     described = raised(problem)

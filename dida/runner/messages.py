@@ -19,6 +19,7 @@ from dida.runner.code.source import CodeSource
 from dida.runner.policy import ExecutionPolicy
 from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
+from dida.wire.runs import Continuation
 
 TO_WORKER, FROM_WORKER, CRASH_DUMP = 3, 4, 5
 """The descriptors of a runner's pipes."""
@@ -97,6 +98,8 @@ class Start(Message):
     """Where the operator is within an operators folder, which saves a new process the search."""
     abort: tuple[Interruption, str] | None = None
     """How an earlier attempt has ended. If this is given, the abort hooks are called in place of the operator."""
+    ending: tuple[str, str] | None = None
+    """See `StepLink.ending`."""
 
 
 class Result(Message):
@@ -141,6 +144,14 @@ class Abandon(Message):
     number: int
 
 
+class Begun(Message):
+    """Says that the step's real work begins now. Only adapters send it (`dida.functions.beginning`)."""
+
+    timeout: float | None
+    """The seconds after which its process is killed, if that belongs to a pool."""
+    is_repeatable: bool
+
+
 class Settled(Message):
     """Answers `Settle`."""
 
@@ -183,6 +194,7 @@ class Failed(Struct, array_like=True, gc=False):
     timed_out: bool = False
     """True if the step has ended after its timeout. The worker then gives its own reason."""
     retry_after: Delay | None = None
+    continuation: Continuation | None = None
 
 
 class Done(Message):
@@ -264,6 +276,6 @@ class Beat(Message):
 
 
 ToAttempt = Result | Settle | StopSoon | End
-FromAttempt = Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
+FromAttempt = Begun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
 ToRunner = Start | ToAttempt | Find | Describe | TakeTurn | StartCall
 ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat

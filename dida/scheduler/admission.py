@@ -20,7 +20,7 @@ from dida.chains.run_view import RunView
 from dida.errors import BadRequest, DidaError, NoSuchRun, Unavailable
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer
-from dida.records import is_class_name
+from dida.records import is_operator_name
 from dida.scheduler.waiting import WaitingRoom
 from dida.scheduler.workers import Workers
 from dida.scheduling.machine import SchedulerMachine
@@ -64,7 +64,7 @@ class Admission:
     def admit(self, request: Run) -> Answer:
         """Start the run, now or as soon as possible. A request whose id is known starts nothing."""
         for name in request.operator:
-            if not is_class_name(name):
+            if not is_operator_name(name):
                 raise BadRequest(f"{name!r} is not a class name of an operator; expected: {Run.usage}")
         if self._known(request) is not None:
             return self._start(request)

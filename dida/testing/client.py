@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from threading import RLock
 from warnings import warn
@@ -12,7 +13,7 @@ from msgspec.structs import asdict, replace
 
 from dida.addresses import NodeAddress
 from dida.chains.run_view import RunView, result, still_running
-from dida.client.conversation import Ask, Call, Conversation
+from dida.client.conversation import Ask, Call, Compute, Conversation
 from dida.client.declared import Declared
 from dida.client.outcomes import Outcome, Started
 from dida.client.project import Project, project_around
@@ -87,8 +88,7 @@ class _Conversation(Conversation):
 
     def ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
         if timeout != 0:
-            with self._system.lock:
-                self._system.durable.wait(run.id)
+            yield Compute(partial(self._system.wait, run.id))  # outside the conversation, which its steps may use
         try:
             return (yield from super().ended(run, 0))
         except TimedOut as late:
@@ -106,6 +106,11 @@ class LocalSystem(Driver):
         self.catalog = LocalCatalog(folder)
         self.durable = LocalScheduler(self.catalog, self.storage)
         self.lock = RLock()
+
+    def wait(self, run: str) -> None:
+        """Skip time until a run has ended, or time cannot end it."""
+        with self.lock:
+            self.durable.wait(run)
 
     async def pause(self, seconds: float) -> None:
         with self.lock:

@@ -16,6 +16,7 @@ Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
 """0: no limit."""
 EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
 """Values of `etag` in the listings of queues and schedules, or `*` for any."""
+NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
 UNMET = "unmet"
 """The word of the reply to a conditional change that was not made."""
 

@@ -19,6 +19,8 @@ MAX_VALUE = 64 * 1024
 """The most bytes of an emitted item, a published value or a reply."""
 MAX_ONCE = 256 * 1024
 """The most bytes of a result that `once` records."""
+BEGUN = "\nbegun"
+"""The record which says that a step has begun that must not begin twice. No user can give that name to `once`."""
 MAX_UNSTORED = 4 * 2**20
 """The most bytes that a step or a flow may have emitted and not stored yet. Older items then become a gap."""
 ITEM_BYTES = 32

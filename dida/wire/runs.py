@@ -12,15 +12,14 @@ import msgspec
 from msgspec.structs import force_setattr, replace
 
 from dida.permissions import Permission
-from dida.records import MAX_OPERATORS, is_class_name
+from dida.records import MAX_OPERATORS, is_operator_name
 from dida.wire.messages import Name, Request, Seconds, Timestamp
 from dida.wire.options import MAX_DEADLINE as MAX_DEADLINE
 from dida.wire.options import MAX_DELAY as MAX_DELAY
 from dida.wire.options import ClientId as ClientId
 from dida.wire.options import Deadline as Deadline
 from dida.wire.options import Delay as Delay
-from dida.wire.options import Priority as Priority
-from dida.wire.options import RunOptions, Tags, add_fields, sent
+from dida.wire.options import Priority, RunOptions, Tags, add_fields, sent
 
 STATES = GOING_ON, DONE, FAILED = "going on", "done", "failed"
 """The states of a run."""
@@ -36,6 +35,11 @@ TraceParent = Annotated[str, msgspec.Meta(pattern=f"^({TRACE_PARENT})?$", descri
 _durable_options = attrgetter(*(option.member for option in sent(RunOptions).values() if option.durable))
 
 
+MAX_SUMMARY = 200
+TASK_ID = "task_id"
+"""The tag with the id that a framework has given to a run. Several runs may share one."""
+
+
 class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What a Python caller knows about the functions that it calls. It is not part of a run's identity."""
 
@@ -43,6 +47,22 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """How the input was encoded (`dida.functions.signature`)."""
     files: Annotated[dict[str, ClientId], msgspec.Meta(max_length=MAX_OPERATORS)] = {}
     """By operator name, the end of the path of the file that defines it."""
+    summary: Annotated[str, msgspec.Meta(max_length=MAX_SUMMARY)] = ""
+    """What lists show in place of the input."""
+    awaits_operator: bool = False
+    """True if the run waits while no worker knows its operator, and is neither refused nor failed."""
+    epilogue: ClientId = ""
+    """An operator that gets the input if the run ends behind its step's back (`dida.ledger.epilogues`)."""
+    ending: tuple[str, str] | None = None
+    """In the run of an epilogue, the kind of ending and its description."""
+
+
+class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """What a step changes for its later attempts. These count as new work, so its records of `once` are dropped."""
+
+    input: str
+    queue: ClientId = ""
+    priority: Priority | None = None
 
 
 def final_phase(state: str, reason: str) -> str:
@@ -149,7 +169,7 @@ class ListRuns(Request, frozen=True):
             force_setattr(self, "state", GOING_ON)
         if self.state not in (None, *STATES):
             raise ValueError(f"unknown state {self.state!r}: expected {', '.join(STATES)}")
-        if self.operator is not None and not is_class_name(self.operator):
+        if self.operator is not None and not is_operator_name(self.operator):
             raise ValueError(f"operator {self.operator!r} is not a class name")
 
     permission: ClassVar[Permission] = Permission.VIEWER

@@ -105,6 +105,8 @@ class Attempts:
                     return outcome, history
             yield from self._pause(failed)
             again = replace(self.request, meta=replace(self.request.meta, versions=versions))
+            if failed.continuation:
+                again = replace(again, input=failed.continuation.input, call=None)
             self.request = again.with_step(attempt=again.assignment.attempt + 1)
             if failed.unsure:
                 self.request = self._worker.anew(self.request)
@@ -123,7 +125,9 @@ class Attempts:
         error = bounded(str(failed), MAX_ERROR)
         self._worker.counts["retried"] += 1
         if self.request.parent and self.request.upgraded and (failed.retry_after is not None or seconds > LONG_PAUSE):
-            failed.postponement = Postponement(min(seconds, MAX_DELAY), error, budget.failures, budget.runners_lost)
+            failed.postponement = Postponement(
+                min(seconds, MAX_DELAY), error, budget.failures, budget.runners_lost, failed.continuation
+            )
             raise failed
         budget.retry = self.request.assignment.attempt + 1, error
         budget.paused = True
@@ -151,6 +155,8 @@ class Attempts:
         self._budget.set_exempt(True, self._worker.now())
         if not self.request.upgraded:
             failed.args = (f"{failed}, which {NEEDS_FORMAT}",)
+        elif failed.continuation and self.request.size > 1:
+            failed.args = (f"{failed}, which a step of a plain chain cannot do: submit the chain as a durable run",)
         elif not self._has_time(seconds):
             failed.args = (f"{failed}, which is past the run's deadline",)
         elif not self._budget.stopping:

@@ -42,6 +42,10 @@ class Budget:
         self.failures = request.failures
         self.runners_lost = request.parent.runners_lost if request.parent else 0
         """How often the step has lost its runner. From the first time on it gets a runner to itself."""
+        self.ending = request.call.ending if request.call else None
+        """See `StepLink.ending`."""
+        self.is_repeatable = True
+        """False once the step has said that it must not begin again."""
         self.defaults = ""
         """Those that were generated for the step's input, once they are recorded."""
         self._left = request.left

@@ -17,6 +17,7 @@ from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.flows import Turn
 from dida.wire.messages import Epoch, Request
+from dida.wire.runs import Continuation
 
 MAX_PAUSE = 3600.0
 """The longest pause between two attempts, in seconds."""
@@ -140,6 +141,7 @@ class StepFailed(Exception):
     """What an atomic step had read when it raised `Wait`."""
     retry_after: float | None = None
     """The seconds that the step has asked to wait, if it has raised `Retry`."""
+    continuation: Continuation | None = None
     postponement: Postponement | None = None
     """This is set if the ledger is to arrange the next attempt."""
 

@@ -85,6 +85,9 @@ class Connection:
         self.is_heard = False
         """True if the attempt has failed by itself, so that its middleware has seen an error."""
         self.on_close: Callable[[], None] | None = None
+        self.on_timeout_change: Callable[[float], None] | None = None
+        """A host that can kill the attempt sets this. It gets the seconds that the step allows itself from now on."""
+        self._has_begun = False
         self._id = 0
         self._send: Callable[[m.Message], object] = _drop
         self._transport: m.Transport = "objects"
@@ -126,6 +129,7 @@ class Connection:
             link_arguments(request, self.storage.live is not None or bool(request.parent and request.parent.live)),
             transport,
             abort=self.abort,
+            ending=self.budget.ending,
         )
 
     def receive(self, message: m.Message) -> None:
@@ -135,6 +139,11 @@ class Connection:
             self._close(message)
         elif isinstance(message, m.Call):
             self._on_call(message)
+        elif isinstance(message, m.Begun):
+            self._has_begun = True
+            self.budget.is_repeatable = message.is_repeatable
+            if message.timeout and self.on_timeout_change is not None:
+                self.on_timeout_change(message.timeout)
         elif isinstance(message, m.Print):
             self.printed.keep(message.data)
             self.printed.skip(message.skipped)
@@ -226,6 +235,8 @@ class Connection:
             if history.long:
                 await self._relieve_journal()
         except StepFailed as problem:
+            if self._has_begun or problem.continuation:
+                self.budget.ending = self.interruption
             failed = self._worst(problem)
             self._add_retry_policy(failed, history)
             raise failed from None
@@ -248,6 +259,7 @@ class Connection:
         failed.error = outcome.error
         failed.trace = outcome.trace
         failed.retry_after = outcome.retry_after
+        failed.continuation = outcome.continuation
         raise failed
 
     def _check_storage(self) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import StepFailed
+from dida.protocols.deadlines import Deadline
 from dida.runner import messages as m
 from dida.runner.code.source import CodeSource
 from dida.runner.process.table import kill_with_descendants
@@ -51,12 +54,26 @@ class Pool(RunnerGroup):
             slots.release()
 
     async def _execute_in(self, process: RunnerProcess, connection: Connection) -> m.Done:
+        timeouts: list[Deadline] = []
+
+        def kill(seconds: float) -> None:
+            if connection.is_open:
+                connection.give_up("timeout", f"the step did not return within {seconds:g} s")
+                process.kill()
+
+        def set_timeout(seconds: float) -> None:
+            timeouts.append(self._deadlines.add(seconds, partial(kill, seconds)))
+
+        connection.on_timeout_change = set_timeout
         try:
             done: m.Done | TimedOut = await within(self._deadlines, process.begin(connection), connection.seconds)
             if isinstance(done, TimedOut):
                 raise connection.timed_out()
             return done
         finally:
+            connection.on_timeout_change = None
+            for each in timeouts:
+                self._deadlines.cancel(each)
             if connection.is_open:
                 process.kill()
             else:
