@@ -29,6 +29,7 @@ MARKER = "cluster"
 SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
 """The limits of `certificate-lifetime`, in seconds."""
 PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"} | {
+    "celery",
     "public-name",
     "public-certificate",
     "public-key",

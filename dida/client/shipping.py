@@ -145,7 +145,9 @@ class AppFiles:
         """Return the directories that have a shipped `__init__.py`, or lead to a module that the settings name."""
         found = {str(path.parent) for path in map(PurePosixPath, self.files) if path.name == "__init__.py"}
         labelled = [module for modules in self._app.labels.values() for module in modules]
-        for module in filter(None, (*self._app.modules, self._app.django, *labelled)):
+        for module in filter(
+            None, (*self._app.modules, self._app.django, self._app.celery.partition(":")[0], *labelled)
+        ):
             found.update(str(PurePosixPath(root, module.partition(".")[0])) for root in self._app.path)
         return found
 
@@ -265,6 +267,7 @@ class AppFiles:
         """Workers would otherwise report a missing module, or import their own copy of it."""
         named = [
             ("django", app.django),
+            ("celery", app.celery.partition(":")[0]),
             ("setup", app.setup.partition(":")[0]),
             *(("modules", it) for it in app.modules),
         ]

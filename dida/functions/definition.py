@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from copy import copy
 from functools import cached_property, wraps
+from importlib import import_module
 from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
@@ -226,6 +227,9 @@ def definition_of(function: object) -> Definition:
     """Return the definition of a decorated function. Raises UserError for anything else."""
     found = getattr(function, "__dida__", None)
     if not isinstance(found, Definition):
+        if hasattr(function, "apply_async") and hasattr(function, "request_stack"):
+            adapted: Definition = import_module("dida.celery.definition").definition_of_task(function)
+            return adapted
         if hasattr(function, "aenqueue") and (task := getattr(function, "name", None)):
             raise UserError(f'{task} is a Django task: give its name, "{task}", or call its enqueue method')
         name = getattr(function, "__name__", repr(function))

@@ -269,7 +269,7 @@ def main() -> None:
     prepare_process(launch)
     _show_twisted_log()
     Streams().start()
-    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
+    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), "shared")
     gc.freeze()
     runner = SharedRunner(reactor, pipes, code, launch)
     pipes.send(m.Loaded(0, code.manifest() if isinstance(code, AppCode) else Manifest()))

@@ -26,6 +26,7 @@ from dida.runner.policy import Operator
 from dida.runner.printing import DescriptorPrinted, ForwardedPrinted, Printed, Streams
 from dida.runner.process.children import flush_streams
 from dida.runner.process.launch import (
+    Role,
     clean_up,
     exit_now,
     ignore_requests_to_stop,
@@ -151,7 +152,7 @@ def _keep_pipes_from_children(pipes: Pipes, descriptors: tuple[int, ...]) -> Non
     os.register_at_fork(after_in_child=let_go)
 
 
-def _start(printed: Printed | None, *descriptors: int) -> tuple[SingleRunner, Code]:
+def _start(role: Role, printed: Printed | None, *descriptors: int) -> tuple[SingleRunner, Code]:
     print_in_order()
     pipes = Pipes()
     launch = pipes.read_launch()
@@ -161,7 +162,7 @@ def _start(printed: Printed | None, *descriptors: int) -> tuple[SingleRunner, Co
     runner = SingleRunner(pipes, launch, printed)
     reader = Thread(target=_read, args=(pipes, runner), name="worker", daemon=True)
     reader.start()
-    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
+    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), role)
     pipes.send(m.Loaded(0, Manifest()))
     return runner, code
 
@@ -179,7 +180,7 @@ def main() -> None:
     os.setsid()
     ignore_requests_to_stop()
     os.register_at_fork(after_in_child=_heed_requests_to_stop)
-    runner, code = _start(None, m.CRASH_DUMP)
+    runner, code = _start("pool", None, m.CRASH_DUMP)
     gc.freeze()
     has_own_timer = any(signal.getitimer(signal.ITIMER_REAL))
     while (done := runner.execute_next(code)) is not None:
@@ -200,7 +201,7 @@ def _heed_requests_to_stop() -> None:
 def main_isolated() -> None:
     """Be an isolated process."""
     os.setpgid(0, 0)  # it is killed together with all that it has started
-    runner, code = _start(DescriptorPrinted())
+    runner, code = _start("single step", DescriptorPrinted())
     if (done := runner.execute_next(code)) is not None:
         runner.close_resources()  # what they write when they close is part of the step
         flush_streams()

@@ -145,7 +145,8 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
     folder = OperatorFolder(operators or stock_folder("operators"))
     folders = options["files"] or [stock_folder("pmscripts")]
     has_app = (operators is None and app_config(Path()) is not None) or any(
-        each.startswith(("worker.app=", "worker.modules=", "worker.django=")) for each in options["node-option"]
+        each.startswith(("worker.app=", "worker.modules=", "worker.django=", "worker.celery="))
+        for each in options["node-option"]
     )
     session = Session(reactor or shared_reactor(), options, folders, (lambda: None) if has_app else folder.candidates)
     if options["step"] and not os.isatty(0):

@@ -72,6 +72,7 @@ class Options(NodeOptions):
         ["app", None, None, "run the [app] of this dida.toml (default: ./dida.toml, if it has one)"],
         ["setup", None, None, "with --modules: MODULE:FUNCTION to call before the imports"],
         ["django", None, None, "settings module of a Django project, whose tasks become operators"],
+        ["celery", None, None, "MODULE:NAME of a Celery application, whose tasks become operators"],
         ["env-file", None, None, "with --modules: file of environment variables for the application"],
         [
             "operator-timeout",
@@ -201,7 +202,7 @@ class Options(NodeOptions):
     def _app(self) -> AppOrigin | None:
         """Return the application that the options name, or else that of the working directory. Raises UserError."""
         setup, django, env_file = (self[name] or "" for name in ("setup", "django", "env-file"))
-        app = App(tuple(self.modules), tuple(self.roots), setup, django, env_file)
+        app = App(tuple(self.modules), tuple(self.roots), setup, django, env_file, celery=self["celery"] or "")
         if (self["operators"] is not None) + (self["app"] is not None) + (app != App()) > 1:
             raise UserError("give only one of --operators, --app and --modules")
         if app != App():

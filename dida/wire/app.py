@@ -39,6 +39,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """Patterns for files that are shipped even if git ignores them, or if they are outside the import roots."""
     import_timeout: Annotated[float, Meta(gt=0, le=MAX_IMPORT_TIMEOUT)] | None = None
     """Seconds for one import. Workers of release 0.3.0 ignore it."""
+    celery: str = ""
+    """A Celery application, as `celery -A` takes it: `MODULE:NAME`, or a module that has one."""
 
     def problem(self) -> tuple[str, str] | None:
         """Return a setting that is invalid, and what to do about it."""
@@ -47,6 +49,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
                 return "modules", f"{name!r} is not a module name: write it as in an import, such as shop.tasks"
         if self.django and not _is_dotted(self.django):
             return "django", f"{self.django!r} is not a module name: name the settings, such as mysite.settings"
+        if self.celery and not (self.celery.count(":") <= 1 and all(map(_is_dotted, self.celery.split(":")))):
+            return "celery", f"{self.celery!r} is not an application: write MODULE:NAME, such as shop.celery:app"
         if self.setup and not (self.setup.count(":") == 1 and all(map(_is_dotted, self.setup.split(":")))):
             return "setup", f"{self.setup!r} is not a function: write MODULE:FUNCTION, such as shop.boot:setup"
         listed = [name for names in self.labels.values() for name in names]
@@ -58,7 +62,7 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
                     return "labels", f"{name!r} is not a module name: write it as in an import, such as shop.gpu"
                 if sum(f"{name}.".startswith(f"{other}.") for other in listed) > 1:
                     return "labels", f"{name} is listed twice, or within another module: give it one label"
-        if not (self.modules or self.django or listed):
+        if not (self.modules or self.django or self.celery or listed):
             return "modules", 'name the modules that have your operators, as in modules = ["shop.tasks"]'
         return None
 

@@ -7,7 +7,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import reduce
+from functools import partial, reduce
 from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any, Protocol
@@ -44,6 +44,14 @@ class Framework(Protocol):
     def hooks(self, target: Target, declared: Hooks) -> Hooks: ...
 
 
+class TaskQueue(Protocol):
+    """`dida.celery.project.Project`, which belongs to a higher layer."""
+
+    def set_up(self) -> list[ModuleType]: ...
+    def definitions(self) -> list[Definition]: ...
+    def start(self, is_pooled: bool) -> None: ...
+
+
 class AppCode:
     """An application whose import roots, `app.path` within `directory`, are on `sys.path`.
 
@@ -75,6 +83,7 @@ class AppCode:
         self._skipped = {label for label in app.labels if label not in (labels or ())}
         self._unimported: dict[str, Unimported] = {}
         self._django: Framework | None = None
+        self._celery: TaskQueue | None = None
         self._targets: dict[str, Target] = {}
         self._found: dict[str, Target] = {}
 
@@ -92,6 +101,7 @@ class AppCode:
             if self.app.setup:
                 self._guarded("setup", self._set_up)
             modules = self._set_up_django() if self.app.django else []
+            modules += self._guarded("celery", self._set_up_celery) if self.app.celery else []
             modules += (each for name in self.app.modules for each in self._import("modules", name))
             modules += (
                 each for names in self.app.labels.values() for it in names for each in self._import("labels", it)
@@ -101,6 +111,11 @@ class AppCode:
         self._collect(found, [*modules, *imported])
         for label in sorted(self._skipped):
             self._scan(label)
+
+    def start(self, is_pooled: bool) -> None:
+        """Tell the framework that this process is one of a worker's runners. Raises LoadingError."""
+        if self._celery is not None and self._worker[0]:
+            self._guarded("celery", partial(self._celery.start, is_pooled))
 
     def _scan(self, label: str) -> None:
         try:
@@ -141,6 +156,12 @@ class AppCode:
             raise BrokenFile(self._shown(problem))
         self._django = django
         return [each for name in self._guarded("django", django.set_up) for each in self._import("django", name)]
+
+    def _set_up_celery(self) -> list[ModuleType]:
+        """Return the modules that its settings name."""
+        celery: TaskQueue = import_module("dida.celery.project").Project(self.app.celery, self._worker)
+        self._celery = celery
+        return celery.set_up()
 
     def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
         """Import a module, and the submodules of a package, unless they are for other workers."""
@@ -188,6 +209,8 @@ class AppCode:
         if (django := self._django) is not None:
             found, hints = self._guarded("django", lambda: django.finish(found))
             self.hints |= hints
+        if self._celery is not None:
+            found += self._guarded("celery", self._celery.definitions)
         for each in {id(each): each for each in found}.values():
             if isinstance(each, Middleware):
                 self._middleware.append(each)
@@ -255,7 +278,7 @@ class AppCode:
                     raise NoSuchOperator(f"{name} needs a worker with the label {later.label}")
                 self._import_late(later.label)
             if (target := self._targets.get(name)) is None:
-                modules = ", ".join(self.app.modules) or "the installed apps"
+                modules = ", ".join(self.app.modules) or self.app.celery or "the installed apps"
                 raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
             try:
                 self._found[name] = _as_bound(target).checked() if isinstance(target, Definition) else target

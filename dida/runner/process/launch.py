@@ -8,11 +8,12 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import NoReturn
+from typing import Literal, NoReturn
 
 from dida.functions.resources import close_resources
 from dida.protocols import tracing
 from dida.runner import messages as m
+from dida.runner.code.app import AppCode
 from dida.runner.code.loading import LoadingError
 from dida.runner.code.source import Code
 from dida.runner.imports import imports
@@ -21,6 +22,8 @@ from dida.runner.process.children import end_children_with_this_process, flush_s
 from dida.runner.process.crashes import watched_import
 from dida.runner.process.sandbox import enclose, end_with_parent, limit
 from dida.runner.programs import watch_programs
+
+Role = Literal["shared", "pool", "single step"]
 
 
 def print_in_order() -> None:
@@ -51,12 +54,14 @@ def prepare_process(launch: m.Launch) -> None:
         end_with_parent(launch.parent)
 
 
-def load_code(launch: m.Launch, dump: int, refuse: Callable[[str], object]) -> Code:
+def load_code(launch: m.Launch, dump: int, refuse: Callable[[str], object], role: Role = "single step") -> Code:
     """Import the code, or else tell `refuse` why that fails and exit. A crash is written to the descriptor `dump`."""
     watch_programs()
     try:
         with watched_import(dump, launch.import_timeout) if launch.import_timeout else nullcontext():
             code = launch.source.open()
+            if role != "single step" and isinstance(code, AppCode):
+                code.start(is_pooled=role == "pool")
     except LoadingError as problem:
         flush_streams()
         refuse(str(problem))

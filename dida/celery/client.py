@@ -1,0 +1,55 @@
+"""Finds the system that a `dida://` URL names."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from celery.exceptions import ImproperlyConfigured
+from kombu.exceptions import OperationalError
+from msgspec.structs import replace
+
+from dida.addresses import entry_address
+from dida.client.shared import Destination, shared_client
+from dida.client.sync import Client
+from dida.errors import DidaError, UserError, plain
+from dida.functions.warnings import collector
+from dida.protocols.clock import monotonic
+
+SCHEME = "dida://"
+TIMEOUT = 15.0
+"""The default for the seconds of one call, which outlasts the election of a new leader."""
+TIMEOUT_IN_TASK = 600.0
+"""The least for a call from a task. If that failed, the task's result or the rest of its canvas would be lost."""
+
+
+def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: str) -> Destination:
+    """Read a URL, and the transport options `timeout`, `tls` and `token`. Raises ImproperlyConfigured."""
+    scheme, _, rest = (url or SCHEME).partition("://")
+    if f"{scheme}://" != SCHEME:
+        raise ImproperlyConfigured(f"{setting} must begin with {SCHEME}: check the environment's CELERY_ variables too")
+    urls = tuple(each.strip() for each in rest.strip("/").split(",") if each.strip())
+    try:
+        for each in urls:
+            entry_address(each)
+    except UserError as problem:
+        raise ImproperlyConfigured(f"{setting}: {problem}") from None
+    options = options or {}
+    timeout = options.get("timeout") or TIMEOUT
+    if not (isinstance(timeout, int | float) and 0 < timeout <= 3600):
+        raise ImproperlyConfigured(f"the timeout in the transport options of {setting} must be 0 to 3600 seconds")
+    return Destination(urls, timeout, os.fspath(options.get("tls") or ""), options.get("token") or "", setting)
+
+
+@contextmanager
+def connected(destination: Destination, action: str, wait: float = 0.0) -> Iterator[Client]:
+    """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""
+    if collector.get(None) is not None:
+        destination = replace(destination, timeout=max(destination.timeout, TIMEOUT_IN_TASK))
+    try:
+        with shared_client(destination, monotonic() + destination.timeout + wait, action) as client:
+            yield client
+    except DidaError as problem:
+        raise OperationalError(plain(problem)) from problem

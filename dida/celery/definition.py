@@ -1,0 +1,146 @@
+"""A Celery task as an operator."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from math import inf
+from typing import Any, cast
+
+from kombu.utils import json
+
+from dida.blobs.references import Reference, expanded
+from dida.celery.delivery import Delivery, record_ending
+from dida.celery.direct import message_for, stamp_replacement
+from dida.celery.message import EPILOGUE, PREFIX, TaskMessage
+from dida.celery.worker import worker_of
+from dida.client.sync import Client
+from dida.errors import InvalidValue, UserError
+from dida.functions.context import Context
+from dida.functions.definition import Definition
+from dida.functions.encoding import Codec
+from dida.functions.parameters import Arguments, Parameters
+from dida.functions.signature import Bound, Input, Signature
+from dida.records import is_operator_name
+from dida.runner.policy import MAX_RETRIES
+
+FORM = "celery"
+"""The form of an input that has a task's arguments in kombu's JSON."""
+
+
+def definition_of_task(task: Any) -> Definition:
+    """Return the operator of a task, or of a proxy for one."""
+    task = task.app.tasks.get(task.name, task)
+    if "__dida__" not in vars(task):
+        task.__dida__ = TaskDefinition(task)
+        task.on_replace = partial(stamp_replacement, task, task.on_replace)
+    return cast(Definition, task.__dida__)
+
+
+def epilogue_for(app: Any) -> Definition:
+    """Return the operator for `dida.ledger.epilogues`. It runs in a thread, so a busy pool does not hold it up."""
+
+    def epilogue(ctx: Context, message: str) -> None:
+        """Tell Celery that one of its tasks was cancelled or lost."""
+        record_ending(app, TaskMessage.decode(message), ctx)
+
+    definition = vars(epilogue)["__dida__"] = Definition(epilogue, {"retries": 100, "timeout": 600})
+    definition.name = EPILOGUE
+    return definition
+
+
+def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> None:
+    """Make a task known to the system of a test, which need not have loaded its application."""
+    for app in applications:
+        if name in app.tasks:
+            client._talk.names([app.tasks[name], epilogue_for(app).function])
+
+
+class TaskDefinition(Definition):
+    """A task's own failures are final. Its `retries` are for a lost process, which the next attempt deals with."""
+
+    def __init__(self, task: Any) -> None:
+        if not is_operator_name(task.name):
+            raise UserError(f"the task {task.name!r} cannot be an operator: name it with words, dots and hyphens")
+        isolation = "pool" if worker_of(task.app).pool_cls == "prefork" else "thread"
+        retries = {"retries": MAX_RETRIES, "backoff": 0.01, "max_backoff": 1.0}
+        super().__init__(_function_of(task), {"name": "task", "isolation": isolation, "timeout": inf, **retries})
+        self.name = task.name
+        self.task = task
+
+    @cached_property
+    def path_end(self) -> str:
+        """A task's name alone identifies it."""
+        return ""
+
+    def around(self, outer: object) -> Definition:
+        """Celery calls the task, whatever its module has made of it."""
+        return self
+
+    def _signature(self, legacy: bool) -> Signature:
+        return cast(Signature, _TaskSignature(self.task))
+
+
+def _function_of(task: Any) -> Any:
+    """Return the function whose file and docstring describe a task."""
+    function = inspect.unwrap(task.run)
+    function = getattr(function, "__func__", function)
+    is_plain = inspect.isfunction(function) and not inspect.iscoroutinefunction(function)
+    return function if is_plain else type(task).__call__
+
+
+class _TaskSignature:
+    """What callers and `FunctionCall` need of a `Signature`."""
+
+    has_context = True
+
+    def __init__(self, task: Any) -> None:
+        self._task = task
+        self._parameters = Parameters(lambda *args, **kwargs: None, task.name)
+        with suppress(UserError, TypeError, ValueError):
+            self._parameters = Parameters(task.run, task.name)
+        self.text = self._parameters.text
+        self.schema = self._parameters.schema
+        self.result = _Result(Any)
+
+    def references(self, text: str) -> list[Reference]:
+        return []
+
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Input:
+        task = self._task
+        try:
+            if task.typing and hasattr(task, "__header__"):
+                task.__header__(*args, **kwargs)
+            if dump_models := getattr(task, "_dump_pydantic_arguments", None):
+                args, kwargs = dump_models(args, kwargs)
+            return Input(json.dumps([args, kwargs]), FORM)
+        except (TypeError, ValueError) as problem:
+            raise InvalidValue(f"invalid arguments of {task.name}: {problem}") from None
+
+    def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
+        return Bound({"input": Input(expanded(text), form)})
+
+    def call(self, values: Mapping[str, Input], context: Context) -> str:
+        text, form = values["input"]
+        is_output = context.position and context.attempt == 1
+        if text.startswith(PREFIX) and not (form or is_output):
+            message = TaskMessage.decode(text)
+        else:
+            arguments = Arguments(*json.loads(text)) if form == FORM else self._parameters.read(text, form)
+            message = message_for(self._task, arguments, str(context.uuid()))
+        return Delivery(self._task, message, context).execute()
+
+
+class _Result(Codec):
+    """A result in kombu's JSON, which keeps dates, decimals and UUIDs."""
+
+    def encode_large(self, value: Any, what: str, limit: int = 0) -> str:
+        return str(value)  # `Delivery` has encoded it
+
+    def decode(self, text: str, what: str) -> Any:
+        try:
+            return json.loads(expanded(text))
+        except ValueError as problem:
+            raise InvalidValue(f"invalid {what}: {problem}") from None

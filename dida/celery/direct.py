@@ -1,0 +1,45 @@
+"""Direct calls: a flow, a schedule or a client runs a task as an operator, and expects its result as the output.
+
+If such a task replaces itself, the tasks of the replacement get a stamp. The one that has the final result, or the
+first that fails, stores the outcome under that stamp. The original run waits for it in the ledger.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from uuid import uuid4
+
+from kombu.serialization import dumps
+
+from dida.celery.message import TaskMessage
+from dida.functions.parameters import Arguments
+
+DIRECT = "dida_direct"
+"""The header of a direct call, which its retries keep."""
+STAMP = "dida_outcome"
+"""Its value is the original task's id, a slash and a unique text."""
+
+
+def message_for(task: Any, arguments: Arguments, id: str) -> TaskMessage:
+    """Return the message that `apply_async` would have sent."""
+    headers, properties, body, _ = task.app.amqp.as_task_v2(id, task.name, *arguments, ignore_result=task.ignore_result)
+    content_type, encoding, data = dumps(body, task.serializer)
+    return TaskMessage({**headers, DIRECT: True}, properties, data, content_type, encoding)
+
+
+def stamp_of(stamps: dict[str, Any] | None) -> str:
+    """Return the stamp of a task that is part of a replacement, and otherwise an empty text."""
+    stamp = (stamps or {}).get(STAMP) or ""
+    return str(stamp[0] if isinstance(stamp, list) else stamp)
+
+
+def stamp_replacement(task: Any, on_replace: Callable[[Any], Any], replacement: Any) -> Any:
+    """Take the place of a task's `on_replace`."""
+    request = task.request
+    stamp = stamp_of(request.stamps)
+    if request.get(DIRECT):
+        stamp = request.properties[STAMP] = f"{request.id}/{uuid4().hex}"
+    if stamp:
+        replacement.stamp(**{STAMP: stamp})
+    return on_replace(replacement)

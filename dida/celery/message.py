@@ -1,0 +1,105 @@
+"""A task's message as the input of a run. Its body stays serialized until a runner has it."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from typing import Any
+
+import kombu.message
+from attrs import frozen
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu.utils import json
+
+from dida.errors import InvalidValue
+from dida.protocols.clock import time_of_day
+from dida.wire.options import MAX_DELAY
+from dida.wire.runs import MAX_SUMMARY
+
+PREFIX = '{"celery_headers":'
+"""How an input begins that is a message."""
+EPILOGUE = "dida.celery.record_ending"
+"""The operator that tells Celery about a task which was cancelled."""
+
+
+@frozen
+class TaskMessage:
+    """A message of Celery's protocol 2. `properties` has its `delivery_info` and its `priority`."""
+
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    body: str | bytes
+    content_type: str
+    content_encoding: str
+
+    @property
+    def id(self) -> str:
+        """The task's id."""
+        return str(self.headers["id"])
+
+    @property
+    def name(self) -> str:
+        """The task's name, which is that of its operator."""
+        return str(self.headers["task"])
+
+    @property
+    def priority(self) -> int:
+        """Higher ones start first."""
+        return int(self.properties.get("priority") or 0)
+
+    @property
+    def summary(self) -> str:
+        """The arguments as Celery logs them, which hides what the sender wants hidden."""
+        texts = (self.headers.get(name) for name in ("argsrepr", "kwargsrepr"))
+        text = " ".join(str(each) for each in texts if each not in (None, "()", "[]", "{}")) or "()"
+        text = text.encode(errors="replace").decode()
+        return text if len(text) <= MAX_SUMMARY else f"{text[: MAX_SUMMARY - 1]}…"
+
+    def delay(self) -> float:
+        """Return the seconds until the task is due, or until it has expired if that is sooner."""
+        if not self.headers.get("eta"):
+            return 0.0
+        due = _timestamp(self.headers["eta"])
+        if self.headers.get("expires"):
+            due = min(due, _timestamp(self.headers["expires"]))
+        return min(max(0.0, due - time_of_day()), MAX_DELAY)
+
+    @property
+    def expires_before_eta(self) -> bool:
+        """True if the task must never run, whatever the worker's clock says."""
+        eta, expires = self.headers.get("eta"), self.headers.get("expires")
+        return bool(eta and expires) and _timestamp(expires) < _timestamp(eta)
+
+    def encode(self) -> str:
+        """Return the input of its run."""
+        body = {"body": self.body} if isinstance(self.body, str) else {"base64": b64encode(self.body).decode()}
+        content = self.content_type, self.content_encoding
+        members = {"celery_headers": self.headers, "properties": self.properties, "content": content, **body}
+        return str(json.dumps(members, separators=(",", ":")))
+
+    @classmethod
+    def decode(cls, text: str) -> TaskMessage:
+        """Reverse `encode`. Raises InvalidValue."""
+        try:
+            members = json.loads(text)
+            body = members["body"] if "body" in members else b64decode(members["base64"])
+            headers = members["celery_headers"]
+            _ = headers["id"], headers["task"]
+            return cls(headers, dict(members["properties"]), body, *members["content"])
+        except (ValueError, LookupError, TypeError) as problem:
+            raise InvalidValue(f"the input is not a whole message of Celery: {problem!r}") from None
+
+    def as_received(self, accept: set[str] | None, is_redelivered: bool) -> kombu.message.Message:
+        """Return what a consumer would get from kombu."""
+        return kombu.message.Message(
+            self.body,
+            content_type=self.content_type,
+            content_encoding=self.content_encoding,
+            delivery_info={"redelivered": is_redelivered, **self.properties.get("delivery_info", {})},
+            properties=self.properties,
+            headers=self.headers,
+            accept=accept,
+        )
+
+
+def _timestamp(value: object) -> float:
+    return float(maybe_make_aware(maybe_iso8601(value)).timestamp())

@@ -1,0 +1,47 @@
+"""What `[app] celery` does in a process that loads the application. `AppCode` imports this module by name."""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib import import_module
+from types import ModuleType
+
+from celery import Celery
+from celery.app.utils import find_app
+
+from dida.celery.definition import definition_of_task, epilogue_for
+from dida.celery.worker import Worker, workers
+from dida.functions.definition import Definition
+
+
+class Project:
+    """`name` is the setting. `worker` is the id and the address of this process's worker, if it has one."""
+
+    def __init__(self, name: str, worker: tuple[str, str]) -> None:
+        id, address = worker
+        if address:
+            os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
+        path = list(sys.path)
+        self.app = find_app(name, imp=import_module)
+        if not isinstance(self.app, Celery):
+            raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
+        # Celery puts the working directory first, which may have another version of the code than a deployment.
+        sys.path[:] = [each for each in sys.path if each in path or each != os.getcwd()]
+        self._worker = workers[self.app] = Worker(self.app, id)
+
+    def set_up(self) -> list[ModuleType]:
+        """Import the modules that Celery's worker would, and return those that the settings name."""
+        self.app.set_current()
+        self.app.set_default()
+        self.app.loader.init_worker()
+        self.app.finalize()
+        return [sys.modules[name] for name in sorted(self.app.loader.task_modules) if name in sys.modules]
+
+    def definitions(self) -> list[Definition]:
+        """Return the operators for the application's tasks."""
+        return [*map(definition_of_task, list(self.app.tasks.values())), epilogue_for(self.app)]
+
+    def start(self, is_pooled: bool) -> None:
+        """See `Worker.start`."""
+        self._worker.start(is_pooled)

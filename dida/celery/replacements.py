@@ -1,0 +1,61 @@
+"""Brings the outcome of a replacement back to the run of a direct call (`dida.celery.direct`)."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from dida.celery.client import connected
+from dida.celery.direct import STAMP, stamp_of
+from dida.celery.message import TaskMessage
+from dida.chains.worker.effects import StepFailed
+from dida.functions.context import Context
+from dida.functions.retry import Retry
+
+FIRST_LOOK = 0.05
+LONGEST_PAUSE = 30.0
+"""The waiting run looks again after a fifth more time, up to so many seconds."""
+WAITING = "is waiting for the tasks that have replaced it"
+
+
+def is_last(message: TaskMessage) -> bool:
+    """Return True if a task's result is that of a direct call which it has replaced."""
+    return stamp_of(message.headers.get("stamps")).rpartition("/")[0] == message.id
+
+
+def report_result(app: Any, message: TaskMessage, output: str) -> None:
+    """Store a task's output, if a direct call waits for it."""
+    if is_last(message):
+        _store(app, stamp_of(message.headers["stamps"]), {"output": output})
+
+
+def report_failure(app: Any, message: TaskMessage, kind: str, text: str) -> None:
+    """Store a task's failure, if it is part of the replacement of a direct call."""
+    stamp = stamp_of(message.headers.get("stamps"))
+    if stamp and _load(app, stamp) is None:
+        _store(app, stamp, {"error": [kind, text]})
+
+
+def outcome(app: Any, message: TaskMessage, context: Context) -> str:
+    """Return the output for a direct call that was replaced. Raises Retry until there is one, or StepFailed."""
+    found = _load(app, message.properties[STAMP])
+    if found is None:
+        raise Retry(round(min(FIRST_LOOK * 1.2 ** min(context.attempt, 100), LONGEST_PAUSE), 2))
+    if "output" in found:
+        return str(found["output"])
+    kind, text = found["error"]
+    failed = StepFailed(f"was replaced by a task that raised {kind}: {text}")
+    failed.final = True
+    failed.error = kind, text
+    raise failed
+
+
+def _store(app: Any, stamp: str, outcome: dict[str, Any]) -> None:
+    with connected(app.connection_for_write().transport.destination, "store a result") as client:
+        client.storage.write(stamp, json.dumps(outcome))
+
+
+def _load(app: Any, stamp: str) -> dict[str, Any] | None:
+    with connected(app.connection_for_write().transport.destination, "read a result") as client:
+        record = client.storage.read(stamp)
+    return dict(json.loads(record.value)) if record else None

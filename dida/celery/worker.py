@@ -1,0 +1,99 @@
+"""Stands for Celery's worker in a runner: it sends the worker's signals, and is their sender.
+
+Celery forks its pool from a process that has received `worker_init`. A runner inherits nothing, so each one gets the
+signals that set a process up. Those about the worker as a whole go only to the runner that is not part of the pool.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import socket
+import sys
+from functools import cached_property
+from threading import Thread
+from typing import Any
+
+from celery import signals
+from celery.app.log import TaskFormatter
+from celery.app.trace import setup_worker_optimizations
+from kombu.serialization import prepare_accept_content
+
+THREADED_POOLS = ("thread", "gevent", "eventlet")
+
+workers: dict[Any, Worker] = {}
+"""The worker of each application."""
+
+
+def worker_of(app: Any) -> Worker:
+    """Return an application's worker. In a test, nothing may have loaded the application before."""
+    if app not in workers:
+        workers[app] = Worker(app, "")
+    return workers[app]
+
+
+class Worker:
+    """`id` is that of DIDA's worker."""
+
+    def __init__(self, app: Any, id: str) -> None:
+        self.app = app
+        self.hostname = f"{id or 'w1'}@{socket.gethostname()}"
+        self.has_started = False
+        self.is_pooled = False
+        """True in a process of a pool, whose tasks run in the main thread."""
+
+    @property
+    def pool_cls(self) -> str:
+        """The kind of pool, under the name by which Celery's fixup for Django asks for it."""
+        return "threads" if any(each in str(self.app.conf.worker_pool) for each in THREADED_POOLS) else "prefork"
+
+    @cached_property
+    def accept(self) -> set[str] | None:
+        """The content types that may be deserialized."""
+        accept: set[str] | None = prepare_accept_content(self.app.conf.accept_content)
+        return accept
+
+    def start(self, is_pooled: bool) -> None:
+        """Prepare this process for tasks."""
+        app = self.app
+        self.has_started = True
+        self.is_pooled = is_pooled
+        setup_worker_optimizations(app, self.hostname)
+        signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
+        signals.worker_init.send(sender=self)
+        self._set_up_logging()
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
+        if is_pooled:
+            app.loader.init_worker_process()
+            signals.worker_process_init.send(sender=self.hostname)
+            atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
+        else:
+            # Its receivers often send tasks, which the system may accept only once this worker is ready.
+            Thread(target=signals.worker_ready.send, args=(self,), name="worker_ready", daemon=True).start()
+            atexit.register(self._shut_down)
+
+    def _shut_down(self) -> None:
+        signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+        self.app.loader.shutdown_worker()
+        signals.worker_shutdown.send(sender=self)
+
+    def _set_up_logging(self) -> None:
+        """Unlike Celery, this leaves the root logger and the standard streams as they are."""
+        conf = self.app.conf
+        type(self.app.log)._setup = True
+        arguments = {"sender": None, "loglevel": logging.INFO, "logfile": None, "colorize": False}
+        is_custom = signals.setup_logging.send(format=conf.worker_log_format, **arguments)
+        logger = logging.getLogger("celery.task")
+        if logger.level == logging.NOTSET:
+            logger.setLevel(min(logging.INFO, logger.getEffectiveLevel()))
+        if is_custom:
+            return
+        if not logger.handlers:
+            handler = logging.StreamHandler(sys.stderr)
+            is_default = conf.worker_task_log_format == conf.find_option("task_log_format", "worker").type.default
+            handler.setFormatter(TaskFormatter("%(message)s" if is_default else conf.worker_task_log_format, False))
+            logger.addHandler(handler)
+            logger.propagate = False
+        signals.after_setup_logger.send(logger=logging.root, format=conf.worker_log_format, **arguments)
+        signals.after_setup_task_logger.send(logger=logger, format=conf.worker_task_log_format, **arguments)

@@ -1,0 +1,227 @@
+"""Celery's tasks under the test client, which has the real ledger and the real attempts."""
+
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+from celery import Celery, chord, signals
+from celery.exceptions import ImproperlyConfigured, Reject
+from kombu import Exchange, Queue
+from kombu.exceptions import OperationalError
+
+import dida
+from dida.testing import local_client
+
+
+@pytest.fixture
+def d():
+    with local_client() as client:
+        yield client
+
+
+@pytest.fixture
+def app(d):
+    with Celery("shop", broker="dida://", backend="cache+memory://", set_as_current=False, fixups=[]) as made:
+        made.conf.broker_transport = "dida.celery:Transport"
+        yield made
+
+
+@pytest.fixture
+def task(app):
+    return lambda **options: app.task(shared=False, lazy=False, **options)
+
+
+@pytest.fixture
+def add(task):
+    @task(name="shop.add")
+    def add(x, y):
+        return x + y
+
+    return add
+
+
+def runs_of(d, result):
+    return [d.find(each["run"]) for each in d.runs(tags={"task_id": result.id}).runs]
+
+
+def test_each_message_is_a_run(d, add):
+    first = add.delay(2, 3)
+    add.apply_async((2, 3), task_id=first.id)
+    assert [run.value() for run in runs_of(d, first)] == [5, 5]
+    assert first.result == 5
+
+
+def test_a_failure_is_final_and_keeps_its_exception(d, add):
+    (run,) = runs_of(d, result := add.delay(2, "3"))
+    assert "raised TypeError: unsupported operand" in run.outcome().reason
+    assert "tried" not in run.outcome().reason
+    assert isinstance(result.result, TypeError)
+    assert len(d.runs().runs) == 1
+
+
+def test_a_retry_continues_its_run_with_its_arguments_and_queue(d, task):
+    seen = []
+
+    @task(bind=True)
+    def stubborn(self, text):
+        seen.append((text, self.request.retries, self.request.delivery_info["routing_key"]))
+        if self.request.retries < 2:
+            raise self.retry((text + "!",), countdown=60, queue="slow")
+
+    (run,) = runs_of(d, result := stubborn.delay("a"))
+    assert (result.state, run.status().phase, run.status()["queue"]) == ("RETRY", "waiting", "slow")
+    d.system.durable.crash()
+    d.advance(50)
+    assert len(seen) == 1
+    run.value()
+    assert seen == [("a", 0, "celery"), ("a!", 1, "slow"), ("a!!", 2, "slow")]
+    assert len(d.runs().runs) == 1
+
+
+def test_retrying_the_run_lets_the_task_begin_again(d, task):
+    outcomes = iter([0, 1])
+
+    @task()
+    def divide():
+        return 1 // next(outcomes)
+
+    (run,) = runs_of(d, result := divide.delay())
+    run.retry()
+    assert (run.value(), result.result) == (1, 1)
+
+
+@pytest.mark.parametrize(("acks_late", "requeue", "deliveries"), [(1, 1, [0, 1]), (1, 0, [0]), (0, 1, [0])])
+def test_reject(d, task, acks_late, requeue, deliveries):
+    seen = []
+
+    @task(bind=True, acks_late=acks_late)
+    def picky(self):
+        seen.append(self.request.delivery_info["redelivered"])
+        if len(seen) == 1:
+            raise Reject("no", requeue)
+
+    (run,) = runs_of(d, picky.delay())
+    assert (run.outcome().state, seen) == ("done" if len(deliveries) == 2 else "failed", deliveries)
+
+
+@pytest.mark.parametrize("ending", ["cancel", "purge", "expiry"])
+def test_an_ending_reaches_the_result_the_chain_the_errback_and_the_signal(d, task, add, ending):
+    heard = []
+
+    @task()
+    def errback(request, problem, traceback):
+        heard.append(type(problem).__name__)
+
+    @signals.task_revoked.connect(sender=add)
+    def on_revoked(expired, **_):
+        heard.append(expired)
+
+    first = add.s(1, 1).set(countdown=60, expires=30 if ending == "expiry" else None).on_error(errback.s())
+    last = (first | add.s(1)).delay()
+    if ending == "cancel":
+        runs_of(d, last.parent)[0].cancel()
+    elif ending == "purge":
+        d.pause_queue("celery")
+        d.purge_queue("celery")
+    d.advance(31)
+    assert (last.parent.state, last.state) == ("REVOKED", "REVOKED")
+    assert heard == [ending == "expiry", "TaskRevokedError"]
+
+
+def test_higher_priorities_start_first(d, task):
+    order = []
+
+    @task()
+    def note(number):
+        order.append(number)
+
+    d.set_queue("celery", concurrency=1)
+    d.pause_queue("celery")
+    for priority in (3, 0, 200):
+        note.apply_async((priority,), priority=priority)
+    d.resume_queue("celery")
+    assert order == [200, 3, 0]
+
+
+def test_exchanges_are_bound_from_the_settings(d, app, add):
+    feeds = Exchange("feeds", "topic")
+    app.conf.task_queues = [Queue("all", feeds, "feed.#"), Queue("rss", feeds, "feed.rss"), Queue("celery")]
+    result = add.apply_async((1, 1), exchange="feeds", routing_key="feed.rss")
+    assert sorted(run.status()["queue"] for run in runs_of(d, result)) == ["all", "rss"]
+    with pytest.raises(OperationalError, match="leads to no queue"):
+        add.apply_async((1, 1), exchange="feeds", routing_key="other")
+
+
+def test_only_accepted_content_is_deserialized(d, add):
+    result = add.apply_async((1, 1), serializer="pickle")
+    assert "ContentDisallowed" in runs_of(d, result)[0].outcome().reason
+    assert result.state == "FAILURE"
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "gzip"}])
+def test_large_arguments_survive_a_retry(d, task, options):
+    @task(bind=True)
+    def length(self, text):
+        return len(text) if self.request.retries else self.retry(countdown=1)
+
+    assert runs_of(d, length.apply_async(("é" * 2_000_000,), **options))[0].value() == 2_000_000
+
+
+def test_the_old_protocol_is_refused(app, add):
+    app.conf.task_protocol = 1
+    with pytest.raises(ImproperlyConfigured, match="task_protocol"):
+        add.delay(1, 1)
+
+
+def test_a_flow_gets_the_result_after_retries_with_celerys_types(d, task):
+    @task(bind=True)
+    def echo(self, price, *, when):
+        return [price, when] if self.request.retries == 2 else self.retry(countdown=3600)
+
+    @dida.flow
+    async def main(flow) -> bool:
+        price, when = Decimal("1.10"), datetime(2020, 1, 1, tzinfo=UTC)
+        return await flow.call(echo, price, when=when) == [price, when]
+
+    assert d.call(main)
+
+
+@pytest.mark.parametrize(
+    ("shape", "expected"), [("task", 3), ("chain", 7), ("chord", [3, 7, 9]), ("nested", 7), ("failure", "TypeError")]
+)
+def test_a_flow_gets_the_outcome_of_a_replacement(d, app, task, add, shape, expected):
+    @task(bind=True)
+    def delegate(self, shape):
+        shapes = {
+            "task": add.s(1, 2).set(countdown=100),
+            "chain": add.s(1, 2) | add.s(4),
+            "chord": chord([add.s(1, 2), add.s(3, 4)], add.s([9]), app=app),
+            "nested": delegate.s("chain"),
+            "failure": add.s(1, "2") | add.s(4),
+        }
+        return self.replace(shapes[shape])
+
+    @dida.flow
+    async def main(flow):
+        try:
+            return await flow.call(delegate, shape)
+        except dida.StepFailed as failure:
+            return failure.type
+
+    assert d.call(main) == expected
+
+
+def test_a_flow_may_not_send_a_task(d, add):
+    @dida.flow
+    async def main(flow):
+        add.delay(1, 2)
+
+    assert "await flow.call(task" in d.submit(main).outcome().reason
+
+
+def test_a_plain_run_of_a_task_retries_too(d, task):
+    @task(bind=True)
+    def count(self, number):
+        return number if number == 2 else self.retry((number + 1,), countdown=0)
+
+    assert d.call(count, 0) == 2
