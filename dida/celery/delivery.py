@@ -105,13 +105,14 @@ class Delivery:
         request.on_accepted(os.getpid(), monotonic())
         try:
             value, problem = self._trace(request)
-        except (SystemExit, KeyboardInterrupt) as exit:
-            if not self._worker.is_pooled and isinstance(exit, KeyboardInterrupt):
-                raise
-            return self._after_loss(request, f"the task raised {exit!r}")
         except Exception as outside_body:  # noqa: BLE001 - a pool would pass it to the request, too
-            request.on_failure(ExceptionInfo(), return_ok=isinstance(outside_body, Reject))
+            with suppress(Exception):  # the result backend may be what has failed, and the task must not repeat
+                request.on_failure(ExceptionInfo(), return_ok=isinstance(outside_body, Reject))
             value, problem = None, outside_body
+        except BaseException as fatal:
+            if not (self._worker.has_started or isinstance(fatal, SystemExit)):
+                raise  # it is meant for the test
+            return self._after_loss(request, f"the task raised {fatal!r}")
         return self._conclude(value, problem)
 
     def _check_expiry(self, request: Any) -> None:

@@ -10,9 +10,11 @@ from collections.abc import Callable
 from typing import Any
 from uuid import uuid4
 
+from kombu.exceptions import KombuError
 from kombu.serialization import dumps
 
 from dida.celery.message import TaskMessage
+from dida.errors import InvalidValue
 from dida.functions.parameters import Arguments
 
 DIRECT = "dida_direct"
@@ -24,7 +26,10 @@ STAMP = "dida_outcome"
 def message_for(task: Any, arguments: Arguments, id: str) -> TaskMessage:
     """Return the message that `apply_async` would have sent."""
     headers, properties, body, _ = task.app.amqp.as_task_v2(id, task.name, *arguments, ignore_result=task.ignore_result)
-    content_type, encoding, data = dumps(body, task.serializer)
+    try:
+        content_type, encoding, data = dumps(body, task.serializer)
+    except KombuError as problem:
+        raise InvalidValue(f"the serializer {task.serializer} cannot encode the arguments: {problem}") from None
     return TaskMessage({**headers, DIRECT: True}, properties, data, content_type, encoding)
 
 

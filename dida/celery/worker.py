@@ -89,7 +89,10 @@ class Worker:
             logger.setLevel(min(logging.INFO, logger.getEffectiveLevel()))
         if is_custom:
             return
-        if not logger.handlers:
+        library = logging.getLogger("celery")
+        if not (_writes(library) or _writes(logging.root)):  # its NullHandler would hide the errors of signals
+            library.addHandler(logging.StreamHandler(sys.stderr))
+        if not _writes(logger):
             handler = logging.StreamHandler(sys.stderr)
             is_default = conf.worker_task_log_format == conf.find_option("task_log_format", "worker").type.default
             handler.setFormatter(TaskFormatter("%(message)s" if is_default else conf.worker_task_log_format, False))
@@ -97,3 +100,7 @@ class Worker:
             logger.propagate = False
         signals.after_setup_logger.send(logger=logging.root, format=conf.worker_log_format, **arguments)
         signals.after_setup_task_logger.send(logger=logger, format=conf.worker_task_log_format, **arguments)
+
+
+def _writes(logger: logging.Logger) -> bool:
+    return any(not isinstance(each, logging.NullHandler) for each in logger.handlers)

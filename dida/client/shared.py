@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 from collections.abc import Iterator
@@ -83,6 +84,12 @@ class _TimedDriver(Driver):
 
     async def pause(self, seconds: float) -> None:
         await super().pause(_call.get().left(seconds))
+
+
+@atexit.register
+def _close_connections() -> None:
+    while _systems:
+        _systems.popitem()[1][1].connections.close()
 
 
 def test_client() -> Client | None:

@@ -206,7 +206,7 @@ def test_a_flow_gets_the_outcome_of_a_replacement(d, app, task, add, shape, expe
         try:
             return await flow.call(delegate, shape)
         except dida.StepFailed as failure:
-            return failure.type
+            return failure.type_name
 
     assert d.call(main) == expected
 
@@ -225,3 +225,15 @@ def test_a_plain_run_of_a_task_retries_too(d, task):
         return number if number == 2 else self.retry((number + 1,), countdown=0)
 
     assert d.call(count, 0) == 2
+
+
+def test_a_broken_result_backend_does_not_repeat_a_task(d, app, task, monkeypatch, recwarn):
+    calls = []
+
+    @task(acks_late=True)
+    def note():
+        calls.append(1)
+
+    monkeypatch.setattr(type(app.backend), "set", lambda *arguments: 1 / 0)
+    assert "ZeroDivisionError" in runs_of(d, note.delay())[0].outcome().reason
+    assert calls == [1]
