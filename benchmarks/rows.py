@@ -15,6 +15,7 @@ from benchmarks.bench import Bench
 from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
 from benchmarks.calls import calls
+from benchmarks.celery_rows import celery
 from benchmarks.cluster import resize, slow_server
 from benchmarks.delays import delays
 from benchmarks.durable import durable
@@ -367,6 +368,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "calls": calls,
     "runners": runners,
     "pool": pool,
+    "celery": celery,
     "live": live,
     "history": history,
     "backup": backup,
