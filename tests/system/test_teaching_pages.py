@@ -77,7 +77,9 @@ def test_the_concepts():
         assert names["later"].value() == 4
 
 
-@pytest.mark.parametrize(("page", "example"), [("django.md", "django_polls"), ("fastapi.md", "fastapi_shop")])
+@pytest.mark.parametrize(
+    ("page", "example"), [("django.md", "django_polls"), ("celery.md", "celery_shop"), ("fastapi.md", "fastapi_shop")]
+)
 def test_a_guide_quotes_its_example(page, example):
     """tests/system/test_framework_examples.py runs the examples."""
     folder = ROOT / "examples" / example
