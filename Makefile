@@ -22,9 +22,9 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-SCENARIOS := smoke torture partition hosts cluster year chains orders failover bank flows mixed upgrade disks blackouts stops rolling clocks endurance soak runs
+SCENARIOS := smoke torture partition hosts cluster year chains orders failover bank flows tasks mixed upgrade disks blackouts stops rolling clocks endurance soak runs
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
-.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp
+.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -110,6 +110,7 @@ chaos:
 	$(say) "failover" "5,000 durable runs, queue limits, a schedule and flows while schedulers and all nodes fail"
 	$(say) "bank" "transfer among 10 accounts, also from flows, while nodes of each kind are killed"
 	$(say) "flows" "run 500 checkouts while nodes are killed, and 1,000 parent flows on two threads"
+	$(say) "tasks" "run 10,000 of Celery's tasks twice, while pool processes, workers and leaders are killed"
 	$(say) "mixed" "mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)"
 	$(say) "upgrade" "upgrade earlier releases node by node under load (needs the git history)"
 	$(say) "disks" "restart from disk, and run with corrupt, slow, full or missing disks"
@@ -215,6 +216,9 @@ bank: $(READY)
 flows: $(READY)
 	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_short_steps.py tests/system/test_live.py
 
+tasks: $(READY)
+	@$(BIN)/pytest -s tests/system/test_celery_crashes.py
+
 mixed: $(READY)
 	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed
 
@@ -285,6 +289,16 @@ mcp:
 	@build/mcp/bin/python -m pip install -q --disable-pip-version-check -e '.[pydantic-ai]' 'pydantic-ai-slim[mcp]' 'fastmcp-slim[server]' \
 	    hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
 	@build/mcp/bin/pytest -q --fail-on-skip tests/functions/test_pydantic_ai_conformance.py tests/system/test_mcp.py
+
+# Celery's own integration tests, on Celery's worker and on DIDA. CELERY=--quick runs a part of them.
+celery: build/celery/.ready
+	@build/celery/bin/python -m tools.celery_suite $(CELERY)
+
+build/celery/.ready: pyproject.toml requirements/dev.lock
+	@"$(PYTHON)" -m venv --clear build/celery
+	@build/celery/bin/python -m pip install -qq --disable-pip-version-check --no-compile -e . \
+	    $$(grep -o '^celery==[^ ]*' requirements/dev.lock) 'celery[auth,redis,sqlalchemy]' django pydantic 'pytest>=9' pytest-rerunfailures pytest-timeout
+	@touch $@
 
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host

@@ -1,0 +1,109 @@
+"""Celery's tasks on real processes. The client has none of their code."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+from celery import Celery
+from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
+
+from tests.support.apps import is_alive
+from tests.support.machines import Machine
+from tools.harness.nodes import ROOT, free_port, until
+from tools.harness.systems import DurableSystem
+
+pytestmark = pytest.mark.system
+
+
+@pytest.fixture(scope="module")
+def system(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("celery")
+    shutil.copy(ROOT / "tests/support/celery_app.py", folder)
+    with DurableSystem(folder, "s1 w1 sc1", worker="--celery celery_app --processes 3") as made:
+        yield made
+
+
+@pytest.fixture
+def app(system):
+    url = f"dida://127.0.0.1:{system.ports['w1']},{system.urls('scheduler')['sc1']}"
+    with Celery(broker=url, backend=url, set_as_current=False, fixups=[]) as made:
+        made.conf.broker_transport = "dida.celery:Transport"
+        yield made
+
+
+def lines(file):
+    return file.read_text().splitlines() if file.exists() else []
+
+
+def begun(app, name, file, **options):
+    result = app.send_task(name, (str(file),), link_error=app.signature("jobs.errback"), **options)
+    until("it has begun", lambda: lines(file), 60)
+    return result
+
+
+def test_a_process_is_set_up_as_under_prefork(system, app):
+    result = app.send_task("jobs.signals")
+    assert result.get(60) == ["worker_init", "after_setup_task_logger", "worker_process_init"]
+    with system.connect() as d:
+        (run,) = d.runs(tags={"task_id": result.id}).runs
+        assert [(line.level, line.text) for line in d.find(run["run"]).logs()] == [("INFO", "logged")]
+
+
+def test_a_soft_limit_interrupts_sleep(app, tmp_path):
+    assert begun(app, "jobs.sleep", tmp_path / "log", soft_time_limit=1).get(60) == "interrupted"
+
+
+def test_a_hard_limit_reaches_the_result_and_the_errback(app, tmp_path):
+    with pytest.raises(TimeLimitExceeded):
+        begun(app, "jobs.sleep", tmp_path / "log", time_limit=1).get(60)
+    until("the errback has run", lambda: lines(tmp_path / "log") == ["began", "TimeLimitExceeded"])
+
+
+def test_a_cancellation_kills_the_task(system, app, tmp_path):
+    result = begun(app, "jobs.early.hang_once", file := tmp_path / "log")
+    with system.connect() as d:
+        d.find(d.runs(tags={"task_id": result.id}).runs[0]["run"]).cancel()
+    with pytest.raises(TaskRevokedError):
+        result.get(60)
+    until("its process has ended", lambda: not is_alive(lines(file)[0].split()[0]))
+
+
+@pytest.mark.parametrize(("victim", "repeated"), [("process", {"safe"}), ("worker", {"safe", "late"})])
+def test_what_runs_again_after_a_loss(system, app, tmp_path, victim, repeated):
+    results = {kind: begun(app, f"jobs.{kind}.hang_once", tmp_path / kind) for kind in ("early", "late", "safe")}
+    waiting = app.send_task("jobs.early.work", (str(tmp_path / "waiting"), 1))
+    if victim == "worker":
+        system.crash("w1")
+    else:
+        for kind in results:
+            os.kill(int(lines(tmp_path / kind)[0].split()[0]), signal.SIGKILL)
+    for kind, result in results.items():
+        if kind in repeated:
+            assert result.get(60) is True
+        else:
+            assert isinstance(result.get(60, propagate=False), WorkerLostError)
+            until("the errback has run", lambda kind=kind: lines(tmp_path / kind)[1:] == ["WorkerLostError"])
+    assert waiting.get(60) == 1
+
+
+def test_the_example(tmp_path):
+    def python(*words):
+        with machine.popen([sys.executable, *words], stdout=subprocess.PIPE) as process:
+            return process.communicate(timeout=100)[0]
+
+    machine = Machine(tmp_path)
+    shutil.copytree(ROOT / "examples/celery_shop", machine.folder, dirs_exist_ok=True)
+    config = machine.folder / "dida.toml"
+    config.write_text(f"ports = {free_port()}\nworker-nodes = 1\n{config.read_text()}")
+    assert "2 passed" in python("-m", "pytest", "--disable-plugin-autoload", "-pdida.pytest_plugin")
+    try:
+        machine("up --detach")
+        order = "from shop.tasks import place_order; print(place_order(['tea', 'cup']).get(60))"
+        assert python("-c", order) == "paid 13\n"
+        assert "shop.tasks.send_receipt" in machine("runs")
+        assert "paid 13" in machine("""run order '["tea", "cup"]'""")
+    finally:
+        machine.power_off()

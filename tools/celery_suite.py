@@ -1,0 +1,184 @@
+"""Runs Celery's own integration tests on Celery's worker and on DIDA, and compares the outcomes (`make celery`).
+
+Each setup runs in a network namespace of its own, with its own Redis, which the tests also use for their side effects.
+A test that passes on Celery's worker must pass on DIDA, or be listed in celery_exceptions.toml with its reason.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+import tomllib
+from collections import Counter
+from contextlib import ExitStack
+from fnmatch import fnmatchcase
+from importlib.metadata import version
+from pathlib import Path
+from xml.etree import ElementTree
+
+from tools.harness.systems import DurableSystem
+
+FOLDER = Path("build/celery-suite").absolute()
+REFERENCE = "celery"
+SETUPS = {REFERENCE: "redis://", "dida-redis": "redis://", "dida": "dida://"}
+"""The result backend of each setup."""
+QUICK = "(test_tasks or test_group or test_chord) and (simple or basic or nested_group or replace or retry_return)"
+LEFT_OUT = ("test_backend.py", "test_backend_leak_in_fixture_teardown.py", "test_mem_leak_in_exception_handling.py")
+"""The first needs Azure. The others take minutes, and use neither the broker nor the worker of a setup."""
+APPLICATION = """
+import json
+from celery.contrib.testing.app import TestApp
+from t.integration.tasks import ClassBasedAutoRetryTask
+
+app = TestApp(config=json.load(open("integration-tests-config.json")), enable_logging=True)
+app.register_task(ClassBasedAutoRetryTask)
+"""
+SHARDS = 4
+"""The tests mostly sleep, so each setup runs so many parts of them at once."""
+ONE_SHARD = """
+
+def pytest_collection_modifyitems(items):
+    items[:] = items[{}::{}]
+"""
+WITHOUT_WORKER = """
+
+@pytest.fixture(scope="session")
+def celery_session_worker(celery_session_app, celery_class_tasks):
+    for each in celery_class_tasks:
+        celery_session_app.register_task(each)
+"""
+
+
+def download() -> None:
+    """Unpack the source distribution of the installed Celery."""
+    if not _source().exists():
+        command = ["pip", "download", "-qq", "--no-deps", "--no-binary", "celery", f"celery=={version('celery')}"]
+        subprocess.run([sys.executable, "-m", *command, "--dest", FOLDER], check=True)
+        with tarfile.open(f"{_source()}.tar.gz") as archive:
+            archive.extractall(FOLDER, [each for each in archive if each.isfile() and ".." not in each.name])
+
+
+def _source() -> Path:
+    return FOLDER / f"celery-{version('celery')}"
+
+
+def prepare(setup: str, shard: int, shards: int) -> Path:
+    """Return a folder with a copy of the tests, which is adapted to a setup."""
+    folder = FOLDER / setup / str(shard)
+    tests = shutil.copytree(_source() / "t", folder / "t", ignore=shutil.ignore_patterns(*LEFT_OUT)) / "integration"
+    shutil.copy(_source() / "pyproject.toml", folder)
+    for file in tests.glob("*.py"):
+        text = file.read_text().replace("reruns=5", "reruns=1")  # a failure would otherwise take many minutes
+        if file.name == "conftest.py":
+            text += ONE_SHARD.format(shard, shards)
+        if setup == "dida" and file.stem in ("test_canvas", "test_group_chains"):  # they mostly need only a server
+            text = re.sub(r"""(result_backend\.startswith\()["']redis["']\)""", r'\1("redis", "dida"))', text)
+        if setup != REFERENCE:
+            text = text.replace("NODENAME = anon_nodename()", f'NODENAME = "w1@{socket.gethostname()}"')
+        if setup != REFERENCE and file.name == "conftest.py":
+            text += WITHOUT_WORKER
+        file.write_text(text)
+    if setup != REFERENCE:
+        settings = {"broker_url": "dida://", "broker_transport": "dida.celery:Transport"}
+        results = {"result_backend": SETUPS[setup], "result_extended": True}
+        (folder / "integration-tests-config.json").write_text(json.dumps(settings | results))
+        (folder / "suite.py").write_text(APPLICATION)
+    return folder
+
+
+def run(setup: str, shard: int, shards: int, selection: str) -> None:
+    """Run the tests on one setup. This process must have a network namespace of its own."""
+    folder = prepare(setup, shard, shards)
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    variables = {"TEST_BROKER": "redis://", "TEST_BACKEND": SETUPS[setup], "C_FORCE_ROOT": "1"}
+    variables["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    with ExitStack() as stack:
+        redis = subprocess.Popen(["redis-server", "--save", ""], cwd=folder, stdout=subprocess.DEVNULL)
+        stack.callback(redis.terminate)
+        if setup != REFERENCE:
+            options = {"worker": "--celery suite:app --processes 1", "scheduler": f"--blobs {folder / 'blobs'}"}
+            system = stack.enter_context(DurableSystem(folder, "s1 w1 sc1", None, **options))
+            stack.callback(lambda: (folder / "worker.log").write_text(system.nodes["w1"].output))
+            variables |= {"TEST_BROKER": "dida://", "DIDA_URL": system.urls("scheduler")["sc1"]}
+        command = [
+            sys.executable,
+            "-m",
+            "pytest",
+            "t/integration",
+            "-v",
+            "--tb=short",
+            "--timeout=300",
+            "-k",
+            selection,
+        ]
+        command += ["-p", "celery.contrib.pytest", "--junitxml=report.xml"]
+        with (folder / "tests.log").open("w") as log:
+            subprocess.run(command, cwd=folder, env=os.environ | variables, stdout=log, stderr=log, timeout=3600)
+
+
+def outcomes(setup: str) -> dict[str, bool]:
+    """Return whether each test has passed."""
+    cases = (
+        case
+        for shard in (FOLDER / setup).iterdir()
+        for case in ElementTree.parse(shard / "report.xml").iter("testcase")
+    )
+    return {
+        f"{case.get('classname', '').removeprefix('t.integration.')}.{case.get('name')}": not any(
+            each.tag in ("failure", "error", "skipped") for each in case
+        )
+        for case in cases
+    }
+
+
+def compare() -> bool:
+    """Print the counts, and return True if every difference has a reason."""
+    reasons = tomllib.loads(Path(__file__).with_name("celery_exceptions.toml").read_text())
+    expected = [name for name, passed in outcomes(REFERENCE).items() if passed]
+    sys.stdout.write(f"{REFERENCE}: {len(expected)} of {len(outcomes(REFERENCE))} pass\n")
+    is_complete = bool(expected)
+    for setup in list(SETUPS)[1:]:
+        found, counts = outcomes(setup), Counter[str]()
+        for name in expected:
+            listed = (reason for reason, tests in reasons.items() if any(fnmatchcase(name, each) for each in tests))
+            verdict = "pass" if found.get(name) else next(listed, "FAIL")
+            counts[verdict] += 1
+            if verdict == "FAIL":
+                is_complete = False
+                sys.stdout.write(f"  {name} fails: see {FOLDER / setup}/*/tests.log\n")
+        sys.stdout.write(f"{setup}: {', '.join(f'{count} {verdict}' for verdict, count in counts.most_common())}\n")
+    return is_complete
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("-k", default="", help="select tests, as for pytest")
+    parser.add_argument("--quick", dest="k", action="store_const", const=QUICK, help="run the part that CI runs")
+    parser.add_argument("--setups", nargs="*", choices=SETUPS, default=list(SETUPS), help="reuse the others' results")
+    parser.add_argument("--inside", nargs=2, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    shards = 1 if options.k else SHARDS
+    if options.inside:
+        run(options.inside[0], int(options.inside[1]), shards, options.k)
+        return
+    if not shutil.which("redis-server"):
+        sys.exit("there is no redis-server: install it, since Celery's tests need it")
+    download()
+    inside = ["unshare", "--map-root-user", "--net", sys.executable, "-m", "tools.celery_suite", "-k", options.k]
+    processes = []
+    for setup in options.setups:
+        shutil.rmtree(FOLDER / setup, ignore_errors=True)
+        processes += (subprocess.Popen([*inside, "--inside", setup, str(shard)]) for shard in range(shards))
+    statuses = [process.wait() for process in processes]
+    sys.exit(any(statuses) or not compare())
+
+
+if __name__ == "__main__":
+    main()
