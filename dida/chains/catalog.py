@@ -154,8 +154,14 @@ class Catalog:
         return operator in self._pooled
 
     def with_label(self, label: str, workers: Places) -> Places:
-        """Return the workers that have a label."""
-        return {id: place for id, place in workers.items() if label in self.labels.get(id, ())} if label else workers
+        """Return the workers that have a label, or all of several that are separated by spaces."""
+        for each in label.split():
+            workers = {id: place for id, place in workers.items() if each in self.labels.get(id, ())}
+        return workers
+
+    def has_operator(self, operator: str, code: str, workers: Places) -> bool:
+        """Return True if one of the workers is known to have an operator in that version of the code."""
+        return self.of(code).all_found((operator,), workers)
 
     def on_unknown(self, worker: str) -> None:
         """Forget a worker's operators."""
@@ -294,6 +300,12 @@ class BundleCatalog:
             able = list(self.able(name, workers))
             rows.append({"operator": name, **about, "workers": able, **found.details.get(name, {})})
         return rows
+
+
+def worker_with(label: str) -> str:
+    """Describe the workers that `Catalog.with_label` returns."""
+    labels = label.split()
+    return f"a worker with the label{'s' * (len(labels) > 1)} {' and '.join(labels)}" if labels else "a worker"
 
 
 def label_hint(label: str) -> str:

@@ -99,7 +99,8 @@ def withdraw(runs: Runs, run: RunRecord) -> None:
 
 
 def eligible(runs: Runs, run: RunRecord, workers: Places) -> Places:
-    """Return the workers whose release understands the run's requests."""
+    """Return the workers whose release understands the run's requests, and that have the label of its queue."""
+    workers = runs.catalog.with_label(run.label, workers)
     return runs.catalog.of(run.code).modern(workers) if run.parent or run.code else workers
 
 
@@ -143,6 +144,7 @@ def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, 
     """
     pools = runs.pools
     catalog = runs.catalog.of(run.code)
+    workers = runs.catalog.with_label(run.label, workers)
     able = catalog.able(step.operator, workers) if catalog.is_pooled(step.operator) else {}
     free = {id: pools.free(id, run) for id in able if id in runs.catalog.processes}
     if free and free.get(step.worker, 0) <= 0:

@@ -55,10 +55,10 @@ class Pools:
             return None
         blocked = set()
         for run, step in self.waiting.items():
-            if (run.code, step.operator) not in blocked:
-                if self._catalog.of(run.code).able(step.operator, idle):
+            if (run.code, run.label, step.operator) not in blocked:
+                if self._catalog.of(run.code).able(step.operator, self._catalog.with_label(run.label, idle)):
                     return run
-                blocked.add((run.code, step.operator))
+                blocked.add((run.code, run.label, step.operator))
         return None
 
     def _release(self, run: RunRecord) -> None:

@@ -133,6 +133,8 @@ class RunRecord:
     parent: Parent | None = None
     code: str = ""
     """The deployment that it is pinned to."""
+    label: str = ""
+    """The label that its queue demands of a worker."""
     stopped: bool = False
     """True if an operator ended it early."""
     error: tuple[str, str] | None = None

@@ -39,6 +39,9 @@ def _queue_rows(queues: Sequence[QueueInfo]) -> list[list[str]]:
         limits = each.concurrency, each.rate and _rate(each.rate), each.per_key
         row = [each.name, "paused" if each.paused else "active", str(each.queued), str(each.running)]
         rows.append([*row, *(str(limit or "-") for limit in limits), f"{each.oldest_wait:.0f} s"])
+    if any(each.on for each in queues):
+        for row, label in zip(rows, ["on", *(each.on for each in queues)], strict=True):
+            row.append(label or "-")
     return rows
 
 
@@ -84,6 +87,7 @@ def queue() -> None:
 @click.option("--concurrency", type=int, help="maximum concurrent runs")
 @click.option("--rate", help="maximum starts, retries included: 5/s, 100/m, 1000/h")
 @click.option("--per-key", type=int, help="maximum concurrent runs with the same --queue-key")
+@click.option("--on", metavar="LABEL", help="run only on workers with this label; '' removes it")
 @asks
 def set_queue(name: str, url: str | None, form: str, **limits: Any) -> None:
     """Create a queue, or change its limits; 0 removes a limit."""

@@ -17,7 +17,7 @@ from dida.wire.settings import build
 if TYPE_CHECKING:
     from dida.client.sync import Client
 
-QUEUE = ("concurrency", "rate", "per-key")
+QUEUE = ("concurrency", "rate", "per-key", "on")
 SCHEDULE = ("input", "operators", "cron", "timezone", "every", "overlap", "catch-up")
 SCHEDULE_OPTIONS = tuple(name.replace("_", "-") for name in sent(ScheduleOptions))
 
@@ -26,7 +26,7 @@ class Declared:
     """A project's queues and schedules. Creating it validates them without a system, and raises UserError."""
 
     def __init__(self, project: Project) -> None:
-        self.queues = _tables("queues", project.queues, QUEUE, concurrency=0, rate=0, per_key=0)
+        self.queues = _tables("queues", project.queues, QUEUE, concurrency=0, rate=0, per_key=0, on="")
         self.schedules = _tables("schedules", project.schedules, SCHEDULE + SCHEDULE_OPTIONS, input="")
         self.warnings: list[str] = []
         """About settings that are valid but probably mistaken. The scheduler repeats them when they are applied."""

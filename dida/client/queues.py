@@ -9,8 +9,9 @@ from typing import Any, Literal, Unpack
 from dida.client.conversation import Call, Conversation, Operator, check_options_known
 from dida.client.driver import driven
 from dida.client.results import QueueInfo, ScheduleInfo
+from dida.errors import BadRequest
 from dida.functions.encoding import encode
-from dida.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
+from dida.wire.durable import LABEL_IGNORED, ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
 from dida.wire.messages import Ok, Request
 from dida.wire.options import F, ScheduleOptions, documented, to_members
 from dida.wire.settings import Duration, build
@@ -40,10 +41,23 @@ class QueuesAndSchedules:
 
     @driven
     def set_queue(
-        self, name: str, *, concurrency: int | None = None, rate: float | str | None = None, per_key: int | None = None
+        self,
+        name: str,
+        *,
+        concurrency: int | None = None,
+        rate: float | str | None = None,
+        per_key: int | None = None,
+        on: str | None = None,
     ) -> Call[QueueInfo]:
-        """Create a queue, or change the given limits; 0 removes one. `rate` is per second, or a text like `100/m`."""
-        reply = yield from self._change(ChangeQueue, "set", name, concurrency=concurrency, rate=rate, per_key=per_key)
+        """Create a queue, or change the given limits; 0 removes one. `rate` is per second, or a text like `100/m`.
+
+        With `on`, only workers with that label execute its runs; an empty text removes the label.
+        """
+        reply = yield from self._change(
+            ChangeQueue, "set", name, concurrency=concurrency, rate=rate, per_key=per_key, on=on
+        )
+        if on and "on" not in reply.object:
+            raise BadRequest(LABEL_IGNORED)
         return QueueInfo(reply.object)
 
     @driven

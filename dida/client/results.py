@@ -102,6 +102,8 @@ class QueueInfo(_Members):
     concurrency: int | None
     rate: float | None
     per_key: int | None
+    on: str | None
+    """The label of the workers that execute its runs."""
     paused: bool
     queued: int
     running: int

@@ -19,6 +19,7 @@ from dida.http.exchange import Exchange, Response, Route, problem_response
 from dida.http.idempotency import KEY_HEADER, key_of
 from dida.http.relay import NEEDS_TOKEN
 from dida.wire.durable import (
+    LABEL_IGNORED,
     UNMET,
     ChangeQueue,
     ChangeQueueIf,
@@ -49,6 +50,7 @@ class QueueSettings(Struct, forbid_unknown_fields=True):
     concurrency: Limit | None = None
     rate: Annotated[float, Meta(ge=0)] | str | None = None
     per_key: Limit | None = None
+    on: Annotated[str, Meta(description="the label of its workers; empty for any worker")] | None = None
 
 
 class ScheduleSettings(Struct, forbid_unknown_fields=True):
@@ -108,7 +110,8 @@ def _read(kind: type[Request], request: Exchange) -> Call[Response]:
     if "etag" not in found:
         return problem_response(501, UNKNOWN_VERB, TOO_OLD)
     if kind is ChangeQueue:
-        return Response(200, {limit: found[limit] or 0 for limit in QueueSettings.__struct_fields__}, _etag(found))
+        limits = {limit: found[limit] or 0 for limit in QueueSettings.__struct_fields__ if limit in found}
+        return Response(200, limits, _etag(found))
     settings = {setting: found[setting] for setting in ScheduleSettings.__struct_fields__ if setting in found}
     return Response(200, settings | {"cron": found["cron"] or None}, _etag(found))
 
@@ -130,6 +133,8 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
         header = conditions.failed(request.headers, reply.object.get("etag"))
         state = f"has the ETag {reply.object['etag']}" if "etag" in reply.object else "does not exist"
         return problem_response(412, "no", f"{header} is not met: {name} {state}", _etag(reply.object))
+    if members.get("on") and "on" not in reply.object:
+        return problem_response(501, UNKNOWN_VERB, LABEL_IGNORED)
     check_options_known(reply)
     return evolve(_response(reply, name=name), headers=_etag(reply.object))
 

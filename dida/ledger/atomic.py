@@ -107,7 +107,7 @@ class Proposals:
         """Return True unless the default queue, the storage or a cancellation keeps a flow from running ahead."""
         jobs = self._jobs
         queue = jobs.backlogs[DEFAULT_QUEUE].settings
-        is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key
+        is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key or queue.on
         return jobs.environment.upgraded and not (is_limited or jobs.crowded or jobs.halted or job.cancelling)
 
     def add(self, job: Job, session: Session, steps: AtomicSteps) -> None:

@@ -46,6 +46,8 @@ class Children:
         """Create a child. Unless it is `unassigned` for lack of a worker or of their reports, it must be sent now."""
         job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
         left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.environment.wall()
+        label = ledger.jobs.labels.of_queue(job)
+        workers = self._runs.catalog.with_label(label, workers)
         holder = self._worker_of_flow(job, workers) if job.parent and not launch.inherited else ""
         wait = ledger.jobs.postponed.latest(job)
         first_epoch = job.epoch + 1 if job.epoch else FIRST.number
@@ -68,6 +70,7 @@ class Children:
             incarnation=self._runs.incarnation,
             unassigned=True,
             code=job.code or "",
+            label=label,
             call=call,
             defaults={0: job.defaults} if job.defaults else {},
             last_retry=(0, job.attempts[0], wait.error if wait else "") if job.attempts[0] else None,
@@ -108,6 +111,9 @@ class Children:
         catalog = self._runs.catalog
         if worker not in workers or worker in catalog.outdated_workers:
             return ""
+        jobs = self._ledger.jobs
+        if worker not in catalog.with_label(jobs.labels.of_queue(jobs.all[job.parent]), workers):
+            return ""
         has_thread = self._runs.policy.loads[worker].executing < catalog.threads.get(worker, 0)
         code = catalog.of(job.code or "")
         is_able = code.all_found((operator,), {worker: workers[worker]}) and not code.is_pooled(operator)
@@ -121,13 +127,16 @@ class Children:
         run.cancelled = True
         return endings.on_failed(self._runs, child, "cancelled", self._ledger.environment.now())
 
-    def resume(self, workers: Places) -> Iterator[RunRecord]:
+    def resume(self, reachable: Places) -> Iterator[RunRecord]:
         """Yield waiting children that must be sent now, or have failed. Call it once all workers have reported."""
         runs, now = self._runs, self._ledger.environment.now()
         for run in [run for run in runs.children.values() if run.unassigned or run.redispatch_reason]:
             name = run.chain[0].operator
             job = self.job_of(run)
-            if job and runs.catalog.of(run.code).label_of(name) and self._awaits_label(run, job, workers):
+            if job:
+                self._follow_changes(run, job)
+            workers = runs.catalog.with_label(run.label, reachable)
+            if job and self._awaits_worker(run, job, workers):
                 run.started = now
                 continue
             if not run.unassigned:
@@ -145,18 +154,35 @@ class Children:
             elif now >= run.started + (
                 UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
             ):
+                labelled = f" with the label {run.label}" if run.label else ""
                 hint = runs.catalog.of(run.code).hint(name, workers)
-                endings.on_failed(runs, run.id, f"no worker has the operator {name}: {hint}", now)
+                endings.on_failed(runs, run.id, f"no worker{labelled} has the operator {name}: {hint}", now)
                 yield run
 
-    def _awaits_label(self, run: RunRecord, job: Job, workers: Places) -> bool:
-        """Return True while a child must wait. It has no slot while no worker has its label."""
+    def _follow_changes(self, run: RunRecord, job: Job) -> None:
+        """Give a waiting child the label that its queue has now, and the deployment that it has waited for."""
+        labels = self._ledger.jobs.labels
+        run.label = labels.of_queue(job)
+        if run.unassigned and labels.code_for(job) != job.code:
+            run.code = job.code = labels.code_for(job)
+            self._ledger.table.put(job)
+
+    def _awaits_worker(self, run: RunRecord, job: Job, workers: Places) -> bool:
+        """Return True while a child must wait. It has no slot while no worker has its label or operator."""
         backlog, catalog = self._ledger.jobs.backlogs[job.queue], self._runs.catalog
-        if not catalog.with_label(catalog.of(run.code).label_of(run.chain[0].operator), workers):
+        labels = self._ledger.jobs.labels
+        label = catalog.of(run.code).label_of(job.operator)
+        is_patient = job.call is not None and job.call.awaits_operator
+        lacks_operator = is_patient and not catalog.has_operator(job.operator, run.code, workers)
+        if lacks_operator or ((label or run.label) and not catalog.with_label(label, workers)):
+            if lacks_operator:
+                labels.on_end(job)
             placement.withdraw(self._runs, run)
             backlog.release(job)
         elif run.unassigned and not backlog.regain(job):
             backlog.resuming[job] = None
+        elif run.unassigned and is_patient:
+            labels.on_launch(job)
         return job not in backlog.running and run.unassigned
 
     def close(self) -> None:

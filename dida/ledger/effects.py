@@ -7,7 +7,7 @@ from collections.abc import Callable
 from attrs import Factory, define, field
 from msgspec import Struct
 
-from dida.chains.catalog import Catalog
+from dida.chains.catalog import Catalog, Places
 from dida.ledger.clock_jumps import ClockJumps
 from dida.ledger.rows import Job
 
@@ -40,6 +40,8 @@ class LedgerEnvironment:
     """The number of processes in the pools of the workers that have a label, or of all."""
     warn: Callable[[str], object] = lambda text: None
     """Writes a warning to the scheduler's log."""
+    workers: Callable[[], Places] = dict
+    """Returns the workers that can be reached."""
     clock_jumps: ClockJumps = field(init=False)
     """It lasts as long as the scheduler, so that a standby knows of a jump when it takes over."""
 

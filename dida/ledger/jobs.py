@@ -83,7 +83,7 @@ class Jobs:
         self.parked: set[Job] = set()
         self.unsaved: Counter[Job] = Counter()
         """Jobs whose end is not committed yet."""
-        self.labels = LabelledSteps(environment, lambda: self.code)
+        self.labels = LabelledSteps(environment, lambda: self.code, table[Queue])
         self._labels_seen = ("", 0)
         """The deployment and the version of the catalog by which runs were set aside for labels."""
         self.retention = Retention(table, environment.keep)
@@ -234,7 +234,8 @@ class Jobs:
         for backlog in sorted(self.backlogs.values(), key=lambda backlog: len(backlog.running)):
             for job in islice(backlog.take(room, now, self.labels), max(0, free)):
                 free -= 1
-                job.began, job.code = job.began or wall, self.code if job.code is None else job.code
+                job.began = job.began or wall
+                job.code = self.labels.code_for(job)
                 self.enter(job, RUNNING)
                 self.launch(job)
         for job in self.retention.expire(self.environment.clock_jumps.trusted(now, wall), self.crowded):

@@ -1,16 +1,19 @@
 """Counts the steps that need a label or a pool, so that no more of them start than the workers have room for.
 
-The others stay in their queue without a slot. Nothing here is stored.
+The others stay in their queue without a slot, as do runs that wait until a worker has their operator.
+Nothing here is stored.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from dida.chains.catalog import worker_with
 from dida.ledger.effects import LedgerEnvironment
-from dida.ledger.rows import Job
+from dida.ledger.rows import Job, Queue
 
 LOOKAHEAD = 0.1
 """The seconds of quick pool steps that are committed in advance, so that no process has to wait for a commit."""
@@ -24,16 +27,22 @@ class Need(NamedTuple):
     """What a step needs of its worker, other than any thread."""
 
     label: str
+    """That of its operator and that of its queue, separated by a space."""
     pool: bool
+    operator: str = ""
+    """An operator that no worker has yet (`CallInfo.awaits_operator`)."""
+    code: str = ""
+    """The version of the code that lacks it."""
 
 
 _ANY_POOL = Need("", True)
 
 
 class LabelledSteps:
-    """`code` returns the current deployment, which a run gets when it starts."""
+    """`code` returns the current deployment, which a run gets when it starts. `queues` are the stored ones."""
 
-    def __init__(self, environment: LedgerEnvironment, code: Callable[[], str]) -> None:
+    def __init__(self, environment: LedgerEnvironment, code: Callable[[], str], queues: Mapping[str, Queue]) -> None:
+        self._queues = queues
         self._environment = environment
         self._code = code
         self._running: dict[Job, Need] = {}
@@ -46,17 +55,53 @@ class LabelledSteps:
         need = self._need_of(job)
         return need.label if need else ""
 
-    def _need_of(self, job: Job) -> Need | None:
-        if not (self._environment.catalog.has_labels or self._environment.catalog.has_pools):
+    def of_queue(self, job: Job) -> str:
+        """Return the label of a run's queue, if it has one."""
+        queue = self._queues.get(job.queue)
+        return queue.on if queue else ""
+
+    def code_for(self, job: Job) -> str:
+        """Return the code for a run's step. One that awaits its operator leaves a version that has lost it."""
+        current = self._code()
+        if job.code is None or job.code == current:
+            return current
+        if job.call and job.call.awaits_operator and not job.flow:
+            need = Need(self.of_queue(job), False, job.operator, job.code)
+            if not self._is_found(need) and self._is_found(need._replace(code=current)):
+                return current
+        return job.code
+
+    def awaited_operator(self, job: Job) -> Need | None:
+        """Return what a run needs if it waits until a worker has its operators."""
+        if job.call is None or not job.call.awaits_operator:
             return None
-        catalog = self._environment.catalog.of(self._code() if job.code is None else job.code)
+        for operator in job.operators[len(job.steps) :]:
+            need = Need(self.of_queue(job), False, operator, self.code_for(job))
+            if not self._is_found(need):
+                return need
+        return None
+
+    def _is_found(self, need: Need) -> bool:
+        catalog = self._environment.catalog
+        workers = catalog.with_label(need.label, self._environment.workers())
+        return catalog.has_operator(need.operator, need.code, workers)
+
+    def _need_of(self, job: Job) -> Need | None:
+        on = self.of_queue(job)
+        if not (on or self._environment.catalog.has_labels or self._environment.catalog.has_pools):
+            return None
+        catalog = self._environment.catalog.of(self.code_for(job))
         operator = job.operator
         label = catalog.label_of(operator)
+        if on and on != label:
+            label = f"{label} {on}".lstrip()
         is_pooled = catalog.is_pooled(operator)
         return Need(label, is_pooled) if label or is_pooled else None
 
     def free(self, need: Need) -> int:
         """Return how many more steps with that need may start."""
+        if need.operator:
+            return sys.maxsize if self._is_found(need) else 0
         threads = self._environment.labelled_threads(need.label)
         if not need.pool:
             return threads - self._counts[need]
@@ -75,7 +120,7 @@ class LabelledSteps:
 
     def lacking(self, job: Job) -> Need | None:
         """Return what a run's current step needs, if there is no room for it."""
-        need = self._need_of(job)
+        need = self.awaited_operator(job) or self._need_of(job)
         return need if need and self.free(need) <= 0 else None
 
     def on_launch(self, job: Job) -> None:
@@ -96,7 +141,9 @@ class LabelledSteps:
 
     def obstacle(self, need: Need) -> str:
         """Return in words what a step with that need waits for."""
-        worker = f"a worker with the label {need.label}" if need.label else "a worker"
+        worker = worker_with(need.label)
         if not self._environment.labelled_threads(need.label):
             return worker
+        if need.operator:
+            return f"{worker} that has {need.operator}"
         return f"a free {'process' if need.pool else 'thread'} of {worker}"

@@ -254,7 +254,7 @@ class Ledger:
             self._delete(backlog)
             return Ok()
         if it.action == "set":
-            for name in ("concurrency", "per_key"):
+            for name in ("concurrency", "per_key", "on"):
                 if getattr(it, name) is not None:
                     setattr(backlog.settings, name, getattr(it, name))
             if it.rate is not None:
@@ -289,6 +289,7 @@ class Ledger:
         return {
             "name": queue.id,
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},
+            **({"on": queue.on} if queue.on else {}),
             "paused": queue.paused,
             "etag": etag(queue),
             "queued": len(backlog.queued) + len(backlog.returning),

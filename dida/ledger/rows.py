@@ -309,6 +309,8 @@ class Queue(Row, eq=False):
     paused: bool = False
     change_id: str = ""
     """Identifies the last conditional change and its result, so that it can be repeated."""
+    on: str = ""
+    """The label that a worker must have to execute its runs. It needs format 4."""
 
 
 class LastOutcome(Struct, frozen=True, gc=False):

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any
 
+from dida.chains.catalog import worker_with
 from dida.ledger import calendar
 from dida.ledger.history import History
 from dida.ledger.jobs import Jobs
@@ -64,7 +65,7 @@ def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
         elif child and (attempt := awaited_attempt(jobs, child)):
             name += f" (which waits for {attempt})"
         elif child and (label := jobs.labels.label_of(child)) and not jobs.environment.labelled_threads(label):
-            name += f" (which needs a worker with the label {label})"
+            name += f" (which needs {worker_with(label)})"
         return name
     kind = "request" if it.request else "signal"
     return (f"{kind} {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")

@@ -69,8 +69,9 @@ class Turns:
             if job.id in self.in_flight or job in self.proposals.open or job in self._paused:
                 continue
             session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.environment.catalog
-            if session is None or session.worker not in workers:
-                able = catalog.with_flow(job.operator, job.code or "", workers)
+            allowed = catalog.with_label(jobs.labels.of_queue(job), workers)
+            if session is None or session.worker not in allowed:
+                able = catalog.with_flow(job.operator, job.code or "", allowed)
                 if history.start and history.start.semantics:
                     able = [id for id in able if catalog.semantics.get(id, SEMANTICS) >= history.start.semantics]
                 if not able:

@@ -7,6 +7,7 @@ from itertools import dropwhile, islice
 
 from msgspec.structs import replace
 
+from dida.chains.catalog import worker_with
 from dida.chains.pools import NO_FREE_PROCESS
 from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
@@ -157,5 +158,7 @@ class Views:
             return "a free process of a worker"
         if child is not None and (child.unassigned or child.redispatch_reason):
             label = self._ledger.jobs.labels.label_of(job)
-            return f"a worker with the label {label}" if label else f"a worker that has {child.chain[0].operator}"
+            if label and not (child.label and self._ledger.environment.labelled_threads(label)):
+                return worker_with(label)
+            return f"{worker_with(label)} that has {child.chain[0].operator}"
         return "a free thread" if child is not None and child.queued is not None else ""

@@ -68,7 +68,8 @@ class Admission:
                 raise BadRequest(f"{name!r} is not a class name of an operator; expected: {Run.usage}")
         if self._known(request) is not None:
             return self._start(request)
-        if request.durable and (not self._workers.reachable or self._has_operators(request)):
+        awaits_operator = request.call is not None and request.call.awaits_operator
+        if request.durable and (awaits_operator or not self._workers.reachable or self._has_operators(request)):
             return self._start(request)
         if self._needs_no_reports(request) and self._has_worker and self._has_operators(request):
             return self._start(request)

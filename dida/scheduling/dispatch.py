@@ -53,10 +53,12 @@ class Dispatcher:
             step = placement.find_process(self._runs, run, step, self._workers.reachable, self._context.now())
             if step is None:
                 return
-        if self._workers.has(step):
-            self._context.tasks.start(self._offer(run, step, self.request(run)))
-        else:
+        if not self._workers.has(step):
             self._refused(run, step, errors.UNAVAILABLE, "its worker is gone", True)
+        elif run.label and not self._runs.catalog.with_label(run.label, {step.worker: (step.host, step.port)}):
+            self._refused(run, step, errors.UNAVAILABLE, f"it lacks the label {run.label}", True)
+        else:
+            self._context.tasks.start(self._offer(run, step, self.request(run)))
 
     def fill_pools(self, leading: bool) -> None:
         """Send the steps for which processes have become free. What this leaves out goes with the next tick."""
@@ -78,7 +80,7 @@ class Dispatcher:
             if run.epoch != request.epoch or (request.repeated and run.current is not step):
                 return  # a newer execution is sent with the next tick
             timed_out = isinstance(reply, DidaError) and reply.code == errors.TIMED_OUT
-            if not (timed_out and run.state == GOING_ON and self._is_awaited(step, run.code)):
+            if not (timed_out and run.state == GOING_ON and self._is_awaited(step, run)):
                 break
             request = replace(request, repeated=True)  # this only asks whether it has the step
         if isinstance(reply, DidaError):
@@ -108,11 +110,12 @@ class Dispatcher:
         elif not sure:
             epochs.start_new_epoch(runs, run)
 
-    def _is_awaited(self, step: Assignment | None, code: str) -> bool:
+    def _is_awaited(self, step: Assignment | None, run: RunRecord) -> bool:
         """Return True if only a silent worker can execute the step. It may be busy, and must not get it twice."""
         if step is None or step.worker not in self._workers.silent:
             return False
-        return not self._runs.catalog.of(code).able(step.operator, self._workers.reachable)
+        catalog = self._runs.catalog
+        return not catalog.of(run.code).able(step.operator, catalog.with_label(run.label, self._workers.reachable))
 
     def resume_saved(self, now: float) -> None:
         """Start the runs again that an earlier incarnation has accepted, and that no worker has."""
@@ -136,9 +139,7 @@ class Dispatcher:
         recent = now - max(runs.deadline, 2 * LATE_REPORT_WINDOW)
         if losses := len(there) < len(workers) or any(when > recent for when in lost_at.values()):
             lost = [
-                run
-                for run in recovery.lost_runs(runs, lost_at, there, now)
-                if not self._is_awaited(run.current, run.code)
+                run for run in recovery.lost_runs(runs, lost_at, there, now) if not self._is_awaited(run.current, run)
             ]
             held = Counter(run.active_worker for run in lost)
             for run in lost:
@@ -146,7 +147,7 @@ class Dispatcher:
                     run, lambda run: recovery.on_lost(runs, run, workers.reachable, now, held[run.active_worker] - 1)
                 )
         if losses or runs.doubts:
-            recovery.doubtful_runs(runs, lost_at, now, lambda run: self._is_awaited(run.current, run.code))
+            recovery.doubtful_runs(runs, lost_at, now, lambda run: self._is_awaited(run.current, run))
         for run in runs.to_redispatch:
             if run.parent is None or leading:  # an old leader must not restart a step that its successor has cancelled
                 self._isolated(run, self.send)

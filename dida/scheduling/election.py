@@ -18,7 +18,7 @@ from dida.ledger.table import LEADER
 from dida.scheduling.context import Context
 from dida.scheduling.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduling.tasks import Work
-from dida.wire.live import LEDGER_FORMAT, NEEDS_UPGRADE
+from dida.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE
 from dida.wire.messages import LedgerRead, Ok, Reply, Status
 
 T = TypeVar("T")
@@ -203,6 +203,14 @@ class Election:
         if self.has_older:
             raise BadRequest(NEEDS_UPGRADE.format(feature))
         if not self.environment.upgraded:
+            raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
+
+    def check_format(self, feature: str, on_workers: bool) -> None:
+        """Do the same for a feature of format 4, which the workers may have to understand too."""
+        catalog = self.environment.catalog
+        if self._lacks(LEDGER_FORMAT) or (on_workers and catalog.outdated_workers):
+            raise BadRequest(f"{feature} {NEEDS_FORMAT}")
+        if not self.environment.may_postpone:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def _check_others(self) -> None:

@@ -54,6 +54,7 @@ class SchedulerMachine:
             10 * runs.keep,
             threads,
             processes=context.processes,
+            workers=lambda: context.workers.reachable,
             warn=lambda text: context.tasks.perform(Log("warn", text)),
         )
         self.election = Election(context, environment, failover, self)

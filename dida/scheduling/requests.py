@@ -14,7 +14,7 @@ from dida.scheduling.election import LEADER_CHANGED, Election, NotLeading
 from dida.scheduling.plain import PlainRuns
 from dida.scheduling.tasks import Work, checked
 from dida.timestamps import covers
-from dida.wire.durable import ChangeSchedule, Retry, Signal
+from dida.wire.durable import ChangeQueue, ChangeSchedule, Retry, Signal
 from dida.wire.messages import Ok, Request
 from dida.wire.options import options_of
 from dida.wire.runs import Run
@@ -52,6 +52,10 @@ class LedgerRequests:
         ledger = self._election.ledger()
         if isinstance(request, ChangeSchedule) and options_of(request)["tags"]:
             self._election.check_upgraded("tags")
+        if isinstance(request, ChangeQueue) and request.on:
+            self._election.check_format("a queue's label", on_workers=False)
+        if isinstance(request, Run) and request.call and request.call.epilogue:
+            self._election.check_format(f"the task {request.operator[0]}", on_workers=True)
         if (reply := self._election.guarded(ledger.answer, request)) is None:
             raise DidaError(INTERNAL, "a bug at the scheduler; its log has the details")
         return (yield from self.committed(request, reply))

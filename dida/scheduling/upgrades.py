@@ -112,7 +112,9 @@ class Upgrades:
     def _replay(self, ledger: Ledger, job: Job, code: str) -> Work[str | None]:
         """Return how a replay differs from the history; empty if it does not, and None if it must be repeated."""
         flows, history = ledger.jobs.flows, ledger.jobs.flows.histories[job.id]
-        able = self._context.runs.catalog.with_flow(job.operator, code, self._context.workers.reachable)
+        catalog = self._context.runs.catalog
+        workers = catalog.with_label(ledger.jobs.labels.of_queue(job), self._context.workers.reachable)
+        able = catalog.with_flow(job.operator, code, workers)
         if not able:
             return f"{job.operator} is not a flow in the current code"
         events, recorded, seen = list(history.events), list(history.commands), history.seen

@@ -130,7 +130,8 @@ class LocalSystem(Driver):
         scheduler, machine = self.durable, self.durable.machine
         match request:
             case Run():
-                for name in request.operator if machine.known(request) is None else ():
+                may_wait = request.durable and request.call and request.call.awaits_operator
+                for name in request.operator if machine.known(request) is None and not may_wait else ():
                     self.catalog.target(name)
                 return scheduler.answer(lambda: machine.submit(request))
             case Result():

@@ -102,6 +102,16 @@ class LocalCatalog(Catalog):
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         return list(workers)
 
+    def with_label(self, label: str, workers: Places) -> Places:
+        return workers
+
+    def has_operator(self, operator: str, code: str, workers: Places) -> bool:
+        try:
+            self.target(operator)
+        except DidaError:
+            return False
+        return True
+
     def all_found(self, *arguments: object, **options: object) -> bool:
         return True
 

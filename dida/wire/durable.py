@@ -7,6 +7,7 @@ from typing import Annotated, ClassVar, Literal
 from msgspec import Meta
 
 from dida.permissions import Permission
+from dida.records import label_problem
 from dida.wire.messages import Name, Request
 from dida.wire.options import MAX_DELAY, ClientId, ScheduleOptions, add_fields
 from dida.wire.runs import Phase
@@ -17,6 +18,7 @@ Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
 EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
 """Values of `etag` in the listings of queues and schedules, or `*` for any."""
 NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
+LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 UNMET = "unmet"
 """The word of the reply to a conditional change that was not made."""
 
@@ -31,13 +33,21 @@ class ChangeQueue(Request, frozen=True):
     """`set` creates the queue if need be, and changes only the limits that are given."""
 
     usage: ClassVar[str] = "queue ACTION NAME"
-    about: ClassVar[str] = "set {concurrency, rate: per second, per_key}, pause, resume, purge or delete a queue"
+    about: ClassVar[str] = (
+        "set {concurrency, rate: per second, per_key, on: label}, pause, resume, purge or delete a queue"
+    )
     permission: ClassVar[Permission] = Permission.ADMIN
     action: Literal["set", "pause", "resume", "purge", "delete"]
     name: Label
     concurrency: Limit | None = None
     rate: Annotated[float, Meta(ge=0, le=1_000_000)] | None = None
     per_key: Limit | None = None
+    on: str | None = None
+    """The label of the workers that execute its runs; empty for any worker."""
+
+    def __post_init__(self) -> None:
+        if self.on and label_problem(self.on):
+            raise ValueError(label_problem(self.on))
 
 
 class ChangeQueueIf(ChangeQueue, frozen=True):

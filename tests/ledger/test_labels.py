@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dida.chains import endings, recovery
+from dida.chains import endings, placement, recovery
 from dida.chains.runs import Runs
 from dida.chains.scheduling import LeastActive
 from dida.ledger.children import Children
@@ -12,7 +12,7 @@ from dida.ledger.effects import Launch
 from dida.ledger.views import Views
 from dida.wire.deployments import Manifest
 from dida.wire.durable import ChangeQueue
-from dida.wire.runs import Cancel
+from dida.wire.runs import CallInfo, Cancel
 from tests.support.ledgers import StoredLedger
 
 CPU, GPU = {"w1": ("127.0.0.1", 1)}, {"g1": ("127.0.0.1", 2)}
@@ -152,3 +152,84 @@ def test_only_quick_pool_steps_are_committed_in_advance(seconds, at_once):
             stored.finish(id)
         started = stored.advance()
     assert len(started) == at_once
+
+
+def launched(stored, workers):
+    children = Children(stored.ledger, stored.runs)
+    return children, [children.launch(each, workers) for each in stored.effects if isinstance(each, Launch)]
+
+
+def test_a_queue_keeps_its_steps_on_its_label_until_that_is_removed():
+    stored = Labelled()
+    assert stored.answer(ChangeQueue("set", "q", on="gpu")).object["on"] == "gpu"
+    run = stored.submit(operators=("cpu",), queue="q")
+    assert stored.advance() == []
+    assert stored.waiting_for(run) == "a worker with the label gpu"
+    stored.gpu_threads = 1
+    assert stored.advance() == [run]
+    children, (child,) = launched(stored, CPU | GPU)
+    assert child.current.worker == "g1"
+    recovery.on_lost(stored.runs, child, CPU, stored.now)
+    assert not list(children.resume(CPU)) and not stored.jobs.backlogs["q"].running
+    stored.answer(ChangeQueue("set", "q", on=""))
+    assert list(children.resume(CPU)) == [child] and child.current.worker == "w1"
+    assert stored.jobs.backlogs["q"].running
+
+
+def test_a_step_needs_the_labels_of_both_its_operator_and_its_queue():
+    stored = Labelled()
+    stored.answer(ChangeQueue("set", "q", on="eu"))
+    run = stored.submit(operators=("gpu",), queue="q")
+    assert stored.waiting_for(run) == "a worker with the labels gpu and eu"
+    assert not stored.runs.catalog.with_label("gpu eu", CPU | GPU)
+
+
+def test_a_free_process_without_the_label_of_the_queue_stays_free():
+    stored = Labelled(2)
+    stored.ledger.environment.processes = lambda label: 2
+    stored.answer(ChangeQueue("set", "q", on="gpu"))
+    for id in CPU | GPU:
+        stored.runs.catalog.on_pool(id, 1, ["cpu"])
+        stored.submit(operators=("cpu",), queue="q")
+    stored.advance()
+    _, (_, second) = launched(stored, CPU | GPU)
+    assert placement.find_process(stored.runs, second, second.current, CPU | GPU, stored.now) is None
+    assert stored.runs.pools.next_to_start(CPU | GPU) is None
+
+
+@pytest.mark.parametrize("code", ["", "v2"])
+def test_a_run_awaits_its_operator_without_a_slot_until_a_reload_or_a_deployment(code):
+    stored = Labelled(1)
+    catalog = stored.runs.catalog
+    stored.ledger.environment.workers = lambda: CPU
+    stored.answer(ChangeQueue("set", "default", concurrency=1))
+    run = stored.submit(operators=("shop.new",), call=CallInfo(awaits_operator=True))
+    other = stored.submit(operators=("cpu",))
+    assert stored.advance() == [other]
+    stored.finish(other)
+    assert stored.advance(10_000) == []
+    assert stored.waiting_for(run) == "a worker that has shop.new"
+    if code:
+        catalog.engines["w1"] = ()
+        catalog.on_bundle(code, Manifest({"shop.new": "shop.py"}))
+        stored.jobs.code = code
+    else:
+        catalog.on_list("w1", ["shop.new"])
+    assert stored.advance() == [run]
+    assert stored.jobs.all[run].code == code
+
+
+def test_a_launched_step_whose_operator_vanishes_moves_to_a_deployment_that_has_it():
+    stored = Labelled(1)
+    catalog = stored.runs.catalog
+    stored.ledger.environment.workers = lambda: CPU
+    stored.submit(operators=("cpu",), call=CallInfo(awaits_operator=True))
+    stored.advance()
+    catalog.on_list("w1", [])
+    children, (child,) = launched(stored, CPU)
+    stored.advance(10_000)
+    assert not list(children.resume(CPU)) and not stored.jobs.backlogs["default"].running
+    catalog.engines["w1"] = ()
+    catalog.on_bundle("v2", Manifest({"cpu": "cpu.py"}))
+    stored.jobs.code = "v2"
+    assert list(children.resume(CPU)) == [child] and child.code == "v2"
