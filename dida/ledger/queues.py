@@ -156,6 +156,11 @@ class Backlog:
         """True if runs are set aside for a label."""
         return bool(self._for_label)
 
+    @property
+    def awaits_operators(self) -> bool:
+        """True if runs are set aside until a worker has their operator."""
+        return any(need.operator for need in self._for_label) and bool(self.queued)
+
     def _wake(self, labels: LabelledSteps) -> None:
         """Let as many runs compete again as there is room for with their label."""
         for label, entries in list(self._for_label.items()):

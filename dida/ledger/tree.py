@@ -51,7 +51,7 @@ def waiting_for(jobs: Jobs, job: Job) -> str:
     if text and rejected and isinstance(rejected, str):
         return f"{text} (the last {'request' if id.startswith('?') else 'signal'} was rejected: {rejected})"
     is_waiting = history.seen == len(history.events) or job.id in jobs.families.children
-    return text if is_waiting else f"a worker to run {job.operator}"
+    return text if is_waiting else f"{worker_with(jobs.labels.of_queue(job))} to run {job.operator}"
 
 
 def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:

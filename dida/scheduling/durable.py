@@ -168,7 +168,10 @@ class Term:
         self._records.check()
         if not (workers.all_reported and self._election.state.certain):
             return
-        if now > self._refreshed + REFRESH_INTERVAL and any(run.unassigned for run in children):
+        backlogs = self.ledger.jobs.backlogs.values()
+        if now > self._refreshed + REFRESH_INTERVAL and (
+            any(run.unassigned for run in children) or any(each.awaits_operators for each in backlogs)
+        ):
             self._refreshed = now
             self._perform(RefreshCatalog())  # a file may have been added since they last listed theirs
         for run in children:  # the step may have moved since it was first asked

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from dida.chains.catalog import label_hint
 from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.ledger.history import difference
 from dida.ledger.ledger import Ledger
@@ -113,7 +114,10 @@ class Upgrades:
         """Return how a replay differs from the history; empty if it does not, and None if it must be repeated."""
         flows, history = ledger.jobs.flows, ledger.jobs.flows.histories[job.id]
         catalog = self._context.runs.catalog
-        workers = catalog.with_label(ledger.jobs.labels.of_queue(job), self._context.workers.reachable)
+        label = ledger.jobs.labels.of_queue(job)
+        workers = catalog.with_label(label, self._context.workers.reachable)
+        if label and not workers:
+            return label_hint(label)
         able = catalog.with_flow(job.operator, code, workers)
         if not able:
             return f"{job.operator} is not a flow in the current code"
