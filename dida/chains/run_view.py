@@ -97,6 +97,8 @@ class RunView(Struct, frozen=True):
     """Why even a fresh retry of a failed durable run would be refused now."""
     last_error: str = ""
     """How the last attempt has ended, while a durable step waits in the ledger for its next one."""
+    summary: str = ""
+    """What lists show in place of the input (`CallInfo.summary`)."""
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The accesses that leave a record as it is."""
 
@@ -125,6 +127,7 @@ class RunView(Struct, frozen=True):
             run.current if state == GOING_ON else None,
             failure,
             tags=run.tags,
+            summary=run.call.summary if run.call else "",
         )
 
     @property
@@ -168,7 +171,7 @@ def summary(run: RunView) -> dict[str, object]:
         "run": run.id,
         "state": run.state,
         "phase": run.phase,
-        "input": cut(run.input, MAX_SHOWN),
+        "input": cut(run.summary or run.input, MAX_SHOWN),
         "operators": [cut(each.operator, MAX_SHOWN) for each in run.chain[:MAX_OPERATORS_SHOWN]],
         "size": len(run.chain),
         "start": run.start,

@@ -11,7 +11,7 @@ import click
 from dida.cli.connection import asks, system
 from dida.cli.inputs import TakesNumbers, argument_text
 from dida.cli.output import as_table, displayed, emit, warn
-from dida.cli.runs import FAILED, whole_id
+from dida.cli.runs import FAILED, run_named, whole_id
 from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, plain
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def _emit_value(form: str, members: dict[str, Any], value: Any) -> None:
 def logs(run: str, follow: bool, url: str | None, form: str) -> None:
     """Print what a run's steps and flows have printed or logged (verb: logs)."""
     with system(url) as d:
-        for line in d.find(run).logs(follow=follow):
+        for line in d.find(run_named(d, run)).logs(follow=follow):
             _emit_log_line(form, line)
 
 

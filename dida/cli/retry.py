@@ -10,7 +10,7 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.output import emit, warn
-from dida.cli.runs import FAILED, emit_runs, follow, selection, wait_for, with_filters, with_waiting
+from dida.cli.runs import FAILED, emit_runs, follow, run_named, selection, wait_for, with_filters, with_waiting
 from dida.errors import BadRequest, NoSuchRun
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def retry(
     with system(url) as connected:
         d = connected.options(wait_parked=False)
         if run is not None:
-            follow(d.find(run).retry(fresh, continue_=continue_), detach, timeout, form)
+            follow(d.find(run_named(d, run)).retry(fresh, continue_=continue_), detach, timeout, form)
             return
         found = _matching(d, {**filters, "phase": filters["phase"] or "failed"}, limit)
         if dry_run:

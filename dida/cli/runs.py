@@ -427,7 +427,7 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
         raise click.UsageError("expected either RUN or --key KEY")
     with system(url) as d:
         try:
-            outcome = d.find(run, key=key).outcome(wait, fetch=form == "value")
+            outcome = d.find(run and run_named(d, run), key=key).outcome(wait, fetch=form == "value")
         except DidaError as problem:
             if "state" not in problem.object or (form == "value" and problem.object.get("archived")):
                 raise
@@ -441,8 +441,22 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
         sys.exit(STATUS[TIMED_OUT][1])
 
 
+def run_named(d: Client, name: str) -> str:
+    """Return the id of the newest run that has this task id, or else the name itself."""
+    from dida.wire.runs import TASK_ID
+
+    if re.fullmatch(r"r\d+(-\S+)?", name):
+        return name
+    try:
+        found = d.runs(tags={TASK_ID: name}, limit=1).runs
+    except BadRequest:  # no tag can have that value, or the scheduler is too old for tags
+        return name
+    return next((each.run for each in found if each.get("tags", {}).get(TASK_ID) == name), name)
+
+
 def whole_id(d: Client, run: str) -> str:
     """Return the whole id of a run: `r1` is the newest one that begins so, and people shall see which."""
+    run = run_named(d, run)
     try:
         return d.find(run).outcome(0, fetch=False).id
     except DidaError as problem:

@@ -6,7 +6,7 @@ from attrs import frozen
 
 from dida.console.data_files import decoded_lines
 from dida.errors import UserError
-from dida.records import MAX_OPERATORS, is_class_name
+from dida.records import MAX_OPERATORS, is_operator_name
 
 
 @frozen
@@ -51,7 +51,7 @@ def _operator(words: list[str], where: str, number: int) -> tuple[int, int, str]
             f"{where}: got {given} word{'' if given == 1 else 's'} after operator: write operator CLASSNAME SEQ"
         )
     _, name, sequence = words
-    if not is_class_name(name):
+    if not is_operator_name(name):
         raise UserError(f"{where}: invalid class name {name!r}: write it as in the operator's file")
     if not (sequence.isascii() and sequence.isdigit() and len(sequence) <= 9):
         raise UserError(f"{where}: invalid number {sequence!r}: the operators are numbered 0, 1, 2 …")

@@ -8,7 +8,7 @@ from typing import Annotated
 from dida.addresses import Address
 from dida.console.data_files import CSV_SEPARATORS, RAW
 from dida.errors import SHOWN, UserError, shown
-from dida.records import is_class_name
+from dida.records import is_operator_name
 from dida.versions import Version
 
 MAX_ID = 100
@@ -87,7 +87,7 @@ def operator_names(words: str) -> tuple[str, ...]:
     """Return the class names of operators."""
     names = tuple(words.split())
     for name in names:
-        if not is_class_name(name):
+        if not is_operator_name(name):
             raise UserError(f"invalid class name {shown(name)}: write it as in the operator's file")
     return names
 

@@ -87,6 +87,7 @@ class Views:
             current=chain[position] if position < len(chain) and phase not in ENDED else None,
             began=job.began,
             tags=job.option("tags"),
+            summary=job.call.summary if job.call else "",
             last_error=wait.error if wait else "",
             durable=Durable(
                 phase=phase,
