@@ -6,13 +6,18 @@ import os
 import sys
 from importlib import import_module
 from types import ModuleType
+from typing import Any
 
 from celery import Celery
 from celery.app.utils import find_app
 
+from dida.celery.checks import warnings_for
 from dida.celery.definition import definition_of_task, epilogue_for
+from dida.celery.message import EPILOGUE
+from dida.celery.settings import is_built_in, is_queue_name, pool_defaults, queue_names
 from dida.celery.worker import Worker, workers
 from dida.functions.definition import Definition
+from dida.wire.deployments import PoolDefaults
 
 
 class Project:
@@ -41,6 +46,20 @@ class Project:
     def definitions(self) -> list[Definition]:
         """Return the operators for the application's tasks."""
         return [*map(definition_of_task, list(self.app.tasks.values())), epilogue_for(self.app)]
+
+    def details(self, name: str) -> dict[str, Any]:
+        """Return what listings add to an operator. The epilogue, which every application has, names the queues."""
+        if name == EPILOGUE:
+            return {"built_in": True, "queues": list(filter(is_queue_name, queue_names(self.app)))}
+        return {"built_in": True} if is_built_in(name) else {}
+
+    def pool_defaults(self) -> PoolDefaults:
+        """Return the settings of the pool. Raises UserError."""
+        return pool_defaults(self.app)
+
+    def warnings(self) -> list[str]:
+        """Return the settings that are unsupported, or work differently."""
+        return warnings_for(self.app)
 
     def start(self, is_pooled: bool) -> None:
         """See `Worker.start`."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 from collections.abc import Iterator
+from math import inf
 from pathlib import Path
 
 from dida.client.own_package import project_name
@@ -22,8 +24,10 @@ _OPERATOR = re.compile(
 
 
 def is_existing_project(folder: Path) -> bool:
-    """Return True for the directory of a Django project or a Python package."""
-    return (folder / "manage.py").is_file() or (folder / "pyproject.toml").is_file()
+    """Return True for the directory of a Django project, a Python package or a Celery application."""
+    if (folder / "manage.py").is_file() or (folder / "pyproject.toml").is_file():
+        return True
+    return bool(_celery_in([each for each in (folder / "src", folder) if each.is_dir()], depth=1))
 
 
 def app_of(folder: Path) -> App:
@@ -35,11 +39,50 @@ def app_of(folder: Path) -> App:
         if settings := _settings_in(manage):
             roots = [manage.parent]
             roots += [default] if default not in (folder, manage.parent) and any(_modules_in(default)) else []
-            return App(django=settings, path=_path(folder, roots, default), env_file=env_file)
+            return App(django=settings, path=_path(folder, roots, default), env_file=env_file, celery=_celery_in(roots))
         if "django" in (text := manage.read_text(errors="replace")) and "execute_from_command_line" in text:
             raise UserError(f"{manage} names no settings module: set DJANGO_SETTINGS_MODULE, and run dida init again")
     root = default if any(_modules_in(default)) else folder
-    return App(modules=_task_modules(folder, root), path=_path(folder, [root], default), env_file=env_file)
+    celery = _celery_in([root])
+    modules = _task_modules(folder, root, must_find=not celery)
+    return App(modules=modules, path=_path(folder, [root], default), env_file=env_file, celery=celery)
+
+
+def _celery_in(roots: list[Path], depth: float = inf) -> str:
+    """Return the likeliest Celery application within so many levels of packages as MODULE:NAME, if there is one."""
+    modules = [each for root in roots for each in _modules_in(root, depth=depth)]
+    for module, path in sorted(modules, key=lambda each: ("celery" not in each[1].stem, each[0].count("."))):
+        name = _celery_variable(path)
+        if name:
+            return f"{module}:{name}"
+    return ""
+
+
+def _celery_variable(path: Path) -> str:
+    """Return the global variable to which a file assigns a Celery application, if it has one."""
+    try:
+        text = path.read_bytes()
+        statements = ast.parse(text).body if b"celery" in text else []
+    except (OSError, SyntaxError, ValueError):  # the import will say so, if the file matters
+        return ""
+    makers = {"Celery", "make_celery", "create_celery", "create_celery_app", "celery_init_app"}
+    for statement in statements:
+        match statement:
+            case ast.ClassDef(name, bases) if any(_last_name(base) in makers for base in bases):
+                makers.add(name)
+            case ast.FunctionDef(name) if any(
+                isinstance(it, ast.Call) and _last_name(it.func) == "Celery" for it in ast.walk(statement)
+            ) and "Flask(" not in ast.unparse(statement):
+                makers.add(name)
+            case ast.Assign([ast.Name(name), *_], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
+                is_made = isinstance(value, ast.Call) and _last_name(value.func) in makers
+                if is_made or _last_name(value) == "extensions['celery']":  # as Flask's manual has it
+                    return name
+    return ""
+
+
+def _last_name(expression: ast.expr) -> str:
+    return ast.unparse(expression).rpartition(".")[2]
 
 
 def _path(folder: Path, roots: list[Path], default: Path) -> tuple[str, ...]:
@@ -55,8 +98,8 @@ def _settings_in(manage: Path) -> str:
     return os.environ.get("DJANGO_SETTINGS_MODULE") or (guesses[0] if len(guesses) == 1 else "")
 
 
-def _task_modules(folder: Path, root: Path) -> tuple[str, ...]:
-    """Return the modules that have operators or are named for them; without any, the project's packages."""
+def _task_modules(folder: Path, root: Path, must_find: bool) -> tuple[str, ...]:
+    """Return the modules that have operators or are named for them; if it `must_find` some, else the packages."""
     modules = dict(_modules_in(root))
     found = set()
     for name, path in modules.items():
@@ -64,7 +107,7 @@ def _task_modules(folder: Path, root: Path) -> tuple[str, ...]:
             found.add(package[1])
         elif _OPERATOR.search(path.read_bytes()):
             found.add(name)
-    if found:
+    if found or not must_find:
         return tuple(sorted(each for each in found if not any(each.startswith(f"{other}.") for other in found)))
     tops = sorted({name.partition(".")[0] for name in modules})
     if (own := project_name(folder)) in tops:
@@ -72,7 +115,7 @@ def _task_modules(folder: Path, root: Path) -> tuple[str, ...]:
     return tuple(each for each in tops if (root / each / "__init__.py").is_file()) or ("tasks",)
 
 
-def _modules_in(directory: Path, package: tuple[str, ...] = ()) -> Iterator[tuple[str, Path]]:
+def _modules_in(directory: Path, package: tuple[str, ...] = (), depth: float = inf) -> Iterator[tuple[str, Path]]:
     """Yield the name and the file of each module that may belong to the application."""
     for path in sorted(directory.iterdir()) if os.access(directory, os.R_OK | os.X_OK) else ():
         if path.name == "__init__.py" and package:
@@ -81,10 +124,12 @@ def _modules_in(directory: Path, package: tuple[str, ...] = ()) -> Iterator[tupl
             continue
         elif path.suffix == ".py" and path.is_file():
             yield ".".join((*package, path.stem)), path
-        elif path.is_dir() and not (
-            path.suffix or path.is_symlink() or path.name == "node_modules" or is_environment(path)
+        elif (
+            len(package) < depth
+            and path.is_dir()
+            and not (path.suffix or path.is_symlink() or path.name == "node_modules" or is_environment(path))
         ):
-            yield from _modules_in(path, (*package, path.name))
+            yield from _modules_in(path, (*package, path.name), depth)
 
 
 def _is_source(path: Path) -> bool:

@@ -122,7 +122,7 @@ def workers(url: str | None, form: str) -> None:
 def operators(url: str | None, form: str) -> None:
     """List the operators that the workers have (verb: operators)."""
     with system(url) as d:
-        found = d.operators()
+        found = [each for each in d.operators() if form != "table" or not each.built_in]
     rows = [["operator", "workers", "file"]]
     rows += [[e["operator"], " ".join(e["workers"]) or "none", e.file or ""] for e in found]
     problems = [escape_controls(f"{e['operator']}: {e.problem}") for e in found if e.problem]

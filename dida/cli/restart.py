@@ -81,7 +81,7 @@ def restart(what: str) -> None:
             _replace(control, layout, node, options, in_cluster, project.app)
         if what in ("all", "workers"):
             _retire(control, layout, entries, what)
-    if what == "all" and (declared.queues or declared.schedules):
+    if what == "all" and not declared.is_empty:
         declare(declared, state)
 
 

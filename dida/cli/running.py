@@ -144,6 +144,9 @@ class Running:
                 write(note, applied)  # a machine that joins or was recovered must not undo what dida deploy has set
             if not note.exists() or note.read_bytes() != applied:
                 self._declare_in_background(state, lambda: write(note, applied)).join(STORAGE_PATIENCE)
+            elif is_founder:  # the settings of a framework may name new queues
+                self._declared = Declared(Project(app=self._project.app))
+                self._declare_in_background(state).join(STORAGE_PATIENCE)
             joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
             self._announce(state, browser, [name for name in machine.settings.servers if name not in joined])
             supervisor.watch(upkeep.check, lambda: None)
@@ -201,7 +204,7 @@ class Running:
         return SystemState(urls, os.getpid(), gateway, certificate, root, not project.data, pcs, self._flags, fixed)
 
     def _declare(self, state: SystemState, await_leader: bool = False) -> None:
-        if self._declared.queues or self._declared.schedules or await_leader:
+        if not self._declared.is_empty or await_leader:
             declare(self._declared, state)
 
     def _declare_in_background(self, state: SystemState, then: Callable[[], None] = lambda: None) -> Thread:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from math import ceil
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ from dida.client.project import CLUSTER_DATA, CONFIG, Project, load, resolved
 from dida.errors import UserError
 from dida.security.generations import generation_of
 from dida.security.machine import Machine
-from dida.services.memory import cores
 
 OF_ONE_MACHINE = ("storage_nodes", "scheduler_nodes")
 """Settings that the list of servers replaces."""
@@ -83,8 +81,8 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "")
     """Return the options of all nodes, as `ROLE.NAME=VALUE`. Raises UserError."""
     options = [f"{role}.listen={listen}" for role in ROLES.values() if listen]
     options += [f"storage.drain={HAND_OVER}"] * in_cluster
-    if "processes" not in project.worker:
-        options.append(f"worker.processes={ceil(cores() / max(1, project.worker_nodes))}")
+    if "workers-per-machine" not in project.worker:
+        options.append(f"worker.workers-per-machine={max(1, project.worker_nodes)}")
     options += node_options(project, CONFIG, standby=in_cluster)
     options += [f"{role}.project={root}" for role in ("storage", "scheduler")]
     if blobs := project.blobs or not in_cluster and os.path.join(project.data or root / FOLDER, "blobs"):

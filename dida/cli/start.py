@@ -96,6 +96,11 @@ if __name__ == "__main__":
     print("ok")
 ''',
 }
+CELERY_SETTINGS = {
+    "broker_url": '"dida://"',
+    "broker_transport": '"dida.celery:Transport"',
+    "result_backend": '"dida://"  # optional: an existing backend keeps working',
+}
 IGNORED = ("/logs", ".env", ".venv", "__pycache__")
 """What git ignores in a new project, beside DIDA's state and data."""
 NEXT_WITH_SAMPLES = (
@@ -112,7 +117,7 @@ NEXT_WITH_SAMPLES = (
 def init(folder: Path) -> None:
     """Create a project with sample operators and a test, or add DIDA to an existing one.
 
-    Beside a manage.py or pyproject.toml it writes only dida.toml, and adds to .gitignore.
+    Beside a manage.py, a pyproject.toml or a Celery application it writes only dida.toml, and adds to .gitignore.
     """
     from dida.cli.existing_project import app_of, is_existing_project
 
@@ -127,6 +132,8 @@ def init(folder: Path) -> None:
         path.write_text(content, "utf-8")
         say(f"made     {path}")
     _ignore(folder / ".gitignore", [FOLDER, f"/{data}", *(IGNORED if samples else ())])
+    if app.celery:
+        _show_celery_settings(app)
     click.echo("\nNext:")
     if folder != Path():
         say(f"  cd {folder}")
@@ -134,10 +141,20 @@ def init(folder: Path) -> None:
         say(f"  {command:32}  {what}")
 
 
+def _show_celery_settings(app: App) -> None:
+    where = (
+        f'{app.django}, if Celery reads it with namespace="CELERY"' if app.django else f"the settings of {app.celery}"
+    )
+    click.echo(f"\nAdd these to {where}:")
+    for name, value in CELERY_SETTINGS.items():
+        say(f"  {f'CELERY_{name.upper()}' if app.django else name} = {value}")
+
+
 def _next_for(app: App) -> list[tuple[str, str]]:
     where = "an installed app's tasks.py" if app.django else ", ".join(app.modules)
+    first = [] if app.celery else [("@dida.operator", f"put it on a function in {where}")]
     return [
-        ("@dida.operator", f"put it on a function in {where}"),
+        *first,
         (f"dida check {CONFIG}", "import the code as workers do"),
         ("dida up --detach", "start a local system"),
         ("dida operators", "see what can be run"),

@@ -28,6 +28,8 @@ class Declared:
     def __init__(self, project: Project) -> None:
         self.queues = _tables("queues", project.queues, QUEUE, concurrency=0, rate=0, per_key=0, on="")
         self.schedules = _tables("schedules", project.schedules, SCHEDULE + SCHEDULE_OPTIONS, input="")
+        self._has_framework = bool(project.app and project.app.celery)
+        self.is_empty = not (self.queues or self.schedules or self._has_framework)
         self.warnings: list[str] = []
         """About settings that are valid but probably mistaken. The scheduler repeats them when they are applied."""
         for name, settings in self.queues.items():
@@ -41,6 +43,11 @@ class Declared:
                     self.warnings.append(warning)
 
     def check(self, client: Client) -> None:
+        """Do `_check_queues` before a deployment, unless the new code may name further queues."""
+        if not self._has_framework:
+            self._check_queues(client)
+
+    def _check_queues(self, client: Client) -> None:
         """Raise UserError if a schedule names a queue that is neither declared nor in the system."""
         for name, settings in self.schedules.items():
             queue = settings.get("queue")
@@ -56,16 +63,27 @@ class Declared:
         """Return the system's schedules that are not declared, except those that are known to be made by hand."""
         return [each.name for each in client.schedules() if not each.manual and each.name not in self.schedules]
 
+    def _create_framework_queues(self, client: Client) -> list[str]:
+        """Create the missing queues that only the settings of the workers' code name, and return a line for each."""
+        if not self._has_framework:
+            return []
+        named = {name for operator in client.operators() for name in operator.queues or ()}
+        missing = sorted(named - self.queues.keys() - {each.name for each in client.queues()})
+        for name in missing:
+            client.set_queue(name)
+        return [f"queue    {name}" for name in missing]
+
     def apply(self, client: Client) -> list[str]:
         """Create or update them all, and return a line for each."""
-        self.check(client)
+        created = self._create_framework_queues(client)
+        self._check_queues(client)
         for name, settings in self.queues.items():
             with _located("queues", name):
                 client.set_queue(name, **settings)
         for name, settings in self.schedules.items():
             with _located("schedules", name):
                 client.set_schedule(name, **settings, declared=True)
-        return [f"queue    {name}" for name in self.queues] + [f"schedule {name}" for name in self.schedules]
+        return created + [f"queue    {name}" for name in self.queues] + [f"schedule {name}" for name in self.schedules]
 
 
 def _checked_schedule(name: str, input: Any, **settings: Any) -> ChangeSchedule:

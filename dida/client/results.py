@@ -179,6 +179,10 @@ class OperatorInfo(_Members):
     schema: dict[str, dict[str, Any]] | None
     """The JSON Schemas of its `input` and `output`."""
     problem: str | None
+    built_in: bool | None
+    """True if it is part of a framework, and is not meant to be run by hand."""
+    queues: list[str] | None
+    """The queues that its framework's settings name."""
 
 
 class DeploymentInfo(_Members):

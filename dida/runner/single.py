@@ -18,6 +18,7 @@ from dida.chains.worker.effects import StepFailed
 from dida.functions.resources import CLOSE_TIMEOUT, close_resources, open_resources
 from dida.runner import messages as m
 from dida.runner.attempt import Attempt
+from dida.runner.code.app import AppCode
 from dida.runner.code.source import Code
 from dida.runner.finding import find_target, operator_in
 from dida.runner.imports import imports
@@ -163,7 +164,7 @@ def _start(role: Role, printed: Printed | None, *descriptors: int) -> tuple[Sing
     reader = Thread(target=_read, args=(pipes, runner), name="worker", daemon=True)
     reader.start()
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), role)
-    pipes.send(m.Loaded(0, Manifest()))
+    pipes.send(m.Loaded(0, Manifest(pool=code.pool_defaults if isinstance(code, AppCode) else None)))
     return runner, code
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from math import inf
+from math import ceil, inf
 from pathlib import Path
 from typing import Any
 
@@ -115,8 +115,15 @@ class Options(NodeOptions):
             "processes",
             None,
             None,
-            'processes for isolation="pool" (default: one for each core)',
+            'processes for isolation="pool" (default: its share of the cores, or of worker_concurrency)',
             number(1, 1000, "processes"),
+        ],
+        [
+            "workers-per-machine",
+            None,
+            1,
+            "workers that share the default of --processes; dida up sets it",
+            number(1, 1000, "workers"),
         ],
         [
             "max-steps-per-runner",
@@ -199,6 +206,10 @@ class Options(NodeOptions):
                 self.command, f"--operators {self['operators']}: no such folder: name the one with the operators' files"
             )
 
+    def pool_size(self, wanted: int) -> int:
+        """Return the size of the pool, if the application wants so many processes on a machine, or 0."""
+        return int(self["processes"] or ceil((wanted or cores()) / self["workers-per-machine"]))
+
     def _app(self) -> AppOrigin | None:
         """Return the application that the options name, or else that of the working directory. Raises UserError."""
         setup, django, env_file = (self[name] or "" for name in ("setup", "django", "env-file"))
@@ -230,7 +241,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         engines=engines.connected(reactor, me, options.engines),
         tracer_provider=node_provider(me.id, reactor),
         labels=options.labels,
-        processes=int(options["processes"] or cores()),
+        processes=options.pool_size,
         limits=RunnerLimits(int(options["max-steps-per-runner"] or 0), options["max-runner-memory"] or 0),
         install_timeout=float(options["install-timeout"]),
     )

@@ -27,6 +27,16 @@ CodeVersion = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}$(?!\n)", description="
 PartIndex = Annotated[int, Meta(ge=0, lt=MAX_PARTS)]
 
 
+class PoolDefaults(Struct, frozen=True, omit_defaults=True):
+    """What an application's framework sets for the pool; 0 if it does not. A worker's own options take precedence."""
+
+    processes: int = 0
+    """The number of processes of all workers of a machine together."""
+    steps: int = 0
+    memory: int = 0
+    """A process is replaced after so many steps, or with so many bytes of resident memory."""
+
+
 class Manifest(Struct, frozen=True, omit_defaults=True):
     """What a worker has found in a bundle. The dictionaries are by operator name."""
 
@@ -49,6 +59,7 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """The program that has installed its requirements on this worker. It is not stored either."""
     pooled: tuple[str, ...] = ()
     """The operators with `isolation="pool"`."""
+    pool: PoolDefaults | None = None
 
 
 def deploy_timeout(import_timeout: float) -> float:

@@ -12,7 +12,7 @@ export default async function start(main, { query, signal }) {
   const options = (empty, names, chosen) => [h("option", { value: "" }, empty), names.map((name) => h("option", { selected: name === chosen }, name))];
 
   const operator = h("select", { required: true, onchange: () => { remember({ operator: operator.value }); rebuild(); } },
-    options("Choose…", operators.filter((each) => !each.problem).map((each) => each.operator), first));
+    options("Choose…", operators.filter((each) => !each.problem && (!each.built_in || each.operator === first)).map((each) => each.operator), first));
   const raw = h("input", { type: "checkbox", checked: Boolean(like), onchange: () => rebuild() });
   const [about, place] = [h("div"), h("div")];
   const chain = h("input", { value: rest.join(" "), placeholder: "names, separated by spaces" });

@@ -32,7 +32,7 @@ from dida.runner.code.roots import is_own_file
 from dida.runner.log_levels import own_logs
 from dida.runner.policy import Hooks
 from dida.wire.app import APP, App
-from dida.wire.deployments import Manifest
+from dida.wire.deployments import Manifest, PoolDefaults
 
 
 class Framework(Protocol):
@@ -49,6 +49,9 @@ class TaskQueue(Protocol):
 
     def set_up(self) -> list[ModuleType]: ...
     def definitions(self) -> list[Definition]: ...
+    def details(self, name: str) -> dict[str, Any]: ...
+    def pool_defaults(self) -> PoolDefaults: ...
+    def warnings(self) -> list[str]: ...
     def start(self, is_pooled: bool) -> None: ...
 
 
@@ -84,6 +87,7 @@ class AppCode:
         self._unimported: dict[str, Unimported] = {}
         self._django: Framework | None = None
         self._celery: TaskQueue | None = None
+        self.pool_defaults: PoolDefaults | None = None
         self._targets: dict[str, Target] = {}
         self._found: dict[str, Target] = {}
 
@@ -161,6 +165,7 @@ class AppCode:
         """Return the modules that its settings name."""
         celery: TaskQueue = import_module("dida.celery.project").Project(self.app.celery, self._worker)
         self._celery = celery
+        self.pool_defaults = celery.pool_defaults()
         return celery.set_up()
 
     def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
@@ -319,8 +324,19 @@ class AppCode:
         files = self.files | {name: self._shown(it.path) for name, it in self._unimported.items()}
         pooled = tuple(name for name in self.files if is_pooled(self._targets[name]))
         return Manifest(
-            operators=files, flows=flows, pooled=pooled, engines=engines, labels=labels, hints=self.hints, app=True
+            operators=files,
+            flows=flows,
+            pooled=pooled,
+            engines=engines,
+            labels=labels,
+            hints=self.hints,
+            app=True,
+            pool=self.pool_defaults,
         )
+
+    def warnings(self) -> list[str]:
+        """Return what the framework's settings ask for in vain. Raises LoadingError."""
+        return list(self._guarded("celery", self._celery.warnings)) if self._celery else []
 
     def _label_of(self, name: str) -> str:
         target = self._targets[name]
@@ -340,7 +356,7 @@ class AppCode:
         for name in names:
             try:
                 if isinstance(definition := self.find(name), Definition):
-                    found[name] = definition.describe()
+                    found[name] = definition.describe() | (self._celery.details(name) if self._celery else {})
             except LoadingError as problem:
                 found[name] = {"problem": str(problem)}
         return found

@@ -171,7 +171,7 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
         raise _Refused(f"{APP} modules: they have no operators: mark a function with @dida.operator")
     if check:
         _check_inputs(code, check, dict(code.files))
-    warnings: list[str] = []
+    warnings = [] if only else code.warnings()
     with_flows = {code.files[name] for name in code.files if code.is_flow(name)}
     for root in code.app.path if with_flows else ():
         (folder := OperatorFolder(os.path.join(code.path, root))).scan()

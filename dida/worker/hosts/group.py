@@ -196,9 +196,13 @@ class RunnerGroup:
     def _review(self, runner: RunnerProcess) -> None:
         """Decide whether a runner is still wanted. This is called at every tick."""
 
+    @property
+    def _limits(self) -> RunnerLimits:
+        return self._settings.limits
+
     def _is_used_up(self, runner: RunnerProcess) -> bool:
         """Return True if a runner has reached a limit. Each gets some work, however large its import is."""
-        limits = self._settings.limits
+        limits = self._limits
         if 0 < limits.steps <= runner.steps_begun:
             return True
         memory = runner.memory() if limits.memory and (runner.steps_begun or runner.has_flows) else 0

@@ -12,7 +12,7 @@ from dida.runner.code.source import CodeSource
 from dida.runner.process.table import kill_with_descendants
 from dida.runner.threads import TimedOut, within
 from dida.worker.hosts.connection import Connection
-from dida.worker.hosts.group import RunnerGroup, RunnerSettings
+from dida.worker.hosts.group import RunnerGroup, RunnerLimits, RunnerSettings
 from dida.worker.hosts.process import RunnerProcess
 
 
@@ -78,6 +78,12 @@ class Pool(RunnerGroup):
                 process.kill()
             else:
                 self._review(process)
+
+    @property
+    def _limits(self) -> RunnerLimits:
+        given = self._settings.limits
+        defaults = self.manifest.pool if self.manifest else None
+        return RunnerLimits(given.steps or defaults.steps, given.memory or defaults.memory) if defaults else given
 
     def _review(self, runner: RunnerProcess) -> None:
         if runner.usable and not runner.steps and self._is_used_up(runner):

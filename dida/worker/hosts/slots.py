@@ -50,6 +50,14 @@ class Slots:
     def release(self) -> None:
         """Give a slot back."""
         self.taken -= 1
+        self._hand_over()
+
+    def resize(self, size: int) -> None:
+        """Change the number of slots. Steps keep those that they have."""
+        self.size = size
+        self._hand_over()
+
+    def _hand_over(self) -> None:
         if self._is_handing_over:  # a long line of steps that fail at once would recurse
             return
         self._is_handing_over = True

@@ -288,6 +288,13 @@ class Bundles:
             _log.warn("{text}", text=text)
         return self._edit if self._edit[1] else None
 
+    def current_manifest(self, own: Manifest | None) -> Manifest | None:
+        """Return the manifest of the current deployment once it is imported, or `own` if nothing is deployed."""
+        if not self._current:
+            return own
+        version = self._versions.get(self._current)
+        return (version.runners.manifest or version.runners.pool.manifest) if version and version.runners else None
+
     def tidy(self) -> None:
         """Remove versions that are idle, and forget those that a cleaner of temporary files has taken."""
         for each in self._versions.values():

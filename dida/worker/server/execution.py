@@ -71,10 +71,13 @@ class Operators:
         tracer_provider: Any = None,
         install_timeout: float = INSTALL_TIMEOUT,
         labels: Sequence[str] = (),
-        processes: int = 1,
+        processes: Callable[[int], int] = lambda wanted: 1,
         limits: RunnerLimits | None = None,
     ) -> None:
-        """`known_values` limits what travels with a run, and `bounds` what isolated processes may take."""
+        """`known_values` limits what travels with a run, and `bounds` what isolated processes may take.
+
+        `processes` returns the size of the pool, given `PoolDefaults.processes`.
+        """
         self.engines = engines
         self.labels = tuple(dict.fromkeys(labels))
         self.known_values = known_values
@@ -97,7 +100,8 @@ class Operators:
         self._reactor = reactor
         self._tracer_provider = tracer_provider
         self.isolated = IsolatedHost(reactor, threads, bounds or Bounds())
-        self.processes = Slots(reactor, processes)
+        self.pool_size = processes
+        self.processes = Slots(reactor, processes(0))
         self.runner_settings = RunnerSettings(
             reactor,
             self.threads,

@@ -333,6 +333,8 @@ class WorkerNode(NodeCommands):
             if not request.code:
                 raise
             names = OperatorNames({}, [], {}, {}, {}, [])
+        edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
+        self.versions.resize_pool()
         more: dict[str, object] = {
             "classes": names.classes,
             "unable": names.unable,
@@ -345,7 +347,6 @@ class WorkerNode(NodeCommands):
             "pooled": names.pooled,
             "processes": request.semantics and self.operators.processes.size,
         }
-        edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
         more |= {"semantics": min(request.semantics, SEMANTICS), "blobs": bool(request.semantics)}
         more["format"] = LEDGER_FORMAT if request.semantics else 0

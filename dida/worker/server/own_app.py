@@ -195,6 +195,11 @@ class OwnApp:
         self._refresh()
         return generation is not self._current
 
+    @property
+    def manifest(self) -> Manifest:
+        """What the latest successful import has found."""
+        return self._current.runners.manifest or self._manifest
+
     async def names(self, detail: bool, shadowed: bool, from_scheduler: bool) -> OperatorNames:
         """Return the names of the operators. While a deployment has `shadowed` them, that imports nothing."""
         self._shadowed = shadowed if from_scheduler else self._shadowed

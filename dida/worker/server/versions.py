@@ -13,6 +13,7 @@ from dida.chains.worker.effects import StepFailed
 from dida.errors import Unavailable
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.runner.turns import Turns
+from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
 from dida.wire.messages import No, Ok, Reply
 from dida.wire.runs import ListOperators
@@ -107,6 +108,13 @@ class Versions:
         if self.app is None:
             return await self._operators.names(request.detail)
         return await self.app.names(request.detail, bool(request.code), bool(request.since))
+
+    def resize_pool(self) -> None:
+        """Give the pool the size that the current code asks for."""
+        manifest = self.bundles.current_manifest(self.app.manifest if self.app else Manifest())
+        if manifest is not None:
+            wanted = manifest.pool.processes if manifest.pool else 0
+            self._operators.processes.resize(self._operators.pool_size(wanted))
 
     def newest_edit(self) -> tuple[float, str]:
         """Return the time and the path of the worker's own file that was saved last."""

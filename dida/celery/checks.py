@@ -1,0 +1,107 @@
+"""What `dida check` and `dida deploy` say about Celery's settings that DIDA ignores or treats differently."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from celery import Task
+from celery.utils.time import rate
+from kombu.common import Broadcast
+
+from dida.celery.client import SCHEME
+from dida.celery.settings import is_built_in, is_queue_name, queue_names, static_routes
+from dida.celery.transport import Transport
+from dida.celery.worker import worker_of
+
+TRANSPORT = "dida.celery:Transport"
+MAX_NAMED = 3
+"""The most tasks that one warning names."""
+_NO_EVENTS = "no events are sent, so Flower sees nothing; use DIDA's dashboard"
+_UNSUPPORTED = {
+    "worker_send_task_events": _NO_EVENTS,
+    "task_send_sent_event": _NO_EVENTS,
+    "worker_direct": 'start the worker with --label, and set on = "LABEL" for a queue',
+    "worker_autoscaler": "the pool starts processes on demand, up to worker_concurrency",
+    "worker_consumer": "DIDA's workers have no consumer",
+}
+"""The advice for each setting that must keep its default."""
+_QUEUE_LIMITS = ("expires", "message_ttl", "max_length", "max_length_bytes")
+
+
+def warnings_for(app: Any) -> list[str]:
+    """Return one line for each finding. None has a URL, which may contain a password."""
+    tasks = [task for name, task in sorted(app.tasks.items()) if not is_built_in(name)]
+    found = [*_connection(app.conf), *_worker(app), *_queues(app), *_tasks(app, tasks), *_pool(app, tasks)]
+    return [f"Celery: {text}" for text in found]
+
+
+def _connection(conf: Any) -> Iterator[str]:
+    urls = conf.broker_write_url or ""
+    if not all(str(url).startswith(SCHEME) for url in (urls if isinstance(urls, list | tuple) else [urls])):
+        yield f'tasks are not sent to DIDA: set broker_url = "{SCHEME}", and check the variable CELERY_BROKER_URL'
+    if conf.broker_transport not in (TRANSPORT, TRANSPORT.replace(":", "."), Transport):
+        yield f'tasks are not sent to DIDA: set broker_transport = "{TRANSPORT}"'
+    if str(conf.result_backend).startswith(("rpc", "celery.backends.rpc")):
+        yield f'rpc:// results are unsupported: set result_backend = "{SCHEME}"'
+    if conf.task_protocol == 1:
+        yield "task_protocol = 1 is unsupported: remove the setting"
+
+
+def _worker(app: Any) -> Iterator[str]:
+    for setting, advice in _UNSUPPORTED.items():
+        namespace, _, name = setting.partition("_")
+        if app.conf.get(setting) not in (None, app.conf.find_option(name, namespace).type.default):
+            yield f"{setting} is unsupported: {advice}"
+    if any(app.steps.values()):
+        yield "bootsteps are unsupported, and do not run: use the signals worker_init and worker_shutdown"
+
+
+def _queues(app: Any) -> Iterator[str]:
+    for queue in app.amqp.queues.values():
+        if isinstance(queue, Broadcast):
+            yield f"the Broadcast queue {queue.alias} is unsupported: send to one labelled queue for each worker"
+        arguments = [name for name in queue.queue_arguments or () if name not in ("x-max-priority", "x-queue-type")]
+        arguments += (name for name in _QUEUE_LIMITS if getattr(queue, name) is not None)
+        if arguments:
+            yield f"queue arguments are unsupported: remove {', '.join(arguments)} from the queue {queue.name}"
+    for name in queue_names(app):
+        if not is_queue_name(name):
+            yield f"the queue {name!r} cannot be created: name it with up to 100 letters, digits and _.:-"
+
+
+def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
+    limited = [task for task in tasks if rate(task.rate_limit) and not app.conf.worker_disable_rate_limits]
+    for limit in dict.fromkeys(task.rate_limit for task in limited):
+        names = _named([task for task in limited if task.rate_limit == limit])
+        suggested = limit if "/" in str(limit) else f"{limit}/s"
+        yield (
+            f'the rate_limit of {names} is unsupported: use a queue with rate = "{suggested}"'
+            " under [queues.NAME] in dida.toml, which counts for the whole cluster"
+        )
+    custom = [task for task in tasks if task.Strategy != Task.Strategy]
+    if custom:
+        yield f"the custom Strategy of {_named(custom)} is unsupported: move its work to before_start"
+    options = app.conf.broker_transport_options or {}
+    priorities = [app.conf.task_default_priority, options.get("priority_steps"), *(task.priority for task in tasks)]
+    priorities += (route.get("priority") for route in static_routes(app))
+    if any(each is not None for each in priorities) or options.get("queue_order_strategy") == "priority":
+        yield "a higher priority starts first, as on RabbitMQ: Redis had the opposite order, so reverse its numbers"
+
+
+def _pool(app: Any, tasks: list[Any]) -> Iterator[str]:
+    conf = app.conf
+    if worker_of(app).pool_cls != "threads":
+        return
+    for pool in ("gevent", "eventlet"):
+        if pool in str(conf.worker_pool):
+            yield f"the {pool} pool is unsupported: tasks run in threads, and nothing is monkey-patched"
+    if conf.worker_concurrency:
+        yield "worker_concurrency does not apply to a thread pool: set threads under [worker] in dida.toml"
+    if conf.task_time_limit or conf.task_soft_time_limit or any(it.time_limit or it.soft_time_limit for it in tasks):
+        yield "time limits cannot stop a task in a thread pool: remove worker_pool to run tasks in processes"
+
+
+def _named(tasks: list[Any]) -> str:
+    names = ", ".join(task.name for task in tasks[:MAX_NAMED])
+    return f"{names} and {len(tasks) - MAX_NAMED} more" if len(tasks) > MAX_NAMED else names

@@ -1,0 +1,64 @@
+"""Reads the queues and the pool's defaults from a Celery application's configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from celery.app.routes import MapRoute, prepare
+from kombu.common import Broadcast
+
+from dida.errors import BadRequest, UserError
+from dida.wire.deployments import PoolDefaults
+from dida.wire.durable import ChangeQueue
+from dida.wire.settings import build
+
+
+def is_built_in(name: str) -> bool:
+    """Return True for an operator that is part of Celery or of this adapter."""
+    return name.startswith(("celery.", "dida.celery."))
+
+
+def is_queue_name(name: str) -> bool:
+    """Return True if a queue of DIDA can have that name."""
+    try:
+        build(ChangeQueue, action="set", name=name)
+    except BadRequest:
+        return False
+    return True
+
+
+def static_routes(app: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield the options of each route that is not computed by a function, and of each entry of `beat_schedule`."""
+    for router in prepare(app.conf.task_routes):
+        if type(router) is MapRoute:
+            for route in (*router.map.values(), *router.patterns.values()):
+                yield route if isinstance(route, Mapping) else {"queue": route}
+    for entry in (app.conf.beat_schedule or {}).values():
+        yield entry.get("options") or {}
+
+
+def queue_names(app: Any) -> list[str]:
+    """Return the queues that the configuration and the tasks name, except for Broadcast queues."""
+    declared = app.amqp.queues
+    queues = [app.conf.task_default_queue, *declared.values()]
+    queues += (route.get("queue") for route in static_routes(app))
+    queues += (getattr(task, "queue", None) for task in app.tasks.values())
+    resolved = (declared.aliases.get(each, each) for each in queues if each)
+    return sorted(
+        {each if isinstance(each, str) else each.name for each in resolved if not isinstance(each, Broadcast)}
+    )
+
+
+def pool_defaults(app: Any) -> PoolDefaults:
+    """Return the settings of the prefork pool. Raises UserError."""
+    processes = 1 if "solo" in str(app.conf.worker_pool) else _count(app, "worker_concurrency")
+    memory = 1024 * _count(app, "worker_max_memory_per_child")
+    return PoolDefaults(processes, _count(app, "worker_max_tasks_per_child"), memory)
+
+
+def _count(app: Any, setting: str) -> int:
+    value = app.conf.get(setting) or 0
+    if not str(value).replace(".", "", 1).isdecimal():
+        raise UserError(f"invalid {setting} {value!r}: set a positive number, or None")
+    return int(float(value))
