@@ -84,6 +84,7 @@ def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
         yield f"the custom Strategy of {_named(custom)} is unsupported: move its work to before_start"
     options = app.conf.broker_transport_options or {}
     priorities = [app.conf.task_default_priority, options.get("priority_steps"), *(task.priority for task in tasks)]
+    priorities += [app.conf.task_queue_max_priority, *(queue.max_priority for queue in app.amqp.queues.values())]
     priorities += (route.get("priority") for route in static_routes(app))
     if any(each is not None for each in priorities) or options.get("queue_order_strategy") == "priority":
         yield "a higher priority starts first, as on RabbitMQ: Redis had the opposite order, so reverse its numbers"

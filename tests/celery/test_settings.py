@@ -5,6 +5,7 @@ from celery import Celery
 from click.testing import CliRunner
 from kombu import Queue
 from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
 
 from dida.celery.checks import warnings_for
 from dida.celery.settings import pool_defaults, queue_names
@@ -13,6 +14,8 @@ from dida.cli.start import init
 from dida.errors import UserError
 from dida.testing import local_client
 from dida.wire.deployments import PoolDefaults
+
+pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # for a task's own queue
 
 
 def application(task=None, **settings):
@@ -97,3 +100,11 @@ def test_init_finds_the_application(tmp_path, file, text, is_django, expected):
     assert f'celery = "{expected}"' in (tmp_path / "dida.toml").read_text()
     assert ("CELERY_BROKER_TRANSPORT" if is_django else "broker_transport") in output
     assert not (tmp_path / "operators").exists()
+
+
+def test_a_task_is_refused_while_a_worker_is_too_old():
+    with local_client() as d, application() as app:
+        d._system.catalog.outdated_workers.add("w1")
+        with pytest.raises(OperationalError, match=r"shop\.echo needs a newer release"):
+            app.send_task("shop.echo", (1,))
+        assert not d.runs().runs
