@@ -59,12 +59,13 @@ def _worker(app: Any) -> Iterator[str]:
 
 def _queues(app: Any) -> Iterator[str]:
     for queue in app.amqp.queues.values():
+        shown = queue.alias or queue.name
         if isinstance(queue, Broadcast):
-            yield f"the Broadcast queue {queue.alias} is unsupported: send to one labelled queue for each worker"
+            yield f"the Broadcast queue {shown} is unsupported: send to one labelled queue for each worker"
         arguments = [name for name in queue.queue_arguments or () if name not in ("x-max-priority", "x-queue-type")]
         arguments += (name for name in _QUEUE_LIMITS if getattr(queue, name) is not None)
         if arguments:
-            yield f"queue arguments are unsupported: remove {', '.join(arguments)} from the queue {queue.name}"
+            yield f"queue arguments are unsupported: remove {', '.join(arguments)} from the queue {shown}"
     for name in queue_names(app):
         if not is_queue_name(name):
             yield f"the queue {name!r} cannot be created: name it with up to 100 letters, digits and _.:-"

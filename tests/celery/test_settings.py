@@ -13,6 +13,7 @@ from dida.cli.runs import run_named
 from dida.cli.start import init
 from dida.errors import UserError
 from dida.testing import local_client
+from dida.testing.client import LocalClient, LocalSystem
 from dida.wire.deployments import PoolDefaults
 
 pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # for a task's own queue
@@ -103,8 +104,9 @@ def test_init_finds_the_application(tmp_path, file, text, is_django, expected):
 
 
 def test_a_task_is_refused_while_a_worker_is_too_old():
-    with local_client() as d, application() as app:
-        d._system.catalog.outdated_workers.add("w1")
+    system = LocalSystem("operators")
+    with LocalClient(system) as d, application() as app:
+        system.catalog.outdated_workers.add("w1")
         with pytest.raises(OperationalError, match=r"shop\.echo needs a newer release"):
             app.send_task("shop.echo", (1,))
         assert not d.runs().runs

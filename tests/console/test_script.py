@@ -83,7 +83,7 @@ def test_forms(text: str, command: commands.Command | None) -> None:
         ('client "hello world app', "missing double quote: the string that begins at column 8"),
         ('listServer s1 "', "missing double quote: the string that begins at column 15"),
         ("read 13 4", "invalid version '4': write number.replica, as in 4.1"),
-        ("run 13 Add.Operator", "invalid class name 'Add.Operator': write it as in the operator's file"),
+        ("run 13 Add/Operator", "invalid class name 'Add/Operator': write it as in the operator's file"),
         ("run 13", "expected run INPUT OPERATOR…, got 1 word after run"),
         ("updateif 13 1", "expected updateif KEY OLD NEW, got 2 words after updateif"),
         ("get 13", "unknown command 'get': did you mean read?"),

@@ -871,7 +871,7 @@ MORE_ERRORS = [
     ("write 13", "expected write KEY VALUE, got 1 word after write"),
     ("updateif 13 1 2 3", "expected updateif KEY OLD NEW, got 4 words after updateif"),
     ("run 13", "expected run INPUT OPERATOR…, got 1 word after run"),
-    ("run 13 Add-Operator", "invalid class name 'Add-Operator': write it as in the operator's file"),
+    ("run 13 Add/Operator", "invalid class name 'Add/Operator': write it as in the operator's file"),
     ("pause", "expected pause ID, got 0 words after pause"),
     ("resume s7", "unknown node s7: there are s1, s2, w1, sc"),
     ("restart s7", "unknown node s7: there are s1, s2, w1, sc"),
