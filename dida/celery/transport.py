@@ -7,23 +7,31 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any
 
-from celery import _state
+from celery import _state, signals
 from celery.exceptions import ImproperlyConfigured
 from kombu.common import Broadcast
-from kombu.exceptions import OperationalError
+from kombu.exceptions import ChannelError, OperationalError
+from kombu.serialization import loads
 from kombu.transport import virtual
 from msgspec.structs import replace
 
 from dida import __version__
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.client import SCHEME, connected, destination_of
+from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
 from dida.celery.message import EPILOGUE, TaskMessage
 from dida.client.shared import Destination, create_queue, submit, test_client
 from dida.errors import UserError
 from dida.functions.definition import on_direct_call
+from dida.functions.warnings import collector
 from dida.wire.runs import TASK_ID, CallInfo
 
-MAX_TAG = 200
+PIDBOX = ".pidbox"
+"""The ending of the exchanges and queues of Celery's remote control."""
+NO_CONSUMERS = "DIDA has no consumers or events: run tasks with dida up, and watch them with dida top or the dashboard"
+
+_replies: ContextVar[dict[str, Any]] = ContextVar("replies")
+"""Those to the caller's last command, by node. kombu collects them on another connection than it has published on."""
 
 holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("holds_back", default=None)
 """Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
@@ -59,9 +67,53 @@ class Channel(virtual.Channel):
                 self._submit(task, queue)
 
     def _publish_other(self, message: dict[str, Any], exchange: str) -> None:
+        if exchange.endswith(PIDBOX):
+            self._control(message)
+            return
         if any(exchange == app.conf.event_exchange for app in _applications()):
             return  # a broker also drops the events that nobody listens to
         raise ImproperlyConfigured("DIDA carries only Celery's tasks, in its protocol 2: remove task_protocol = 1")
+
+    def _control(self, message: dict[str, Any]) -> None:
+        kind = message["content-type"]  # any is safe, since the caller has just serialized the command
+        command = loads(message["body"], kind, message["content-encoding"], accept=[kind])
+        check_command(command["method"])
+        with connected(self.destination, f"send the command {command['method']}") as client:
+            _replies.set(answer(client, command, _applications()))
+
+    def basic_consume(self, queue: str, *args: Any, **options: Any) -> None:
+        """Only the replies to a command can be consumed."""
+        if not (queue.endswith(PIDBOX) and ".reply." in queue):
+            raise Unsupported(NO_CONSUMERS)
+        super().basic_consume(queue, *args, **options)
+        self.connection.replies = [(queue, {node: reply}) for node, reply in _replies.get({}).items()]
+        _replies.set({})
+
+    def _get(self, queue: str, timeout: float | None = None) -> None:
+        raise Unsupported(NO_CONSUMERS)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        """Only a passive declaration asks the system, and has the queue's length."""
+        if options.get("auto_delete") and any(queue == app.thread_oid for app in _applications()):
+            raise Unsupported('DIDA does not carry the replies of the rpc:// backend: set result_backend = "dida://"')
+        declared = super().queue_declare(queue, **options)
+        if not passive:
+            return declared
+        with connected(self.destination, f"look at the queue {queue}") as client:
+            for each in client.queues():
+                if each.name == queue:
+                    return declared._replace(message_count=each.queued)
+        raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
+
+    def _purge(self, queue: str) -> int:
+        with connected(self.destination, f"purge the queue {queue}") as client:
+            return client.purge_queue(queue) if any(each.name == queue for each in client.queues()) else 0
+
+    def queue_delete(self, queue: str, *args: Any, **options: Any) -> None:
+        """Only the queue for the replies to a command can be deleted."""
+        if not queue.endswith(PIDBOX):
+            raise Unsupported(f"Celery cannot delete a queue of DIDA: use dida queue delete {queue}")
+        self.queue_unbind(queue, queue.partition(".")[2], queue.partition(".")[0])
 
     def _queues(self, exchange: str, routing_key: str) -> list[str]:
         if exchange and not self._has_bindings:
@@ -109,6 +161,7 @@ class Transport(virtual.Transport):
 
     Channel = Channel
     can_parse_url = True
+    is_in_beat = False
     driver_type = driver_name = "dida"
     implements = virtual.Transport.implements.extend(exchange_type=frozenset(["direct", "topic", "fanout"]))
 
@@ -117,6 +170,22 @@ class Transport(virtual.Transport):
         found = [destination_of(url, client.transport_options, "broker_url") for url in client.alt or [client.hostname]]
         self.destination = replace(found[0], url=tuple(url for each in found for url in each.url))
         self.known_queues: set[str] = set()
+        self.replies: list[tuple[str, dict[str, Any]]] = []
+        """Those to a command that are not delivered yet, each with its queue."""
+
+    def establish_connection(self) -> Any:
+        """Raise OperationalError unless the system answers, since health checks rely on that."""
+        if not self.is_in_beat and collector.get(None) is None and on_direct_call.get() is None:
+            with connected(self.destination, "connect") as client:
+                client.workers()
+        return super().establish_connection()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver a reply to a command. They are all here already, so the end comes without waiting."""
+        if not self.replies:
+            raise TimeoutError
+        queue, reply = self.replies.pop(0)
+        self._deliver({"body": reply, "content-encoding": "binary", "properties": {"delivery_tag": ""}}, queue)
 
     def driver_version(self) -> str:
         """Return DIDA's version."""
@@ -132,3 +201,18 @@ def _applications() -> list[Any]:
     """Return this process's applications that send to DIDA. kombu does not tell a transport whose it is."""
     configured = (app for app in list(_state._get_active_apps()) if app.configured)
     return [app for app in configured if SCHEME in str(app.conf.broker_write_url)]
+
+
+def _refuse_worker(sender: Any, **details: Any) -> None:
+    """End `celery worker` before it starts a pool. Celery would only log any other exception from a receiver."""
+    if hasattr(sender, "Blueprint") and SCHEME in str(sender.app.conf.broker_read_url):
+        raise SystemExit("DIDA's own workers run this application's tasks: use dida up in place of celery worker")
+
+
+def _note_beat(**details: Any) -> None:
+    """`celery beat` outlives a task that it cannot send, but not a connection that it cannot establish."""
+    Transport.is_in_beat = True
+
+
+signals.worker_init.connect(_refuse_worker)
+signals.beat_init.connect(_note_beat)

@@ -6,6 +6,8 @@ those that it emitted inside a recorded `once`, which no later attempt emits aga
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from dida.errors import BadRequest, Unavailable
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
@@ -23,7 +25,8 @@ ROW_BYTES = 200
 class Attempts:
     """The steps of one ledger that have emitted or used `once`, by the id of their run."""
 
-    def __init__(self, jobs: Lifecycle) -> None:
+    def __init__(self, jobs: Lifecycle, cancel_if_revoked: Callable[[Job], bool]) -> None:
+        self._cancel_if_revoked = cancel_if_revoked
         self._jobs, self._table = jobs, jobs.table
         self._latest = jobs.table[LatestAttempt]
         self._records: dict[str, dict[str, OnceRecord]] = {}
@@ -104,6 +107,8 @@ class Attempts:
             return True, record.value
         if found is None:
             return False, request.value
+        if request.name == BEGUN and (found[0].cancelling or self._cancel_if_revoked(found[0])):
+            return False, None
         if request.failed:
             self._supersede(found[0], request.name)
         elif request.value is not None:

@@ -11,12 +11,12 @@ from dida.ledger.rows import CANCELLED, Job, Postponed
 from dida.wire.runs import CallInfo
 
 
-def epilogue_of(job: Job, phase: str, wait: Postponed | None, number: int) -> Job | None:
+def epilogue_of(job: Job, phase: str, wait: Postponed | None, number: int, was_interrupted: bool) -> Job | None:
     """Return the epilogue of a run that is cancelled or fails, if it needs one. `number` is that of the newest run."""
     if job.call is None or not job.call.epilogue:
         return None
     if phase == CANCELLED:
-        ending = "interrupted" if job.cancelling else "cancelled", ""
+        ending = "interrupted" if was_interrupted else "cancelled", ""
     elif job.failure is not None and job.failure.error is None:
         ending = "failed", job.failure.reason
     else:

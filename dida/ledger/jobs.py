@@ -48,6 +48,7 @@ from dida.ledger.rows import (
 from dida.ledger.start_order import StartOrder
 from dida.ledger.streams import Streams
 from dida.ledger.table import Table
+from dida.ledger.tasks import Tasks
 from dida.ledger.unique import UniqueRuns
 from dida.ledger.waiters import Waiters
 from dida.versions import Version
@@ -94,13 +95,14 @@ class Jobs:
         self.families = Families(self.all)
         self.streams = Streams(table, self.families)
         self.answers = Answers(table)
-        self.attempts = Attempts(self)
+        self.attempts = Attempts(self, lambda job: self.tasks.cancel_if_revoked(job))
         self.unique = UniqueRuns(self)
         self.waiters = Waiters(self)
         self.postponed = PostponedSteps(self)
         self.compensations = Compensations(self)
         self.flows = Flows(self)
         self.cancellation = Cancellation(self, self.flows, self.compensations)
+        self.tasks: Tasks = Tasks(self, self.cancellation.request, self.attempts.has_begun)
         self._postdated = PostdatedTimers(self, self.flows)
         self._load()
 
@@ -161,6 +163,7 @@ class Jobs:
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
         self.families.add(job)
         self.unique.add(job)
+        self.tasks.add(job)
         self.open += 1
         self.by_start.add(job)
         self.scheduled[job.schedule] += 1
@@ -184,6 +187,7 @@ class Jobs:
     def deactivate(self, job: Job) -> None:
         """Stop counting a run that has ended. A `Changed` with its last phase must follow."""
         self.unique.remove(job)
+        self.tasks.remove(job)
         self.open -= 1
         self.by_start.remove(job)
         self.scheduled[job.schedule] -= 1
@@ -225,6 +229,7 @@ class Jobs:
             else:
                 self.all[id].phase = QUEUED
                 self.backlogs[self.all[id].queue].offer(self.all[id])
+        self.tasks.expire(wall)
         seen, self._labels_seen = self._labels_seen, (self.code, self.environment.catalog.label_changes)
         for backlog in self.backlogs.values():
             if backlog.awaits_labels and seen != self._labels_seen:
@@ -337,6 +342,7 @@ class Jobs:
         self.waiters.remove(job)
         if self.environment.may_postpone:
             self.postponed.add(job, wait)
+            self.tasks.cancel_if_revoked(job)
         else:  # the leader has waited in its memory (`Children.is_held_back`)
             self.postponed.forget(job)
             self.table.put(job)
@@ -364,8 +370,10 @@ class Jobs:
 
     def end(self, job: Job, phase: str) -> None:
         """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
-        if phase != DONE and (epilogue := epilogue_of(job, phase, self.postponed.latest(job), self.number)):
-            self.add(epilogue)
+        if phase != DONE:
+            epilogue = epilogue_of(job, phase, self.postponed.latest(job), self.number, self.tasks.was_interrupted(job))
+            if epilogue is not None:
+                self.add(epilogue)
         self.waiters.remove(job)
         self.postponed.forget(job)
         if job.flow:

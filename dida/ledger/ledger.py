@@ -39,8 +39,10 @@ from dida.wire.durable import (
     ChangeScheduleIf,
     ListQueues,
     ListSchedules,
+    ListTasks,
     Retry,
     Retryable,
+    Revoke,
     Signal,
     Tree,
 )
@@ -122,6 +124,10 @@ class Ledger:
                 return self._run(request)
             case Cancel():
                 return Ok() if self.jobs.cancellation.cancel(self.job(request.run)) else Ok(("ended",))
+            case Revoke():
+                return Ok((), self.jobs.tasks.revoke(request))
+            case ListTasks():
+                return Ok((), self.jobs.tasks.listing(request))
             case Retryable():
                 self.retries.check(job := self.job(request.run), request.fresh, request.continue_)
                 return Ok((job.id,))
@@ -130,6 +136,7 @@ class Ledger:
                 if not request.id or job.retry_id != request.id:
                     self.retries.check(job, request.fresh, request.continue_)
                     self.retries.retry(job, request.fresh)
+                    self.jobs.tasks.reinstate(job)
                     job.retry_id = request.id
                     self.table.put(job)
                 return Ok((job.id,))
@@ -204,6 +211,7 @@ class Ledger:
             job.serial = bool(job.option("unique"))
             if (other := self.jobs.unique.absorb(job)) is None:
                 self.jobs.add(job)
+                self.jobs.tasks.cancel_if_revoked(job)
             else:
                 known = other.id
                 if it.id:

@@ -264,6 +264,14 @@ class Postponed(Row, eq=False):
     """What the step has chosen as the input of its later attempts (`Continuation`)."""
 
 
+class Revocation(Row, eq=False):
+    """A task id whose runs must not begin (`dida.ledger.tasks`). It needs format 4."""
+
+    until: float = 0.0
+    terminated: bool = False
+    """True if it has interrupted a run."""
+
+
 class OnceRecord(Row, eq=False):
     """A result of `once` in a run's current step. Its id is RUN/NAME."""
 
@@ -375,6 +383,7 @@ TAGS: dict[type[Row], str] = {
     LatestAttempt: "LatestAttempt",
     OnceRecord: "OnceRecord",
     Postponed: "Postponed",
+    Revocation: "Revocation",
     Published: "Published",
     RequestReply: "RequestReply",
     Key: "Key",

@@ -158,12 +158,12 @@ class ClientVerbs(NodeCommands, ABC):
     def cmd_queue(self, request: Request) -> Answer:
         return self._router.route(request, lambda request: self._answer(self.machine.requests.change(request)))
 
-    cmd_schedule = cmd_queue_if = cmd_schedule_if = cmd_queue
+    cmd_schedule = cmd_queue_if = cmd_schedule_if = cmd_revoke = cmd_queue
 
     def cmd_queues(self, request: Request) -> Answer:
         return self._router.route(request, lambda request: self._answer(self.machine.requests.read(request)))
 
-    cmd_schedules = cmd_permit = cmd_queues
+    cmd_schedules = cmd_permit = cmd_tasks = cmd_queues
 
     def cmd_deployments(self, request: Request) -> Answer:
         return self._router.route(request, lambda request: Deferred.fromCoroutine(self._deploying.answer(request)))

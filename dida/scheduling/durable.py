@@ -48,6 +48,7 @@ class Term:
         self.ledger = ledger
         self.children = Children(ledger, context.runs)
         self.views = context.runs.durable = Views(ledger, context.runs)
+        ledger.jobs.tasks.execution_of = lambda job: context.runs.children.get(job.child)
         self._context = context
         self._runs = context.runs
         self._perform = context.tasks.perform

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
@@ -165,7 +166,7 @@ class LocalSystem(Driver):
             case System():
                 return whole([ADDRESS], [NodeAddress("sc1", ADDRESS.address)])
             case Status():
-                return Ok((), {"ready": True})
+                return Ok((), {"ready": True, "hostname": socket.gethostname()})
         reply = self.storage.node.answer(request)
         if scheduler.ledger.jobs.waiters.keys:
             scheduler.settle()

@@ -19,6 +19,9 @@ EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
 """Values of `etag` in the listings of queues and schedules, or `*` for any."""
 NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
+Stage = Literal["active", "reserved", "scheduled"]
+"""Whether a task is executing, waits for its turn, or waits for its time."""
+MAX_REVOKED_AT_ONCE = 1000
 UNMET = "unmet"
 """The word of the reply to a conditional change that was not made."""
 
@@ -142,6 +145,24 @@ class Tree(Request, frozen=True):
     phase: Phase | None = None
 
 
+class Revoke(Request, frozen=True):
+    usage: ClassVar[str] = "revoke"
+    about: ClassVar[str] = "for 3 hours, cancel runs whose tag task_id is in {tasks}; {terminate}: also executing ones"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    tasks: Annotated[
+        tuple[Annotated[str, Meta(min_length=1, max_length=200)], ...], Meta(max_length=MAX_REVOKED_AT_ONCE)
+    ] = ()
+    terminate: bool = False
+
+
+class ListTasks(Request, frozen=True):
+    usage: ClassVar[str] = "tasks STAGE"
+    about: ClassVar[str] = "the active, reserved or scheduled runs with the tag task_id, oldest first; {from}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    stage: Stage
+    from_: Annotated[int, Meta(ge=0)] = 0
+
+
 DURABLE = (
     ListQueues,
     ChangeQueue,
@@ -151,6 +172,8 @@ DURABLE = (
     ChangeScheduleIf,
     Retry,
     Retryable,
+    Revoke,
+    ListTasks,
     Signal,
     Tree,
 )

@@ -7,6 +7,7 @@ becomes of the step is decided in `dida.chains.worker`, and carried out by `dida
 from __future__ import annotations
 
 import os
+import socket
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -398,6 +399,7 @@ class WorkerNode(NodeCommands):
             role="worker",
             url=str(self.me.address),
             pid=os.getpid(),
+            hostname=socket.gethostname(),
             ready=self.versions.app is None or self.versions.app.ready,
             alive=[each.id for each in replicas.living],
             dead=list(replicas.dead),

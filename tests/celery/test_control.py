@@ -1,0 +1,123 @@
+"""Celery's remote control under the test client."""
+
+import socket
+
+import pytest
+from celery import Celery
+from kombu.exceptions import OperationalError
+
+from dida.ledger import tasks
+from dida.testing import local_client
+
+NODE = f"w1@{socket.gethostname()}"
+
+
+def application(broker="dida://"):
+    made = Celery("shop", broker=broker, backend="cache+memory://", set_as_current=False, fixups=[])
+    made.conf.broker_transport = "dida.celery:Transport"
+    return made
+
+
+@pytest.fixture
+def d():
+    with local_client() as client:
+        yield client
+
+
+@pytest.fixture
+def app(d):
+    with application() as made:
+        yield made
+
+
+@pytest.fixture
+def echo(app):
+    @app.task(name="shop.echo", shared=False, lazy=False)
+    def echo(value):
+        return value
+
+    return echo
+
+
+def test_revoking_cancels_waiting_tasks(d, app, echo):
+    results = [echo.apply_async((n,), countdown=60) for n in range(4)]
+    results[0].revoke()
+    (reply,) = app.control.revoke([results[1].id, results[2].id], reply=True)
+    assert "flagged as revoked" in reply[NODE]["ok"]
+    app.control.revoke(results[3].id, destination=["other@host"])
+    d.advance(61)
+    assert [each.state for each in results] == ["REVOKED"] * 3 + ["SUCCESS"]
+
+
+def test_revocations_are_durable_and_bounded(d, app, echo, monkeypatch):
+    monkeypatch.setattr(tasks, "MAX_REVOCATIONS", 2)
+    app.control.revoke(["displaced", "kept", "expired"])
+    d.system.durable.crash()
+    assert echo.apply_async((1,), task_id="displaced").state == "SUCCESS"
+    assert echo.apply_async((1,), task_id="kept").state == "REVOKED"
+    d.advance(tasks.REMEMBERED_FOR + 1)
+    assert echo.apply_async((1,), task_id="expired").state == "SUCCESS"
+
+
+def test_retrying_the_run_lifts_the_revocation(d, echo):
+    result = echo.apply_async((1,), countdown=60)
+    result.revoke()
+    run = d.find(d.runs(tags={"task_id": result.id}).runs[0]["run"])
+    run.retry()
+    assert run.value() == 1
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_a_task_that_has_begun_goes_on_but_is_not_retried(d, app, acks_late):
+    seen = []
+
+    @app.task(bind=True, shared=False, lazy=False, acks_late=acks_late)
+    def stubborn(self):
+        app.control.revoke(self.request.id)
+        seen.extend(each["acknowledged"] for each in app.control.inspect().active()[NODE])
+        raise self.retry(countdown=1)
+
+    result = stubborn.delay()
+    d.advance(5)
+    assert (seen, result.state) == ([not acks_late], "REVOKED")
+
+
+def test_inspect_lists_waiting_tasks_without_unpickling(d, app, echo, monkeypatch):
+    monkeypatch.setattr(tasks, "PAGE_TASKS", 1)
+    later = echo.apply_async((1,), countdown=60)
+    d.pause_queue("celery")
+    echo.delay(2)
+    echo.apply_async((3,), serializer="pickle")
+    inspect = app.control.inspect(timeout=3600)
+    assert inspect.ping() == {NODE: {"ok": "pong"}}
+    assert inspect.active() == {NODE: []}
+    assert [each["args"] for each in inspect.reserved()[NODE]] == [[2], "(3,)"]
+    assert [each["request"]["id"] for each in inspect.scheduled()[NODE]] == [later.id]
+    assert app.control.inspect(["other@host"]).ping() is None
+
+
+def test_a_queue_is_measured_and_purged(app, echo):
+    assert app.control.purge() == 0
+    result = echo.apply_async((1,), countdown=60)
+    with app.connection() as connection:
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 1
+    assert (app.control.purge(), result.state) == (1, "REVOKED")
+
+
+def test_the_rest_names_its_counterpart(app):
+    with pytest.raises(NotImplementedError, match="dida drain"):
+        app.control.shutdown()
+    with pytest.raises(NotImplementedError, match="soft_time_limit"):
+        app.control.revoke("a", terminate=True, signal="SIGUSR1")
+    with app.connection() as connection, pytest.raises(NotImplementedError, match="dida top"):
+        app.events.Receiver(connection).capture()
+    app.backend_cls = "rpc://"
+    with pytest.raises(NotImplementedError, match="result_backend"):
+        app.send_task("shop.echo")
+
+
+def test_a_health_check_fails_without_a_system():
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        with application(f"dida://127.0.0.1:{unused.getsockname()[1]}") as app, pytest.raises(OperationalError):
+            app.connection(transport_options={"timeout": 0.2}).ensure_connection()
