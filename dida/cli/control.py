@@ -12,9 +12,9 @@ from dida.cli.layout import Layout, Node
 from dida.cli.output import report
 from dida.cli.progress import showing_progress
 from dida.client.sockets import Connections
-from dida.errors import DidaError, Unavailable, plain
+from dida.errors import DidaError, TimedOut, Unavailable, plain
 from dida.pcs.client import NodeTable, stop_error
-from dida.pcs.messages import STOP_ORDER, NodeEntry, Output, Stop, Tell, WatchNodes
+from dida.pcs.messages import STOP_DEADLINE, STOP_ORDER, NodeEntry, Output, Stop, Tell, WatchNodes
 from dida.protocols.clock import monotonic
 from dida.security.client import Access
 from dida.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout
@@ -23,6 +23,8 @@ from dida.wire.messages import Request, expect_ok
 
 START = 60.0
 """Seconds for a node to become ready. A worker also gets its application's `import-timeout`."""
+LOOK_INTERVAL = 0.5
+"""Seconds between two looks at a worker that is stopping."""
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
 
@@ -39,6 +41,8 @@ class Control:
         self._pcs = pcs
         self._connections = Connections(Access.given(certificate) if certificate else Access())
         self._say = say
+        self.awaited: dict[int, list[str]] = {}
+        """The steps that cannot run again, by the pid of each worker whose stop is waiting for some."""
 
     def ask(self, request: Request) -> dict[str, Any]:
         """Return the object of the PCS's reply."""
@@ -115,7 +119,7 @@ class Control:
         """Stop a node, at once after `within` seconds. Return what went wrong if it keeps data; otherwise nothing."""
         if entry.state != "ended" or entry.restarting or forget:
             try:
-                self.ask(Stop(id=entry.id, within=within, forget=forget))
+                self._await_stop(entry, within, forget)
             except DidaError as problem:
                 if any(it.id == entry.id and it.state != "ended" for it in self.table().nodes):
                     return f"{entry.role} {entry.id} did not stop: {plain(problem)}"
@@ -123,6 +127,39 @@ class Control:
             return ""
         ended = next(each for each in self.table().nodes if each.id == entry.id)
         return stop_error(ended, self.ask(Output(entry.id))["lines"])
+
+    def _await_stop(self, entry: NodeEntry, within: float | None, forget: bool) -> None:
+        if entry.role != "worker" or entry.state != "ready":
+            self.ask(Stop(id=entry.id, within=within, forget=forget))
+            return
+        give_up = monotonic() + STOP_DEADLINE
+        try:
+            while monotonic() < give_up:
+                with suppress(TimedOut):
+                    request = Stop(id=entry.id, within=within, forget=forget)
+                    expect_ok(self._connections.ask(self._pcs, request, LOOK_INTERVAL))
+                    return
+                within = None
+                if self.name_unrepeatable(entry):
+                    give_up = monotonic() + STOP_DEADLINE
+        finally:
+            self.awaited.pop(entry.pid, None)
+        raise TimedOut(f"it is still running after {STOP_DEADLINE:g} s")
+
+    def name_unrepeatable(self, worker: NodeEntry) -> bool:
+        """Return True if a stopping worker has steps that cannot run again, and say each of them once."""
+        try:
+            names = self.ask(Tell(worker.id, "status", deadline=GRACE)).get("unrepeatable", [])
+        except DidaError:
+            return False
+        known = self.awaited.get(worker.pid, [])
+        if names:
+            self.awaited[worker.pid] = names
+        for name in names:
+            if name not in known:
+                advice = f"a second signal forces it: kill {worker.pid}"
+                self._say(f"waiting  {worker.id} is finishing {name}, which cannot run again; {advice}")
+        return bool(names)
 
     def stop_all(self, hurry: float | None) -> list[str]:
         """Stop all nodes in order, and return the errors. Workers get `hurry` seconds, or else their `--drain`."""

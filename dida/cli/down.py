@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dida.addresses import Address
 from dida.cli.connection import system
 from dida.cli.output import say, warn
 from dida.cli.state import FOLDER, STOP_ERRORS, read_state, running_pid
@@ -20,6 +21,7 @@ from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.protocols.clock import monotonic, sleep
 
 if TYPE_CHECKING:
+    from dida.cli.control import Control
     from dida.client.results import Phase, RunInfo
     from dida.client.sync import Client
 
@@ -119,10 +121,35 @@ def _report(runs: list[RunInfo], memory_only: bool | None) -> None:
         click.echo(f"  and {len(runs) - MAX_LISTED} more")
 
 
+def _control_of(folder: Path) -> Control | None:
+    from dida.cli.control import Control
+
+    with suppress(DidaError, UserError, OSError):
+        state = read_state(folder)
+        if state is not None and state.pcs:
+            return Control(Address.parse(state.pcs), state.tls, say)
+    return None
+
+
+def _must_finish(control: Control) -> bool:
+    """Return True while the system waits for steps that cannot run again, and name them."""
+    with suppress(DidaError):
+        workers = [each for each in control.table().nodes if each.role == "worker" and each.state == "ready"]
+        return sum(map(control.name_unrepeatable, workers)) > 0
+    return False
+
+
 def stop_system(folder: Path) -> None:
     """End the `dida up` that holds a directory, and wait for that."""
-    signalled, give_up = False, monotonic() + STOP_TIMEOUT
+    control = _control_of(folder)
+    signalled = False
+    give_up = monotonic() + STOP_TIMEOUT
+    next_look = monotonic() + 1
     while (pid := running_pid(folder)) is not None:
+        if control is not None and monotonic() > next_look:
+            if _must_finish(control):
+                give_up = monotonic() + STOP_TIMEOUT
+            next_look = monotonic() + 1
         if monotonic() > give_up:
             raise Unavailable(f"process {pid} has not ended after {STOP_TIMEOUT:g} s")
         if pid and not signalled:
@@ -130,3 +157,5 @@ def stop_system(folder: Path) -> None:
                 os.kill(pid, signal.SIGTERM)
             signalled = True
         sleep(0.05)  # it is not our child, so we cannot wait for it
+    if control is not None:
+        control.close()

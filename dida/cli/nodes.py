@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dida.cli.connection import asks, system, with_url
-from dida.cli.output import as_table, emit, page
+from dida.cli.output import as_table, emit, page, warn
 from dida.client.health import Health, health_of
 from dida.errors import NO_SUCH_NODE, UNAVAILABLE, DidaError, Unavailable, exit_status
 from dida.text import escape_controls
@@ -150,6 +150,11 @@ def drain(worker: str, url: str | None, form: str) -> None:
         if worker not in nodes or nodes[worker]["role"] != "worker":
             known = ", ".join(id for id, node in nodes.items() if node["role"] == "worker") or "none"
             raise DidaError(NO_SUCH_NODE, worker, f"the workers are {known}")
+        for name in nodes[worker].get("unrepeatable", ()):
+            warn(f"{worker} is finishing {name}, which cannot run again")
         reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN))
+        while "unrepeatable" in reply.object:
+            warn(f"{worker} is still finishing {', '.join(reply.object['unrepeatable'])}")
+            reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN))
     text = "has finished its steps" if reply.words == ("drained",) else "did not finish its steps in time"
     emit(form, {reply.words[0]: worker}, lambda page: [f"{worker} {text}"], [worker])

@@ -9,7 +9,7 @@ import signal
 import sys
 import webbrowser
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -289,6 +289,17 @@ def _environment(certificate: str) -> dict[str, str]:
 
 
 def _stop(supervisor: Supervisor, hurry: float | None) -> list[str]:
+    def force(number: int, frame: object) -> None:
+        """Pass a second signal on to the workers that are waiting for steps which cannot run again."""
+        workers = list(supervisor.control.awaited)
+        for pid in workers:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        if number == signal.SIGINT and not workers:
+            raise KeyboardInterrupt
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, force)
     errors = supervisor.stop(hurry)
     for line in errors:
         report(f"failed   {line}")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 
-from dida.cli.down import STOP_TIMEOUT
 from dida.cli.output import warn
 from dida.cli.settings import settings
 from dida.client.locate import FOLDER, MEMBERSHIP
@@ -37,7 +36,8 @@ Environment={path}
 EnvironmentFile=-{directory}/{environment}
 # dida up stops the nodes in order, and then exits with 130.
 KillMode=mixed
-TimeoutStopSec={stop:g}
+# dida up has its own time limits, but waits for tasks that cannot run again.
+TimeoutStopSec=infinity
 SuccessExitStatus=130
 Restart=on-failure
 RestartSec=5
@@ -79,7 +79,6 @@ def service() -> None:
         path=_quoted(f"PATH={path}"),
         mounts=" ".join(map(_quoted, _directories(project))),
         environment=ENVIRONMENT,
-        stop=STOP_TIMEOUT,
     )
     click.echo(unit, nl=False)
 

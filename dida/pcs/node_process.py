@@ -33,6 +33,8 @@ REFRESH_INTERVAL = 2.0
 """Time between two questions to a gateway about its public certificate, in seconds."""
 STEADY = 60.0
 """Uptime after which a failure counts as the first one again, in seconds."""
+LAST_LOOKS = 4
+"""How often a worker must name no more steps that cannot run again, so that it has time to report the last one."""
 IN_ORDER = ("exit status 0", "signal SIGTERM", "signal SIGINT")
 """Ends that are not failures: the node was shut down."""
 SHUT_DOWN = "Server Shut Down"
@@ -196,7 +198,8 @@ class NodeProcess:
     def end(self, within: float | None = None) -> Deferred[None]:
         """End the process in order; the result fires when it has ended.
 
-        A second signal after `within` seconds ends it at once; after its `--drain` it is killed.
+        A second signal after `within` seconds ends it at once; after its `--drain` it is killed. Both wait while a
+        worker has steps that cannot run again.
         """
         if not self.alive:
             return succeed(None)
@@ -211,8 +214,23 @@ class NodeProcess:
         return gone
 
     def _later(self, gone: Deferred[None], seconds: float, signal: str) -> None:
-        call = self.reactor.callLater(seconds, self._signal, signal)
-        gone.addBoth(lambda result: call.cancel() if call.active() else None)
+        forcing = Deferred.fromCoroutine(self._force(seconds, signal))
+        forcing.addErrback(lambda failure: failure.trap(CancelledError))
+        gone.addBoth(lambda result: forcing.cancel())
+
+    async def _force(self, seconds: float, signal: str) -> None:
+        await deferLater(self.reactor, seconds)
+        looks_left = LAST_LOOKS if await self._must_finish() else 0
+        while looks_left:
+            await deferLater(self.reactor, 1.0)
+            looks_left = LAST_LOOKS if await self._must_finish() else looks_left - 1
+        self._signal(signal)
+
+    async def _must_finish(self) -> bool:
+        if self.entry.role == "worker" and self.entry.state == "ready":
+            with suppress(DidaError):
+                return "unrepeatable" in (await self.link.ask(Status(), PROBE_TIMEOUT)).object
+        return False
 
     def _gone(self) -> Deferred[None]:
         """Note that the process is to end; the result fires when it has ended."""

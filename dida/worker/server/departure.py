@@ -1,7 +1,7 @@
 """Graceful shutdown of a worker (`drain`): it finishes and reports its steps, takes no new ones, then ends.
 
 The schedulers are notified at once, so that they give it no more operators. A request that comes all the same is
-refused, and its sender takes another worker.
+refused, and its sender takes another worker. The time limit does not apply while a step that cannot run again is open.
 """
 
 from __future__ import annotations
@@ -22,13 +22,16 @@ from dida.wire.runs import Drain
 
 MAX_SCHEDULERS = 10
 """The most schedulers that are notified."""
+LOOK_INTERVAL = 0.5
+REPORT_TIME = 2.0
+"""Seconds for the outcome of the last step that cannot run again to reach its scheduler."""
 
 _log = Logger()
 
 
 class Draining:
     """The shutdown of the worker `me`. `in_hand` returns the number of unfinished
-    steps; `on_end` is called when the worker may end."""
+    steps; `on_end` is called when the worker may end. `unrepeatable` names the steps that cannot run again."""
 
     def __init__(
         self,
@@ -38,6 +41,7 @@ class Draining:
         idle: Callable[[], bool],
         in_hand: Callable[[], int],
         on_end: Callable[[], None],
+        unrepeatable: Callable[[], list[str]] = list,
     ) -> None:
         self.begun = False
         self._on_end: Callable[[], None] | None = on_end
@@ -45,11 +49,19 @@ class Draining:
         self._me = me
         self._pool = pool
         self._idle = idle
+        self._unrepeatable = unrepeatable
+        self._named: set[str] = set()
         self._notifying = 0
         self._in_hand = in_hand
         self._schedulers: dict[Address, None] = {}
         self._late: IDelayedCall | None = None
         self._waiting: list[Deferred[Reply]] = []
+
+    @property
+    def obstacles(self) -> dict[str, list[str]]:
+        """The member of a reply that names the steps which cannot run again, if there are any."""
+        names = self._unrepeatable()
+        return {"unrepeatable": names} if names else {}
 
     def know(self, scheduler: Address) -> None:
         """Remember a scheduler that gives operators."""
@@ -64,7 +76,7 @@ class Draining:
         """Begin the shutdown. The reply comes when all is finished, or reports at the request's deadline that it is
         not.
 
-        `ends`: the process is ending already, so `on_end` is not called.
+        `ends`: the process is ending already, so `on_end` is not called, and the reply has no deadline.
         """
         if ends:
             self._on_end = None
@@ -74,10 +86,15 @@ class Draining:
         self._waiting.append(answer)
         if not self.begun:
             self.begun = True
-            self._late = self._reactor.callLater(request.within, self._end)
+            self._late = self._reactor.callLater(request.within, self._on_late)
             _log.info("drained: {count} active steps", count=self._in_hand())
             for scheduler in self._schedulers:
                 self._take_leave(scheduler)
+        self._name_unrepeatable()
+        if ends:
+            if self._late is not None and self._late.getTime() > self._reactor.seconds() + request.within:
+                self._late.reset(request.within)
+            return answer
 
         def waits_no_more(result: Any) -> Any:
             if answer in self._waiting:
@@ -85,7 +102,7 @@ class Draining:
             return result
 
         def not_yet(result: object, seconds: float) -> Reply:
-            return Ok(("draining",), {"active": self._in_hand()})
+            return Ok(("draining",), {"active": self._in_hand(), **self.obstacles})
 
         return answer.addBoth(waits_no_more).addTimeout(request.deadline, self._reactor, not_yet)
 
@@ -109,6 +126,21 @@ class Draining:
 
         self._notifying += 1
         self._pool.send(scheduler.host, scheduler.port, Leaving(self._me), HOP_TIMEOUT, answered)
+
+    def _name_unrepeatable(self) -> None:
+        for name in self._unrepeatable():
+            if name not in self._named:
+                self._named.add(name)
+                _log.warn("waiting for {name}, which cannot run again; a second signal forces the end", name=name)
+
+    def _on_late(self, has_waited: bool = False) -> None:
+        if self._unrepeatable():
+            self._name_unrepeatable()
+            self._late = self._reactor.callLater(LOOK_INTERVAL, self._on_late, True)
+        elif has_waited:
+            self._late = self._reactor.callLater(REPORT_TIME, self._on_late)
+        else:
+            self._end()
 
     def _end(self) -> None:
         if self._late is None:

@@ -147,6 +147,11 @@ class Operators:
         self.local.resources.look()
         return found
 
+    def unrepeatable(self) -> list[str]:
+        """Name the running steps that cannot run again, and would therefore fail if this worker ended."""
+        steps = (each.request for each in self._connections if not each.budget.is_repeatable)
+        return sorted(f"{each.assignment.operator} (run {each.place[0]})" for each in steps)
+
     def ask_to_stop(self, run: str) -> None:
         """Let the running attempts of a run know that they should return soon."""
         for connection in self._connections:

@@ -137,7 +137,9 @@ class WorkerNode(NodeCommands):
         )
         own = OwnApp(settings, app, self._moment, worker) if app else None
         self.versions = Versions(reactor, operators, self.bundles, own)
-        self.departure = Draining(reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end)
+        self.departure = Draining(
+            reactor, me.id, self._pool, self._idle, lambda: self.steps.in_hand, on_end, operators.unrepeatable
+        )
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
         operators.announce = self._held.announce
@@ -404,6 +406,7 @@ class WorkerNode(NodeCommands):
             alive=[each.id for each in replicas.living],
             dead=list(replicas.dead),
             draining=self.departure.begun,
+            **self.departure.obstacles,
             schedulers=self.registration.states,
             active=self.steps.in_hand,
             waiting=self.operators.threads.waiting + self.operators.processes.waiting,
