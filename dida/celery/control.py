@@ -93,7 +93,7 @@ def _hostname(client: Client, worker: WorkerInfo) -> str:
 def _is_addressed(node: str, command: Mapping[str, Any]) -> bool:
     if command.get("destination"):
         return node in command["destination"]
-    return not command.get("pattern") or bool(match(node, command["pattern"], command["matcher"]))
+    return not command.get("pattern") or bool(match(node.encode(), command["pattern"], command["matcher"]))
 
 
 def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, applications: Sequence[Any]) -> str:

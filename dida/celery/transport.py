@@ -180,7 +180,7 @@ class Transport(virtual.Transport):
                 client.workers()
         return super().establish_connection()
 
-    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+    def drain_events(self, connection: Any, timeout: float | None = None, **options: Any) -> None:
         """Deliver a reply to a command. They are all here already, so the end comes without waiting."""
         if not self.replies:
             raise TimeoutError

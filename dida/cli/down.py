@@ -80,7 +80,19 @@ def _wait_for_runs(seconds: float) -> list[RunInfo]:
             warn(f"waiting up to {seconds:g} s for runs to finish")
             while monotonic() < give_up and _is_busy(client):
                 sleep(0.2)
-        return list(islice(_unfinished(client), MAX_COUNTED))
+        runs = list(islice(_unfinished(client), MAX_COUNTED))
+        awaited = _unrepeatable(client) if any(run.queue for run in runs) else set()
+        return [run for run in runs if run["run"] not in awaited]
+
+
+def _unrepeatable(client: Client) -> set[str]:
+    """Return the runs that are not interrupted, because their workers wait for them."""
+    from dida.wire.durable import ListTasks
+
+    with suppress(DidaError):  # an earlier release has none
+        active = client._drive(client._talk.ask_leader(ListTasks("active"))).object["tasks"]
+        return {each["run"] for each in active if not each["repeatable"]}
+    return set()
 
 
 def _unfinished(client: Client, phase: Phase | None = None) -> Iterator[RunInfo]:

@@ -94,6 +94,7 @@ def test_inspect_lists_waiting_tasks_without_unpickling(d, app, echo, monkeypatc
     assert [each["args"] for each in inspect.reserved()[NODE]] == [[2], "(3,)"]
     assert [each["request"]["id"] for each in inspect.scheduled()[NODE]] == [later.id]
     assert app.control.inspect(["other@host"]).ping() is None
+    assert app.control.ping(pattern="w1@*", matcher="glob") == [{NODE: {"ok": "pong"}}]
 
 
 def test_a_queue_is_measured_and_purged(app, echo):
