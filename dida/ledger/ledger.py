@@ -22,9 +22,10 @@ from dida.ledger.deployments import Deployments
 from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER, Backlog
+from dida.ledger.results import Results
 from dida.ledger.retention import KEY_AGE, RESEND_AGE
 from dida.ledger.retries import Retries
-from dida.ledger.rows import DEFAULT_QUEUE, Job, Key, Queue, Schedule
+from dida.ledger.rows import DEFAULT_QUEUE, Job, Key, Queue, Schedule, StoredResult
 from dida.ledger.schedules import Schedules
 from dida.ledger.signals import request_id, send_signal
 from dida.ledger.table import Table
@@ -49,6 +50,7 @@ from dida.wire.durable import (
 from dida.wire.live import AskFlow
 from dida.wire.messages import Ok, Request
 from dida.wire.options import options_of
+from dida.wire.results import PutResult
 from dida.wire.runs import FAILED, Cancel, Run
 
 MAX_QUEUES = 1000
@@ -93,10 +95,13 @@ class Ledger:
         self._signals = count()
         self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)
+        self.results = Results(table)
 
     def tick(self) -> float:
         """Do what is due. Return the seconds until something may be."""
         self.jobs.crowded, self.jobs.halted = "crowded" in self.storage, "brimming" in self.storage
+        if self.table[StoredResult]:
+            self.results.expire(self.environment.clock_jumps.trusted(self.environment.now(), self.environment.wall()))
         return min(self.schedules.tick(self.environment.wall()), self.jobs.tick())
 
     def depend(self, after: Timestamp) -> None:
@@ -124,6 +129,9 @@ class Ledger:
                 return self._run(request)
             case Cancel():
                 return Ok() if self.jobs.cancellation.cancel(self.job(request.run)) else Ok(("ended",))
+            case PutResult():
+                weight = self.results.put(request, self.environment.wall(), self.jobs.crowded)
+                return Ok((), {"weight": weight, "revision": self.results.revision})
             case Revoke():
                 return Ok((), self.jobs.tasks.revoke(request))
             case ListTasks():

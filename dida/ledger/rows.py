@@ -14,6 +14,7 @@ from dida.wire.flows import CallOptions, Event
 from dida.wire.live import Items
 from dida.wire.messages import Epoch
 from dida.wire.options import OPTIONS, options_of
+from dida.wire.results import Finality
 from dida.wire.runs import CallInfo
 
 DEFAULT_QUEUE = "default"
@@ -272,6 +273,17 @@ class Revocation(Row, eq=False):
     """True if it has interrupted a run."""
 
 
+class StoredResult(Row, eq=False):
+    """A framework's result (`dida.ledger.results`). It needs format 4, and does not expire if `until` is 0."""
+
+    value: str
+    revision: int
+    until: float = 0.0
+    finality: Finality = "finished"
+    group: str = ""
+    weight: int = 0
+
+
 class OnceRecord(Row, eq=False):
     """A result of `once` in a run's current step. Its id is RUN/NAME."""
 
@@ -384,6 +396,7 @@ TAGS: dict[type[Row], str] = {
     OnceRecord: "OnceRecord",
     Postponed: "Postponed",
     Revocation: "Revocation",
+    StoredResult: "Result",
     Published: "Published",
     RequestReply: "RequestReply",
     Key: "Key",

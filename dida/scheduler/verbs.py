@@ -33,6 +33,7 @@ from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.history import DeleteRuns, PullHistory, PushHistory
 from dida.wire.live import AboutLiveRun, ListOutdated
 from dida.wire.messages import Ok, Reply, Request
+from dida.wire.results import GetResults, PutResult
 from dida.wire.runs import GOING_ON, Cancel, Changes, FindBlobs, ListRuns, ListWorkers, Result, Run, Stats
 
 if TYPE_CHECKING:
@@ -164,6 +165,12 @@ class ClientVerbs(NodeCommands, ABC):
         return self._router.route(request, lambda request: self._answer(self.machine.requests.read(request)))
 
     cmd_schedules = cmd_permit = cmd_tasks = cmd_queues
+
+    def cmd_put_result(self, request: PutResult) -> Answer:
+        return self._router.route(request, lambda request: self._answer(self.machine.results.put(request)))
+
+    def cmd_get_results(self, request: GetResults) -> Answer:
+        return self._router.route(request, lambda request: self._answer(self.machine.results.get(request)))
 
     def cmd_deployments(self, request: Request) -> Answer:
         return self._router.route(request, lambda request: Deferred.fromCoroutine(self._deploying.answer(request)))

@@ -24,6 +24,7 @@ from dida.scheduling.election import Election
 from dida.scheduling.live import LiveRequests
 from dida.scheduling.plain import PlainRuns
 from dida.scheduling.requests import LedgerRequests
+from dida.scheduling.results import ResultRequests
 from dida.scheduling.tasks import Work
 from dida.scheduling.turns import TurnSender
 from dida.scheduling.upgrades import Upgrades, outdated
@@ -62,6 +63,7 @@ class SchedulerMachine:
         self.plain = PlainRuns(context, self.dispatcher, on_disk)
         self.requests = LedgerRequests(context, self.election, self.plain)
         self.live = LiveRequests(context, self.election, self.requests)
+        self.results = ResultRequests(context, self.election, self.requests)
         self._upgrades = Upgrades(context, self.election, self.requests)
         self.term: Term | None = None
         """Only while this scheduler leads."""

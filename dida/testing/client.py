@@ -34,6 +34,7 @@ from dida.wire.history import DeleteRuns
 from dida.wire.live import AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import Error, Ok, Reply, Request, Status, System
+from dida.wire.results import GetResults, PutResult
 from dida.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
 
@@ -147,6 +148,10 @@ class LocalSystem(Driver):
                 return scheduler.answer(lambda: machine.outdated(request))
             case ReadPublished() | Upgrade() | Cancel() | Retry() | Signal() | Tree():
                 return scheduler.answer(lambda: machine.on_request(self._find(request.run), request, request.deadline))
+            case PutResult():
+                return scheduler.answer(lambda: machine.results.put(request))
+            case GetResults():
+                return self._await_results(request)
             case _ if isinstance(request, DURABLE):
                 return scheduler.answer(lambda: machine.requests.change(request))
             case DeleteRuns():
@@ -192,6 +197,22 @@ class LocalSystem(Driver):
         run = self._find(once.run)
         waiting_for = run.durable and run.durable.waiting_for
         raise TimedOut(f"run {run.id} is waiting for {waiting_for or 'a step'}", object={"hopeless": True})
+
+    def _await_results(self, request: GetResults) -> Reply:
+        """Skip time until there is a result, since any open run may store it."""
+
+        def is_there() -> bool:
+            return bool(self.durable.ledger.results.page(request)["results"])
+
+        awaited: set[str] = set()
+        while request.wait and not is_there():
+            jobs = self.durable.ledger.jobs.all.values()
+            run = next((job.id for job in jobs if not job.ended and job.id not in awaited), None)
+            if run is None:
+                return Ok((), {"results": {}, "hopeless": True})
+            awaited.add(run)
+            self.durable.wait(run, is_there)
+        return Ok((), self.durable.ledger.results.page(request))
 
     def _find(self, name: str) -> RunView:
         if (run := self.durable.runs.shown(name)) is None:

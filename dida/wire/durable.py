@@ -10,6 +10,7 @@ from dida.permissions import Permission
 from dida.records import label_problem
 from dida.wire.messages import Name, Request
 from dida.wire.options import MAX_DELAY, ClientId, ScheduleOptions, add_fields
+from dida.wire.results import GetResults, PutResult
 from dida.wire.runs import Phase
 
 Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
@@ -174,6 +175,8 @@ DURABLE = (
     Retryable,
     Revoke,
     ListTasks,
+    PutResult,
+    GetResults,
     Signal,
     Tree,
 )

@@ -41,7 +41,7 @@ def test_rows_of_any_length_come_back_and_leave_no_records_behind(monkeypatch):
 def test_every_kind_of_row_keeps_its_released_tag():
     assert set(TAGS) == set(Row.__subclasses__())
     tags = "Job Debt Segment HeldSignal InlineCall Chunk LatestAttempt OnceRecord Postponed Revocation"
-    tags += " Published RequestReply"
+    tags += " Result Published RequestReply"
     tags += " Key Queue Schedule Bundle BundlePart Rollout"
     assert " ".join(TAGS.values()) == tags
     stored = {"Debt/a": '{"id":"a","operator":"refund","input":"1","queue":"default"}'}

@@ -1,0 +1,41 @@
+"""The verbs for results that a framework keeps under its own keys (`dida.ledger.results`)."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, Literal
+
+from msgspec import Meta
+
+from dida.permissions import Permission
+from dida.wire.messages import Request, Seconds
+from dida.wire.options import Delay
+
+MAX_KEYS = 500
+ResultKey = Annotated[str, Meta(max_length=500)]
+Finality = Literal["interim", "finished", "sealed"]
+"""Finished and sealed results are dropped first when there is no room. A sealed one is never replaced."""
+
+
+class PutResult(Request, frozen=True):
+    usage: ClassVar[str] = "put-result KEY"
+    about: ClassVar[str] = "store {value} for {ttl} seconds, or delete it: ok {weight} of its {group}"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    key: ResultKey
+    value: str | None = None
+    ttl: Delay = 0.0
+    """With 0 it stays until its room is needed."""
+    finality: Finality = "finished"
+    group: ResultKey = ""
+    weight: Annotated[int, Meta(ge=-(2**40), le=2**40)] = 0
+
+
+class GetResults(Request, frozen=True):
+    usage: ClassVar[str] = "get-results"
+    about: ClassVar[str] = "results that differ from the revisions in {known}, within {wait}; or the parts of {group}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    known: Annotated[dict[ResultKey, int], Meta(max_length=MAX_KEYS)] = {}
+    """For each key, the revision that the client has, or 0."""
+    wait: Seconds = 0.0
+    group: ResultKey = ""
+    from_: ResultKey = ""
+    """The key of the group's first part that is wanted."""
