@@ -35,7 +35,7 @@ TIME_OF_DAY = {
     "dida.services.node",  # status has it, so that clocks can be compared
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
-    "dida.runner.printing",
+    "dida.celery.message",  # a task's eta is a time of day
     "dida.worker.server.step_log",
     "dida.worker.server.driver",
     "dida.worker.server.node",

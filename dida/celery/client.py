@@ -43,6 +43,14 @@ def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: 
     return Destination(urls, timeout, os.fspath(options.get("tls") or ""), options.get("token") or "", setting)
 
 
+def broker_of(app: Any) -> Destination:
+    """Return the system to which an application sends its tasks. With another broker, it is found as usual."""
+    if SCHEME not in str(app.conf.broker_write_url):
+        return destination_of(None, None, "result_backend")
+    destination: Destination = app.connection_for_write().transport.destination
+    return destination
+
+
 @contextmanager
 def connected(destination: Destination, action: str, wait: float = 0.0) -> Iterator[Client]:
     """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""

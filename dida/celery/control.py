@@ -17,7 +17,7 @@ from kombu.matcher import match
 from kombu.utils.functional import maybe_list
 
 from dida.addresses import Address, is_loopback
-from dida.celery.message import EPILOGUE, PREFIX, TaskMessage
+from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
 from dida.client.results import WorkerInfo
 from dida.client.sync import Client
 from dida.errors import DidaError
@@ -127,9 +127,10 @@ def _registered(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each task's description with its workers. A task that this process lacks is known by its dotted name."""
     attributes = [each for each in arguments.get("taskinfoitems") or ATTRIBUTES if not each.startswith("_")]
+    tasks = {operator_name(name): task for app in applications for name, task in app.tasks.items()}
     for operator in client.operators():
-        name = operator.operator
-        task = next((app.tasks[name] for app in applications if name in app.tasks), None)
+        task = tasks.get(operator.operator)
+        name = operator.operator if task is None else task.name
         is_hidden = name == EPILOGUE or (name.startswith("celery.") and not arguments.get("builtins"))
         if is_hidden or (task is None and "." not in name):
             continue

@@ -14,7 +14,7 @@ from kombu.utils import json
 from dida.blobs.references import Reference, expanded
 from dida.celery.delivery import Delivery, record_ending
 from dida.celery.direct import message_for, stamp_replacement
-from dida.celery.message import EPILOGUE, PREFIX, TaskMessage
+from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
 from dida.celery.worker import worker_of
 from dida.client.sync import Client
 from dida.errors import InvalidValue, UserError
@@ -23,7 +23,6 @@ from dida.functions.definition import Definition
 from dida.functions.encoding import Codec
 from dida.functions.parameters import Arguments, Parameters
 from dida.functions.signature import Bound, Input, Signature
-from dida.records import is_operator_name
 from dida.runner.policy import MAX_RETRIES
 
 FORM = "celery"
@@ -62,12 +61,10 @@ class TaskDefinition(Definition):
     """A task's own failures are final. Its `retries` are for a lost process, which the next attempt deals with."""
 
     def __init__(self, task: Any) -> None:
-        if not is_operator_name(task.name):
-            raise UserError(f"the task {task.name!r} cannot be an operator: name it with words, dots and hyphens")
         isolation = "pool" if worker_of(task.app).pool_cls == "prefork" else "thread"
         retries = {"retries": MAX_RETRIES, "backoff": 0.01, "max_backoff": 1.0}
         super().__init__(_function_of(task), {"name": "task", "isolation": isolation, "timeout": inf, **retries})
-        self.name = task.name
+        self.name = operator_name(task.name)
         self.task = task
 
     @cached_property

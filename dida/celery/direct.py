@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 from uuid import uuid4
 
+from celery.canvas import StampingVisitor
 from kombu.exceptions import KombuError
 from kombu.serialization import dumps
 
@@ -39,6 +40,13 @@ def stamp_of(stamps: dict[str, Any] | None) -> str:
     return str(stamp[0] if isinstance(stamp, list) else stamp)
 
 
+class _Visitor(StampingVisitor):  # type: ignore[misc]
+    """Without a visitor, Celery does not stamp the body of a chord."""
+
+    def on_signature(self, sig: Any, **headers: Any) -> dict[str, Any]:
+        return {}
+
+
 def stamp_replacement(task: Any, on_replace: Callable[[Any], Any], replacement: Any) -> Any:
     """Take the place of a task's `on_replace`."""
     request = task.request
@@ -46,5 +54,5 @@ def stamp_replacement(task: Any, on_replace: Callable[[Any], Any], replacement: 
     if request.get(DIRECT):
         stamp = request.properties[STAMP] = f"{request.id}/{uuid4().hex}"
     if stamp:
-        replacement.stamp(**{STAMP: stamp})
+        replacement.stamp(_Visitor(), **{STAMP: stamp})
     return on_replace(replacement)

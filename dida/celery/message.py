@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode, b64encode
 from typing import Any
+from zlib import crc32
 
 import kombu.message
 from attrs import frozen
@@ -12,6 +14,7 @@ from kombu.utils import json
 
 from dida.errors import InvalidValue
 from dida.protocols.clock import time_of_day
+from dida.records import is_operator_name
 from dida.wire.options import MAX_DELAY
 from dida.wire.runs import MAX_SUMMARY
 
@@ -19,6 +22,14 @@ PREFIX = '{"celery_headers":'
 """How an input begins that is a message."""
 EPILOGUE = "dida.celery.record_ending"
 """The operator that tells Celery about a task which was cancelled."""
+
+
+def operator_name(task: str) -> str:
+    """Return the name of a task's operator. It is the task's own, unless that has spaces or the like."""
+    if is_operator_name(task):
+        return task
+    words = re.sub(r"\W", "_", task[:150])
+    return f"{words or 'task'}.{crc32(task.encode(errors='replace')):08x}"
 
 
 @frozen
@@ -38,7 +49,7 @@ class TaskMessage:
 
     @property
     def name(self) -> str:
-        """The task's name, which is that of its operator."""
+        """The task's name."""
         return str(self.headers["task"])
 
     @property

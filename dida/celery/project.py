@@ -27,12 +27,9 @@ class Project:
         id, address = worker
         if address:
             os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
-        path = list(sys.path)
         self.app = find_app(name, imp=import_module)
         if not isinstance(self.app, Celery):
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
-        # Celery puts the working directory first, which may have another version of the code than a deployment.
-        sys.path[:] = [each for each in sys.path if each in path or each != os.getcwd()]
         self._worker = workers[self.app] = Worker(self.app, id)
 
     def set_up(self) -> list[ModuleType]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from dida.celery.client import connected
+from dida.celery.client import broker_of
 from dida.celery.direct import STAMP, stamp_of
 from dida.celery.message import TaskMessage
+from dida.celery.store import ResultStore
 from dida.chains.worker.effects import StepFailed
 from dida.functions.context import Context
 from dida.functions.retry import Retry
@@ -15,6 +16,7 @@ from dida.functions.retry import Retry
 FIRST_LOOK = 0.05
 LONGEST_PAUSE = 30.0
 """The waiting run looks again after a fifth more time, up to so many seconds."""
+KEPT_FOR = 7 * 86_400.0
 WAITING = "is waiting for the tasks that have replaced it"
 
 
@@ -32,7 +34,7 @@ def report_result(app: Any, message: TaskMessage, output: str) -> None:
 def report_failure(app: Any, message: TaskMessage, kind: str, text: str) -> None:
     """Store a task's failure, if it is part of the replacement of a direct call."""
     stamp = stamp_of(message.headers.get("stamps"))
-    if stamp and _load(app, stamp) is None:
+    if stamp:
         _store(app, stamp, {"error": [kind, text]})
 
 
@@ -51,11 +53,9 @@ def outcome(app: Any, message: TaskMessage, context: Context) -> str:
 
 
 def _store(app: Any, stamp: str, outcome: dict[str, Any]) -> None:
-    with connected(app.connection_for_write().transport.destination, "store a result") as client:
-        client.storage.write(stamp, json.dumps(outcome))
+    ResultStore(broker_of(app)).put(stamp, json.dumps(outcome), KEPT_FOR, finality="sealed")
 
 
 def _load(app: Any, stamp: str) -> dict[str, Any] | None:
-    with connected(app.connection_for_write().transport.destination, "read a result") as client:
-        record = client.storage.read(stamp)
-    return dict(json.loads(record.value)) if record else None
+    text = ResultStore(broker_of(app)).get(stamp)
+    return None if text is None else dict(json.loads(text))

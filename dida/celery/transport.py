@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from importlib import import_module
+from itertools import count
 from typing import Any
 
 from celery import _state, signals
@@ -19,9 +21,9 @@ from dida import __version__
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.client import SCHEME, connected, destination_of
 from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
-from dida.celery.message import EPILOGUE, TaskMessage
+from dida.celery.message import EPILOGUE, TaskMessage, operator_name
 from dida.client.shared import Destination, create_queue, submit, test_client
-from dida.errors import UserError
+from dida.errors import IdInUse, UserError
 from dida.functions.definition import on_direct_call
 from dida.functions.warnings import collector
 from dida.wire.runs import TASK_ID, CallInfo
@@ -35,6 +37,17 @@ _replies: ContextVar[dict[str, Any]] = ContextVar("replies")
 
 holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("holds_back", default=None)
 """Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
+_keys: ContextVar[Iterator[str] | None] = ContextVar("keys", default=None)
+
+
+@contextmanager
+def sent_once(key: str) -> Iterator[None]:
+    """Drop the tasks that the block sends, as far as a block with the same key has sent them before."""
+    token = _keys.set(f"{key}/{number}" for number in count())
+    try:
+        yield
+    finally:
+        _keys.reset(token)
 
 
 class Channel(virtual.Channel):
@@ -139,13 +152,14 @@ class Channel(virtual.Channel):
 
     def _submit(self, task: TaskMessage, queue: str) -> None:
         input = task.encode()
+        keys = _keys.get()
         with connected(self.destination, f"send {task.name}") as client:
             if client is test_client():
                 import_module("dida.celery.definition").offer_to_test(client, _applications(), task.name)
             if size_on_line(input) > MAX_ON_LINE:
                 input = client._drive(client._talk.stored(input))
             request = replace(
-                client._talk.request(input, [task.name], None, ""),
+                client._talk.request(input, [operator_name(task.name)], next(keys) if keys else None, ""),
                 durable=True,
                 queue=queue,
                 priority=task.priority,
@@ -153,7 +167,8 @@ class Channel(virtual.Channel):
                 tags={TASK_ID: task.id[:MAX_TAG]},
                 call=CallInfo(summary=task.summary, awaits_operator=True, epilogue=EPILOGUE),
             )
-            submit(client, request)
+            with suppress(IdInUse):  # the earlier message had another sender in its headers
+                submit(client, request)
 
 
 class Transport(virtual.Transport):

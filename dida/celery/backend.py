@@ -1,0 +1,152 @@
+"""The result backend `dida://`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
+from itertools import islice
+from math import inf
+from typing import Any
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import TimeoutError as ResultTimeout
+from celery.result import ResultSet
+from kombu.exceptions import OperationalError
+
+from dida.celery.chords import Chord
+from dida.celery.client import SCHEME, broker_of, destination_of
+from dida.celery.store import ResultStore, Value
+from dida.protocols.clock import monotonic
+from dida.wire.results import MAX_KEYS, Finality
+
+Meta = dict[str, Any]
+LONGEST_WAIT = 1.0
+"""The seconds after which a request that waits at the leader is renewed, and `on_interval` is called."""
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+    """Keeps states, results and groups in the ledger. A bare URL means the broker's system."""
+
+    key_t = str
+    supports_autoexpire = True
+    supports_native_join = True
+
+    @cached_property
+    def store(self) -> ResultStore:
+        """Where its values are."""
+        options = self.app.conf.result_backend_transport_options or {}
+        if self.url in (None, SCHEME) and options.keys().isdisjoint(("timeout", "tls", "token")):
+            return ResultStore(broker_of(self.app))
+        return ResultStore(destination_of(self.url, options, "result_backend"))
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the URL as it is, since it has no password."""
+        return str(self.url or SCHEME)
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        return isinstance(exc, OperationalError)
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Meta | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
+
+    def get(self, key: str) -> Value | None:
+        return self.store.get(key)
+
+    def mget(self, keys: Iterable[str]) -> list[Value | None]:
+        return [self.get(key) for key in keys]
+
+    def set(self, key: str, value: Value) -> None:
+        self.store.put(key, value, self.expires)
+
+    def delete(self, key: str) -> None:
+        self.store.put(key, None)
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
+    ) -> Any:
+        """Celery never replaces a success. The ledger sees to that, which saves reading the old state."""
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = str(task_id)
+        finality: Finality = "finished" if state in states.READY_STATES else "interim"
+        is_in_chord = getattr(request, "chord", None) and getattr(request, "group", None)
+        self.store.put(
+            self.get_key_for_task(task_id),
+            self.encode(meta),
+            self.expires,
+            finality="sealed" if state == states.SUCCESS else finality,
+            group=self.get_key_for_chord(request.group) if is_in_chord else "",
+        )
+        return result
+
+    # --- waiting ----------------------------------------------------------------------------------
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = None,
+        no_ack: bool = True,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: frozenset[str] = states.READY_STATES,
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yield the tasks as they become ready."""
+        ids = {self.get_key_for_task(id): id for id in task_ids}
+        known = dict.fromkeys(ids, 0)
+        ends = monotonic() + (inf if timeout is None else timeout)
+        if max_iterations:
+            ends = min(ends, monotonic() + (max_iterations - 1) * (interval or 0.5))
+        while known:
+            wait = min(max(0.0, ends - monotonic()), LONGEST_WAIT)
+            pending = len(known)
+            for key, (revision, value) in self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait).items():
+                known[key] = revision
+                meta = self.decode_result(value)
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
+                    del known[key]
+                    yield ids[key], meta
+            if known and on_interval is not None:
+                on_interval()
+            if len(known) == pending and monotonic() >= ends:
+                if max_iterations:
+                    return
+                raise ResultTimeout("The operation timed out.")
+
+    def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
+        self._ensure_not_eager()
+        for _, meta in self.get_many([result.id], **options):
+            result._maybe_set_cache(meta)
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        self._ensure_not_eager()
+        pending = {}
+        for member in result.results:
+            if isinstance(member, ResultSet):
+                yield member.id, member.results
+            elif member._cache:
+                yield member.id, member._cache
+            else:
+                pending[member.id] = member
+        for id, meta in self.get_many(pending, **options):
+            yield id, pending[id]._maybe_set_cache(meta)
+
+    # --- chords -----------------------------------------------------------------------------------
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> None:
+        group_id, members = header_result_args
+        Chord(self, group_id).open(members)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        Chord(self, group_id).set_size(chord_size)
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        Chord(self, group_id).expect(result.id)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
+        if request.group and request.id:
+            Chord(self, request.group).on_part(request, state, result)

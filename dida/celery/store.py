@@ -1,0 +1,78 @@
+"""Reads and writes the results that the ledger keeps (`dida.ledger.results`). Large ones go to the blob store."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from typing import Any
+
+from celery.exceptions import TimeoutError as ResultTimeout
+
+from dida.blobs.references import MAX_INLINE, Packed, pack
+from dida.celery.client import connected
+from dida.client.shared import Destination
+from dida.client.sync import Client
+from dida.errors import InvalidValue
+from dida.wire.options import MAX_DELAY
+from dida.wire.results import GetResults, PutResult
+
+Value = str | bytes
+TEXT, BYTES = "t", "b"
+"""The first character of a stored value."""
+
+
+class ResultStore:
+    """All methods raise kombu's OperationalError."""
+
+    def __init__(self, destination: Destination) -> None:
+        self._destination = destination
+
+    def put(self, key: str, value: Value | None, ttl: float | None = None, **members: Any) -> int:
+        """Store a value, or delete it with None. Return the weight of its group."""
+        with connected(self._destination, "store a result") as client:
+            text = None if value is None else _encoded(client, value)
+            request = PutResult(key, text, min(max(ttl or 0.0, 0.0), MAX_DELAY), **members)
+            return int(client._drive(client._talk.ask_leader(request)).object["weight"])
+
+    def get(self, key: str) -> Value | None:
+        """Return a value, if there is one."""
+        found = self.changes({key: 0}, 0.0)
+        return found[key][1] if found else None
+
+    def changes(self, known: Mapping[str, int], wait: float) -> dict[str, tuple[int, Value]]:
+        """Return some of the values that have another revision, each with it. Wait up to so many seconds for one."""
+        return self._page(GetResults(dict(known), wait))[0]
+
+    def parts(self, group: str) -> dict[str, Value]:
+        """Return the parts of an open group in the order of their names."""
+        found: dict[str, Value] = {}
+        start: str | None = ""
+        while start is not None:
+            page, start = self._page(GetResults(group=group, from_=start))
+            found |= {key.removeprefix(f"{group}/"): value for key, (_, value) in page.items()}
+        return found
+
+    def _page(self, request: GetResults) -> tuple[dict[str, tuple[int, Value]], str | None]:
+        with connected(self._destination, "read a result", request.wait) as client:
+            reply = client._drive(client._talk.ask_leader(request)).object
+            found = {key: (revision, _decoded(client, text)) for key, (revision, text) in reply["results"].items()}
+        if reply.get("hopeless"):
+            raise ResultTimeout("Nothing in this test's system will ever store that result.")
+        return found, reply.get("next")
+
+
+def _encoded(client: Client, value: Value) -> str:
+    text = TEXT + value if isinstance(value, str) else BYTES + b64encode(value).decode()
+    packed = pack(text, "the result", MAX_INLINE)
+    if not isinstance(packed, Packed):
+        return text
+    try:
+        client._drive(client._talk.with_blobs(lambda store: store.save(packed.contents), new_value=True))
+    except InvalidValue:  # there is no blob store, but it may fit a line
+        return text
+    return str.__str__(packed)
+
+
+def _decoded(client: Client, stored: str) -> Value:
+    text: str = client._drive(client._talk.loaded(stored))
+    return text[1:] if text.startswith(TEXT) else b64decode(text[1:])

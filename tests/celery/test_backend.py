@@ -1,0 +1,129 @@
+"""The result backend, and the ledger's rows beneath it."""
+
+import pytest
+from celery import Celery, chord, group
+from celery.app.task import Context
+from celery.exceptions import TimeoutError as ResultTimeout
+from kombu.exceptions import OperationalError
+
+from dida.ledger import results
+from dida.ledger.rows import StoredResult
+from dida.testing import local_client
+
+
+@pytest.fixture
+def d():
+    with local_client() as client:
+        yield client
+
+
+@pytest.fixture
+def app(d):
+    with Celery(broker="dida://", backend="dida://", set_as_current=False, fixups=[]) as made:
+        made.conf.update(broker_transport="dida.celery:Transport", result_expires=100)
+        yield made
+
+
+@pytest.fixture
+def echo(app):
+    @app.task(shared=False, lazy=False, name="Echo a value", calls=[])
+    def echo(value):
+        echo.calls.append(value)
+        return 1 / 0 if value == "fail" else value
+
+    return echo
+
+
+def test_a_result_survives_the_leader_and_expires(d, app, echo):
+    result = echo.apply_async((1,), countdown=3600)
+    assert (result.state, result.get()) == ("PENDING", 1)
+    d.system.durable.crash()
+    d.advance(90)
+    assert app.AsyncResult(result.id).state == "SUCCESS"
+    d.advance(20)
+    with pytest.raises(ResultTimeout):
+        app.AsyncResult(result.id).get(1)
+
+
+def test_only_a_success_is_never_replaced(app):
+    seen = []
+    for state in ("PROGRESS", "SUCCESS", "PROGRESS"):
+        app.backend.store_result("id", {"done": 1}, state)
+        seen.append(app.AsyncResult("id").state)
+    app.AsyncResult("id").forget()
+    assert [*seen, app.AsyncResult("id").state] == ["PROGRESS", "SUCCESS", "SUCCESS", "PENDING"]
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_a_large_result_goes_to_the_blob_store(d, app, serializer):
+    app.conf.update(result_serializer=serializer, result_accept_content=[serializer])
+    app.backend.mark_as_done("id", "é" * 2_000_000)
+    assert app.AsyncResult("id").get() == "é" * 2_000_000
+    assert [kind for kind, _ in d.system.durable.ledger.table.blobs] == [StoredResult]
+
+
+def test_a_group_is_saved(app, echo):
+    sent = group([echo.s(1), echo.s(2)], app=app).delay()
+    sent.save()
+    assert app.GroupResult.restore(sent.id).get() == [1, 2]
+
+
+def test_a_chord_keeps_its_order_and_leaves_no_parts(d, app, echo, monkeypatch):
+    monkeypatch.setattr(results, "PAGE_BYTES", 500)
+    header = [echo.s(number).set(countdown=60 * (12 - number) // 8, ignore_result=True) for number in range(12)]
+    assert chord(header, echo.s(), app=app).delay().get() == list(range(12))
+    assert len(d.system.durable.ledger.table[StoredResult]) == 2
+
+
+def test_a_failure_ends_the_chord(app, echo):
+    result = chord([echo.s(1), echo.s("fail")], echo.s(), app=app).delay()
+    assert (result.state, echo.calls) == ("FAILURE", [1, "fail"])
+
+
+def report(app, body, index, **members):
+    request = Context(id=f"t{index}", group="g", group_index=index, chord=body, **members)
+    app.backend.mark_as_done(request.id, index, request)
+
+
+def test_the_body_is_sent_once_although_its_sender_dies(app, echo, monkeypatch):
+    def die_at_closing(key, value, *arguments, put=app.backend.store.put, **members):
+        if value == "closed":
+            raise SystemExit
+        return put(key, value, *arguments, **members)
+
+    app.backend.set_chord_size("g", 2)
+    report(app, echo.s(), 0)
+    report(app, echo.s(), 0)
+    with monkeypatch.context() as patches:
+        patches.setattr(app.backend.store, "put", die_at_closing)
+        with pytest.raises(SystemExit):
+            report(app, echo.s(), 1)
+    report(app, echo.s(), 1)
+    report(app, echo.s(), 1)
+    assert echo.calls == [[0, 1]]
+
+
+def test_the_oldest_finished_results_make_room_but_not_those_of_a_chord(d, app, echo, monkeypatch):
+    monkeypatch.setattr(results, "BUDGET", 6000)
+    app.backend.set_chord_size("g", 3)
+    report(app, echo.s(), 0)
+    app.backend.store_result("busy", None, "STARTED")
+    for number in range(20):
+        app.backend.mark_as_done(str(number), number)
+    assert [app.AsyncResult(id).state for id in ("t0", "busy", "0", "19")] == [
+        "SUCCESS",
+        "STARTED",
+        "PENDING",
+        "SUCCESS",
+    ]
+    for index in (1, 2):
+        d.advance(90)
+        report(app, echo.s(), index)
+    assert echo.calls == [[0, 1, 2]]
+
+
+def test_open_chords_are_bounded(app, monkeypatch):
+    monkeypatch.setattr(results, "BUDGET", 500)
+    app.backend.set_chord_size("one", 2)
+    with pytest.raises(OperationalError, match="open groups"):
+        app.backend.set_chord_size("two", 2)
