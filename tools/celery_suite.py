@@ -80,6 +80,7 @@ def prepare(setup: str, shard: int, shards: int) -> Path:
             text += ONE_SHARD.format(shard, shards)
         if setup == "dida" and file.stem in ("test_canvas", "test_group_chains"):  # they mostly need only a server
             text = re.sub(r"""(result_backend\.startswith\()["']redis["']\)""", r'\1("redis", "dida"))', text)
+            text = text.replace("('redis', 'rpc')", "('redis', 'rpc', 'dida')")
         if setup != REFERENCE:
             text = text.replace("NODENAME = anon_nodename()", f'NODENAME = "w1@{socket.gethostname()}"')
         if setup != REFERENCE and file.name == "conftest.py":

@@ -109,7 +109,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 if meta["status"] in READY_STATES:
                     del known[key]
                     yield ids[key], meta
-            if known and on_interval is not None:
+            if on_interval is not None:  # it raises the error of a parent, which comes before a chord's own
                 on_interval()
             if len(known) == pending and monotonic() >= ends:
                 if max_iterations:

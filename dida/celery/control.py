@@ -9,7 +9,7 @@ from itertools import islice
 from signal import SIGINT, SIGKILL, SIGQUIT, SIGTERM
 from typing import Any
 
-from celery import VERSION, platforms, states
+from celery import VERSION, current_app, platforms, states
 from celery.backends.base import DisabledBackend
 from click import ClickException
 from kombu.exceptions import KombuError
@@ -32,7 +32,7 @@ ATTRIBUTES = ("exchange", "routing_key", "rate_limit")
 """Those that `registered` shows by default."""
 COMMANDS = ("revoke", "terminate", "ping", "registered", "active", "reserved", "scheduled")
 COUNTERPARTS = {
-    "active_queues": "dida queues",
+    "active_queues": "dida queue list",
     "add_consumer": "dida queue resume",
     "cancel_consumer": "dida queue pause",
     "conf": "celery report",
@@ -101,13 +101,14 @@ def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, appli
     if terminate and platforms.signals.signum(signal) not in (SIGTERM, SIGKILL, SIGINT, SIGQUIT):
         raise Unsupported(f"DIDA cannot send {signal} to a task: leave out the signal, or use soft_time_limit")
     ids = tuple(str(id)[:MAX_TAG] for id in maybe_list(arguments.get("task_id")) or () if id)
+    senders = [app for app in applications if len(applications) == 1 or app is current_app._get_current_object()]
     terminated = []
     for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
         request = Revoke(ids[start : start + MAX_REVOKED_AT_ONCE], terminate)
         reply = client._drive(client._talk.ask_leader(request)).object
         terminated += reply["terminated"]
-        if VERSION >= (5, 6) and len(applications) == 1:  # among several, the sender is not known
-            _mark_unsent(applications[0].backend, reply["unknown"])
+        if VERSION >= (5, 6) and senders:
+            _mark_unsent(senders[0].backend, reply["unknown"])
     if terminate:
         return f"terminate: {', '.join(terminated) or 'tasks unknown'}"
     return f"tasks {set(ids)} flagged as revoked"

@@ -200,7 +200,8 @@ class Transport(virtual.Transport):
         if not self.replies:
             raise TimeoutError
         queue, reply = self.replies.pop(0)
-        self._deliver({"body": reply, "content-encoding": "binary", "properties": {"delivery_tag": ""}}, queue)
+        as_it_is = {"content-type": "application/text", "content-encoding": "binary"}
+        self._deliver({"body": reply, **as_it_is, "properties": {"delivery_tag": ""}}, queue)
 
     def driver_version(self) -> str:
         """Return DIDA's version."""

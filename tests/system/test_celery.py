@@ -104,6 +104,6 @@ def test_the_example(tmp_path):
         order = "from shop.tasks import place_order; print(place_order(['tea', 'cup']).get(60))"
         assert python("-c", order) == "paid 13\n"
         assert "shop.tasks.send_receipt" in machine("runs")
-        assert "paid 13" in machine("""run order '["tea", "cup"]'""")
+        assert "paid 13" in machine("""run '["tea", "cup"]' order""")
     finally:
         machine.power_off()
