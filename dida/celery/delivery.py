@@ -31,6 +31,7 @@ from celery.exceptions import (
 from celery.result import denied_join_result
 from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
+from celery.utils.time import maybe_iso8601
 from celery.worker import state
 from kombu.utils import json
 
@@ -149,11 +150,19 @@ class Delivery:
         return self._conclude(None, problem)
 
     def _after_loss(self, request: Any, description: str) -> str:
-        if (meta := _stored_success(request)) is not None:
+        meta = _stored_success(request)
+        if meta is not None and not self._is_from_earlier_run(meta):
             return self._conclude(meta["result"], None)
         problem = WorkerLostError(f"Worker exited prematurely: {description}.")
         request.on_failure(_info_of(problem))
+        if meta is not None and self._task.acks_late and self._task.reject_on_worker_lost:
+            self._is_requeued = True  # Celery takes the earlier success for this run's
         return self._conclude(None, problem)
+
+    def _is_from_earlier_run(self, meta: dict[str, Any]) -> bool:
+        """Return True for the result of another message that had the same id."""
+        ended = maybe_iso8601(meta.get("date_done"))
+        return bool(ended and ended.tzinfo and ended < self._context.started_at)
 
     def _hold_retry(self, message: TaskMessage, queue: str) -> bool:
         own = self._message
@@ -185,6 +194,8 @@ class Delivery:
                 self._continue(message, replacements.FIRST_LOOK, replacements.WAITING)
             if problem.args == ("Replaced by new task",):
                 return "null"
+            if not replacements.is_last(message):
+                replacements.report_failure(self._task.app, message, "Ignore", f"{message.name} has ended its canvas")
             value = None
         elif problem is not None:
             self._fail(problem, value.traceback if isinstance(value, ExceptionInfo) else "")

@@ -108,7 +108,7 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         return
     token = _call.set(call := _Call(ends))
     try:
-        talk, drive = _systems.get(destination) or _systems.setdefault(destination, _connect(destination))
+        talk, drive = _systems.get(destination) or _share(destination, _connect(destination))
         yield Client(talk.after({}), drive=drive)  # it depends on nothing that a restarted system could have lost
     except (TimeoutError, Unavailable, TimedOut, UnknownOutcome) as problem:
         if forgotten := _systems.pop(destination, None):  # it may come back on other ports
@@ -150,6 +150,13 @@ def _failure(call: _Call, problem: Exception, destination: Destination, action: 
     if isinstance(cause, Unavailable) and cause.from_code:  # a node has replied, and has said what to do
         return Unavailable(text)
     return Unavailable(f"{text}: start it with dida up, or check DIDA_URL and {destination.setting}")
+
+
+def _share(destination: Destination, new: tuple[Conversation, Driver]) -> tuple[Conversation, Driver]:
+    first = _systems.setdefault(destination, new)
+    if first is not new:  # another thread has connected meanwhile
+        new[1].connections.close()
+    return first
 
 
 def _connect(destination: Destination) -> tuple[Conversation, Driver]:

@@ -112,6 +112,7 @@ class Attempts:
         if request.failed:
             self._supersede(found[0], request.name)
         elif request.value is not None:
+            has_room = has_room or request.name == BEGUN  # or a backlog that crowds the storage could not shrink
             self._record(run, OnceRecord(f"{run}/{request.name}", request.value, request.arguments), has_room)
             self._began_after.get(run, {}).pop(request.name, None)
         elif self._total_bytes >= MAX_TOTAL_BYTES:  # refused now, since the function has not been called yet

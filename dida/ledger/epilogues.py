@@ -10,6 +10,8 @@ from dida.chains.run_ids import computed
 from dida.ledger.rows import CANCELLED, Job, Postponed
 from dida.wire.runs import CallInfo
 
+PRIORITY = 1_000_000
+
 
 def epilogue_of(job: Job, phase: str, wait: Postponed | None, number: int, was_interrupted: bool) -> Job | None:
     """Return the epilogue of a run that is cancelled or fails, if it needs one. `number` is that of the newest run."""
@@ -25,6 +27,7 @@ def epilogue_of(job: Job, phase: str, wait: Postponed | None, number: int, was_i
         computed(f"{job.id} epilogue {number}", "", (), ""),
         job.input if wait is None or wait.input is None else wait.input,
         (job.call.epilogue,),
+        priority=PRIORITY,
         traceparent=job.traceparent,
         call=CallInfo(summary=f"for run {job.id}", awaits_operator=True, ending=ending),
     )

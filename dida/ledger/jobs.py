@@ -373,6 +373,7 @@ class Jobs:
         if phase != DONE:
             epilogue = epilogue_of(job, phase, self.postponed.latest(job), self.number, self.tasks.was_interrupted(job))
             if epilogue is not None:
+                job.epilogue = epilogue.id
                 self.add(epilogue)
         self.waiters.remove(job)
         self.postponed.forget(job)

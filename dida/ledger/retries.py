@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
 
-from dida.errors import BadRequest
+from dida.errors import BadRequest, Unavailable
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import CANCELLED, DEFAULT_QUEUE, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, Job, Marker
 
@@ -41,6 +41,8 @@ class Retries:
             return
         if job.phase not in (FAILED, CANCELLED):
             raise BadRequest(f"run {job.id} is {job.phase}: only a failed or cancelled run can be retried")
+        if job.epilogue in self._jobs.all and self._jobs.all[job.epilogue].phase not in ENDED:
+            raise Unavailable(f"run {job.epilogue} has yet to record how run {job.id} ended: retry it after that")
         self._jobs.backlog(job.queue)
         self._jobs.check_room()
         if not fresh:

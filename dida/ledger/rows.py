@@ -124,6 +124,8 @@ class Job(Row, eq=False):
     """While its atomic step waits, the versions that it has read."""
     options: dict[str, Any] = {}
     """The run options that are set and have no member of their own, by name."""
+    epilogue: str = ""
+    """The id of its latest epilogue."""
 
     def option(self, name: str) -> Any:
         """Return the value of a run option."""

@@ -41,6 +41,8 @@ class Tasks:
         self._cancel = cancel
         self._has_begun = has_begun
         self._open: dict[str, list[Job]] = {}
+        self._ids: dict[Job, str] = {}
+        """The id under which each is listed there, since a flow can change its tags."""
         rows = sorted(jobs.table[Revocation].values(), key=lambda row: row.until)
         self._revoked = OrderedDict((row.id, row) for row in rows)
 
@@ -48,11 +50,12 @@ class Tasks:
         """Note that a run is open."""
         id = _task_id(job)
         if id:
+            self._ids[job] = id
             self._open.setdefault(id, []).append(job)
 
     def remove(self, job: Job) -> None:
         """Note that a run has ended."""
-        id = _task_id(job)
+        id = self._ids.pop(job, "")
         if id:
             self._open[id].remove(job)
             if not self._open[id]:

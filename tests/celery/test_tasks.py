@@ -5,12 +5,14 @@ from decimal import Decimal
 
 import pytest
 from celery import Celery, chord, signals
-from celery.exceptions import ImproperlyConfigured, Reject
+from celery.exceptions import Ignore, ImproperlyConfigured, Reject
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
 import dida
+from dida.protocols.clock import time_of_day
 from dida.testing import local_client
+from dida.testing.chains import START
 
 
 @pytest.fixture
@@ -187,12 +189,16 @@ def test_a_flow_gets_the_result_after_retries_with_celerys_types(d, task):
 
 
 @pytest.mark.parametrize(
-    ("shape", "expected"), [("task", 3), ("chain", 7), ("chord", [3, 7, 9]), ("nested", 7), ("failure", "TypeError")]
+    ("shape", "expected"),
+    [("task", 3), ("chain", 7), ("chord", [3, 7, 9]), ("nested", 7), ("failure", "TypeError"), ("cut short", "Ignore")],
 )
 def test_a_flow_gets_the_outcome_of_a_replacement(d, app, task, add, shape, expected):
     @task(bind=True)
     def delegate(self, shape):
+        if shape == "ignore":
+            raise Ignore
         shapes = {
+            "cut short": delegate.s("ignore") | add.s(4),
             "task": add.s(1, 2).set(countdown=100),
             "chain": add.s(1, 2) | add.s(4),
             "chord": chord([add.s(1, 2), add.s(3, 4)], add.s([9]), app=app),
@@ -237,3 +243,45 @@ def test_a_broken_result_backend_does_not_repeat_a_task(d, app, task, monkeypatc
     monkeypatch.setattr(type(app.backend), "set", lambda *arguments: 1 / 0)
     assert "ZeroDivisionError" in runs_of(d, note.delay())[0].outcome().reason
     assert calls == [1]
+
+
+def test_a_flow_may_give_itself_a_task_id(d):
+    @dida.flow
+    async def main(flow) -> int:
+        flow.tag(task_id="42")
+        return 1
+
+    assert d.call(main) == 1
+
+
+def test_tasks_begin_in_a_crowded_storage(d, add):
+    result = add.apply_async((1, 2), countdown=5)
+    d.system.durable.storage_state["crowded"] = True
+    d.advance(6)
+    assert result.result == 3
+
+
+def test_an_earlier_success_under_its_id_does_not_end_a_lost_task(d, task):
+    calls = []
+
+    @task(acks_late=True, reject_on_worker_lost=True)
+    def fragile(number):
+        calls.append(number)
+        if len(calls) == 2:
+            raise SystemExit
+        return number
+
+    first = fragile.delay(1)
+    d.advance(time_of_day() + 60 - START)  # Celery dates its results by the real clock
+    assert runs_of(d, fragile.apply_async((2,), task_id=first.id))[0].value() == 2
+
+
+def test_a_retry_waits_until_celery_has_heard_of_the_cancellation(d, add):
+    (run,) = runs_of(d, add.apply_async((1, 2), countdown=60))
+    d.pause_queue("default")
+    run.cancel()
+    with pytest.raises(dida.DidaError, match="has yet to record"):
+        run.retry()
+    d.resume_queue("default")
+    run.retry()
+    assert run.value() == 3
