@@ -29,7 +29,7 @@ FOLDER = Path("build/celery-suite").absolute()
 REFERENCE = "celery"
 SETUPS = {REFERENCE: "redis://", "dida-redis": "redis://", "dida": "dida://"}
 """The result backend of each setup."""
-QUICK = "(test_tasks or test_group or test_chord) and (simple or basic or nested_group or replace or retry_return)"
+QUICK = "test_basic_task or nested_group_chord or child_replaced_with_chain_middle or replaced_nested_chord"
 LEFT_OUT = ("test_backend.py", "test_backend_leak_in_fixture_teardown.py", "test_mem_leak_in_exception_handling.py")
 """The first needs Azure. The others take minutes, and use neither the broker nor the worker of a setup."""
 APPLICATION = """
