@@ -69,7 +69,9 @@ class _TimedDriver(Driver):
     """Ends a call at its deadline. A conversation's own deadline is for one attempt, and allows for late replies."""
 
     async def _reply(self, step: Ask) -> Reply:
-        call, problem = _call.get(), None
+        call, problem = _call.get(None), None
+        if call is None:  # `Blob.open` asks every client of the process for its store
+            return await super()._reply(step)
         try:
             reply = await super()._reply(msgspec.structs.replace(step, timeout=call.left(step.timeout)))
             if isinstance(reply, Error):
@@ -83,13 +85,17 @@ class _TimedDriver(Driver):
             call.uncertain |= problem is not None and isinstance(step.request, Run) and may_have_begun(problem)
 
     async def pause(self, seconds: float) -> None:
-        await super().pause(_call.get().left(seconds))
+        call = _call.get(None)
+        await super().pause(seconds if call is None else call.left(seconds))
 
 
 @atexit.register
-def _close_connections() -> None:
+def close_all() -> None:
+    """Forget the systems that this process has connected to."""
     while _systems:
-        _systems.popitem()[1][1].connections.close()
+        _, (_, driver) = _systems.popitem()
+        driver.connections.close()
+        driver.blob_access.find = None
 
 
 def test_client() -> Client | None:

@@ -10,6 +10,8 @@ import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
+from dida.client import shared
+from dida.errors import DidaError
 from tests.support.apps import is_alive
 from tests.support.machines import Machine
 from tools.harness.nodes import ROOT, free_port, until
@@ -24,6 +26,7 @@ def system(tmp_path_factory):
     shutil.copy(ROOT / "tests/support/celery_app.py", folder)
     with DurableSystem(folder, "s1 w1 sc1", worker="--celery celery_app --processes 3") as made:
         yield made
+    shared.close_all()
 
 
 @pytest.fixture
@@ -50,6 +53,13 @@ def test_a_process_is_set_up_as_under_prefork(system, app):
     with system.connect() as d:
         (run,) = d.runs(tags={"task_id": result.id}).runs
         assert [(line.level, line.text) for line in d.find(run["run"]).logs()] == [("INFO", "logged")]
+
+
+def test_a_blob_can_ask_the_senders_client_for_its_store(app):
+    app.send_task("jobs.signals").get(60)
+    _, driver = shared._systems[app.connection().transport.destination]
+    with pytest.raises(DidaError, match="blob store"):
+        driver.blob_access.find()
 
 
 def test_a_soft_limit_interrupts_sleep(app, tmp_path):
