@@ -111,7 +111,7 @@ class System:
         return self.start(0, tuple(first.workers.declared), here=first.me.address, life="next", **options)
 
     def worker(self, id: str, port: int = 0, **options: Any) -> NodeAddress:
-        operators = Operators(reactor, OperatorFolder(self.folder), 4, 5.0)
+        operators = Operators(reactor, OperatorFolder(self.folder), 4, 30.0)
         me = Address("127.0.0.1", port or free_port())
         worker = WorkerNode(reactor, NodeAddress(id, me), operators, **options)
         return self.node(id, worker, me.port)
