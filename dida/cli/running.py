@@ -253,11 +253,12 @@ class Running:
         if state.tls:
             mine = os.path.relpath(state.tls.removesuffix(".pem"))
             url = f"--cacert {os.path.dirname(mine)}/ca.pem --cert {mine}.pem --key {mine}.key {url}"
-        has_code = self._project.operators or self._project.app or Path("operators").is_dir()
-        stock = ("dida run 13 IncrementOperator", "run an operator on it")
+        if self._project.operators or self._project.app or Path("operators").is_dir():
+            first = [("dida operators", "see what can be run"), ("dida runs", "see what has run")]
+        else:
+            first = [("dida put 13 1", "write a record"), ("dida run 13 IncrementOperator", "run an operator on it")]
         return [
-            ("dida put 13 1", "write a record"),
-            ("dida operators", "see what can be run") if has_code else stock,
+            *first,
             ("dida status", "see the nodes"),
             (f"curl {url}/v1/nodes", "the same over HTTP"),
         ]

@@ -39,12 +39,20 @@ worker-nodes = 2
 # [schedules.morning]
 # cron = "0 8 * * *"
 # input = "Ada"
-# operators = ["Greet"]
+# operators = ["welcome"]
 """
 SAMPLES = {
-    "operators/greet.py": '''"""Each function is an operator. Workers reload this file when it changes."""
+    "operators/greet.py": '''"""A flow and the operators that it calls. Workers reload this file when it changes."""
 
 import dida
+
+
+@dida.flow
+async def welcome(flow: dida.Flow, name: str) -> str:
+    """Greet someone, pause, and say it louder. After a crash, it goes on where it stopped."""
+    greeting = await flow.call(greet, name)
+    await flow.sleep("1s")
+    return await flow.call(shout, greeting)
 
 
 @dida.operator(name="Greet")
@@ -76,7 +84,16 @@ expect-run LAST done "HELLO ADA, VISIT 2"
     "test_greet.py": '''"""Run with pytest, or with python test_greet.py. No DIDA system needs to be running."""
 
 from dida.testing import every_crash, local_client
-from operators.greet import greet, shout
+from operators.greet import greet, shout, welcome
+
+
+def test_welcome(dida_client):
+    assert dida_client.call(welcome, "Ada") == "HELLO ADA, VISIT 1"
+
+
+def test_welcome_survives_every_crash():
+    for run in every_crash(welcome, "Ada"):
+        assert run.output == "HELLO ADA, VISIT 1", run.crash
 
 
 def test_greet(dida_client):
@@ -91,6 +108,8 @@ def test_no_greeting_counts_twice():
 
 
 if __name__ == "__main__":
+    test_welcome(local_client())
+    test_welcome_survives_every_crash()
     test_greet(local_client())
     test_no_greeting_counts_twice()
     print("ok")
@@ -101,13 +120,14 @@ CELERY_SETTINGS = {
     "broker_transport": '"dida.celery:Transport"',
     "result_backend": '"dida://"  # optional: an existing backend keeps working',
 }
+DJANGO_SETTING = 'TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}'
 IGNORED = ("/logs", ".env", ".venv", "__pycache__")
 """What git ignores in a new project, beside DIDA's state and data."""
 NEXT_WITH_SAMPLES = (
-    ("pytest", "test the operators"),
+    ("pytest", "test the flow and its operators"),
     ("dida up --detach", "start a local system"),
-    ("dida run Ada --app greeting", "run them"),
-    ("dida map names --app greeting", "run them for each line of a file"),
+    ("dida run Ada welcome", "run the flow in operators/greet.py"),
+    ("dida runs", "see what has run"),
     ("dida down", "stop the system"),
 )
 
@@ -115,7 +135,7 @@ NEXT_WITH_SAMPLES = (
 @click.command()
 @click.argument("folder", default=".", type=click.Path(file_okay=False, path_type=Path))
 def init(folder: Path) -> None:
-    """Create a project with sample operators and a test, or add DIDA to an existing one.
+    """Create a project with a sample flow and its tests, or add DIDA to an existing one.
 
     Beside a manage.py, a pyproject.toml or a Celery application it writes only dida.toml, and adds to .gitignore.
     """
@@ -134,6 +154,9 @@ def init(folder: Path) -> None:
     _ignore(folder / ".gitignore", [FOLDER, f"/{data}", *(IGNORED if samples else ())])
     if app.celery:
         _show_celery_settings(app)
+    elif app.django:
+        click.echo(f"\nMake sure that this is in {app.django}:")
+        say(f"  {DJANGO_SETTING}")
     click.echo("\nNext:")
     if folder != Path():
         say(f"  cd {folder}")
@@ -145,14 +168,15 @@ def _show_celery_settings(app: App) -> None:
     where = (
         f'{app.django}, if Celery reads it with namespace="CELERY"' if app.django else f"the settings of {app.celery}"
     )
-    click.echo(f"\nAdd these to {where}:")
+    click.echo(f"\nMake sure that these are in {where}:")
     for name, value in CELERY_SETTINGS.items():
         say(f"  {f'CELERY_{name.upper()}' if app.django else name} = {value}")
 
 
 def _next_for(app: App) -> list[tuple[str, str]]:
     where = "an installed app's tasks.py" if app.django else ", ".join(app.modules)
-    first = [] if app.celery else [("@dida.operator", f"put it on a function in {where}")]
+    decorator = "@task" if app.django else "@dida.operator"
+    first = [] if app.celery else [(decorator, f"put it on a function in {where}")]
     return [
         *first,
         (f"dida check {CONFIG}", "import the code as workers do"),

@@ -90,3 +90,9 @@ def test_a_system_setting_that_was_appended_is_told_where_to_go(tmp_path):
     with (config := tmp_path / "dida.toml").open("a") as file:
         file.write("ports = 9000\n")
     assert "move it above the first table" in CliRunner().invoke(main, ["check", str(config)]).output
+
+
+def test_a_django_site_is_told_about_tasks(tmp_path):
+    done = CliRunner().invoke(main, ["init", str(write(tmp_path, {"manage.py": MANAGE}))])
+    assert '"BACKEND": "dida.django.Backend"' in done.output
+    assert done.output.partition(f"cd {tmp_path}")[2].split()[0] == "@task"
