@@ -22,7 +22,9 @@ READY := $(ENV)/.ready
 SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted docs setup.py)
 
 .DEFAULT_GOAL := help
-SCENARIOS := smoke torture partition hosts cluster year chains orders failover bank flows tasks mixed upgrade disks blackouts stops rolling clocks endurance soak runs
+# A fault scenario is a target with a description after two number signs.
+DESCRIBED := \#\#
+SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery
 MAKEFLAGS += --no-print-directory
@@ -37,7 +39,7 @@ pytest = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n $(JOBS) $(if $(STRICT),--fail
 
 help:
 	@echo "Try it"
-	$(say) "  demo" "run a chain twice, with a storage node crash in between; KEEP=1 adds the dashboard"
+	$(say) "  demo" "kill a worker and a storage node in the middle of an order; KEEP=1 leaves the dashboard running"
 	$(say) "  docs" "build the documentation: build/site/index.html"
 	@echo "Develop"
 	$(say) "  test" "run the checks and the quick tests; TESTS='tests/wire -k words' runs only those tests"
@@ -56,19 +58,8 @@ help:
 	$(say) "  clean" "remove build output, caches, logs and environments"
 	@printf '\n%s\n' "CONTRIBUTING.md describes the other targets and options."
 
-comma := ,
 demo: $(INSTALLED)
-ifdef KEEP
-	@{ cat pmscripts/demo; echo "http g1 localhost:8080"; } | $(BIN)/twistd -n puppetmaster --keep
-else
-	@$(BIN)/twistd -n puppetmaster < pmscripts/demo
-endif
-	@printf '\n%s\n' "Next:"
-	@printf '  %-32s  %s\n' $(if $(KEEP),"http://localhost:8080" "the system in a browser") \
-	    $(if $(KEEP),,"make demo KEEP=1" "the same$(comma) and a page that shows it") \
-	    "$(BIN)/twistd -n puppetmaster" "a console of your own: try help" \
-	    "less pmscripts/demo" "what was played" \
-	    "less docs/tutorial/web-shop.md" "start your own project"
+	@$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
 QUICK := (essential or not system)
 test: $(if $(TESTS),$(READY),check)
@@ -99,48 +90,80 @@ chaos: $(filter $(SCENARIOS),$(SCENARIO))
 else
 chaos:
 	@printf '%s\n\n' "Usage: make chaos SCENARIO=NAME"
-	$(say) "smoke" "short runs of most scenarios, and the tests of the simulator and benchmarks, as in CI"
-	$(say) "torture" "crash, pause and add storage nodes for a minute, then check the history"
-	$(say) "partition" "split the network between five storage nodes (needs root)"
-	$(say) "hosts" "isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)"
-	$(say) "cluster" "kill the machines of a cluster under load, with certificates of a minute (needs root; 15 minutes)"
-	$(say) "year" "resize, damage, lose and recover a cluster under load (needs root, Prometheus and strace; 10 minutes)"
-	$(say) "chains" "kill workers, schedulers and storage nodes while chains run"
-	$(say) "orders" "place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50"
-	$(say) "failover" "5,000 durable runs, queue limits, a schedule and flows while schedulers and all nodes fail"
-	$(say) "bank" "transfer among 10 accounts, also from flows, while nodes of each kind are killed"
-	$(say) "flows" "run 500 checkouts while nodes are killed, and 1,000 parent flows on two threads"
-	$(say) "tasks" "run 10,000 of Celery's tasks twice, while pool processes, workers and leaders are killed"
-	$(say) "mixed" "mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)"
-	$(say) "upgrade" "upgrade earlier releases node by node under load (needs the git history)"
-	$(say) "disks" "restart from disk, and run with corrupt, slow, full or missing disks"
-	$(say) "blackouts" "kill five storage nodes at once under load; BLACKOUTS=20"
-	$(say) "stops" "stop three storage nodes and restart them in every order (6 minutes)"
-	$(say) "rolling" "do ten rolling restarts under load (5 minutes)"
-	$(say) "clocks" "step node clocks by an hour under load (5 minutes)"
-	$(say) "endurance" "check that busy cores and short pauses evict no node (11 minutes)"
-	$(say) "soak" "check that memory stays bounded over 1.1 million writes with a member down"
-	$(say) "runs" "check that memory stays bounded over 10,000 runs"
+	@awk -F ':.* ## ' '/^[a-z]+:.* ## / { printf "%-10s %s\n", $$1, $$2 }' Makefile
 endif
 
-smoke: $(READY)
+smoke: $(READY) ## short runs of most scenarios, and the tests of the simulator and benchmarks, as in CI
 	@$(pytest) --dist load -m smoke
 
-partition: $(READY)
-	@$(BIN)/pytest tests/system/test_partition.py
-
-torture: $(READY)
+torture: $(READY) ## crash, pause and add storage nodes for a minute, then check the history
 	@$(BIN)/python -m tools.torture --seconds 60 --nodes 5 --clients 20
 
-soak: $(READY)
-	@$(BIN)/python -m tools.soak
+partition: $(READY) ## split the network between five storage nodes (needs root)
+	@$(BIN)/pytest tests/system/test_partition.py
+
+hosts: $(READY) ## isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)
+	@$(BIN)/pytest tests/system/test_hosts.py -rs
+
+cluster: $(READY) ## kill the machines of a cluster under load, with certificates of a minute (needs root; 15 minutes)
+	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_cluster_hosts.py -rs --timeout 1800
+
+year: $(READY) ## resize, damage, lose and recover a cluster under load (needs root, Prometheus and strace; 10 minutes)
+	$(compile)
+	@$(BIN)/pytest -svx --fail-on-skip tests/system/test_year.py $(if $(CHAPTERS),-k "$(CHAPTERS)")
+
+chains: $(READY) ## kill workers, schedulers and storage nodes while chains run
+	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_chains.py tests/system/test_lost_writes.py
+
+ROUNDS ?= 50
+orders: $(READY) ## place 200 concurrent orders for 50 items while nodes crash and pause; ROUNDS=50
+	@DIDA_ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/system/test_orders.py
+
+failover: $(READY) ## 5,000 durable runs, queue limits, a schedule and flows while schedulers and all nodes fail
+	@DURABLE_RUNS=5000 $(BIN)/pytest -m system tests/system/test_failover.py
+
+bank: $(READY) ## transfer among 10 accounts, also from flows, while nodes of each kind are killed
+	@$(BIN)/python -m tools.bank crashes
+	@$(BIN)/python -m tools.payments crashes
+
+flows: $(READY) ## run 500 checkouts while nodes are killed, and 1,000 parent flows on two threads
+	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_short_steps.py tests/system/test_live.py
+
+tasks: $(READY) ## run 10,000 of Celery's tasks twice, while pool processes, workers and leaders are killed
+	@$(BIN)/pytest -s tests/system/test_celery_crashes.py
+
+mixed: $(READY) ## mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)
+	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed
+
+upgrade: $(READY) ## upgrade earlier releases node by node under load (needs the git history)
+	@$(BIN)/python -m tools.bank upgrade
+	@$(BIN)/python -m tools.payments upgrade
+
+disks: $(READY) ## restart from disk, and run with corrupt, slow, full or missing disks
+	@$(pytest) tests/system/test_disks.py tests/system/test_chains.py tests/test_docs.py -k "disk or everything"
+
+BLACKOUTS ?= 20
+blackouts: $(READY) ## kill five storage nodes at once under load; BLACKOUTS=20
+	@$(BIN)/python -m tools.torture --seconds 60 --nodes 5 --clients 20 --blackouts $(BLACKOUTS)
+
+stops: $(READY) ## stop three storage nodes and restart them in every order (6 minutes)
+	@$(BIN)/python -m tools.stop_orders
+
+rolling: $(READY) ## do ten rolling restarts under load (5 minutes)
+	@$(BIN)/python -m tools.rolling --nodes 5 --workers 3 --turns 10
 
 SECONDS_OF_STEPS ?= 300
-clocks: $(READY)
+clocks: $(READY) ## step node clocks by an hour under load (5 minutes)
 	@$(BIN)/python -m tools.stepping --seconds $(SECONDS_OF_STEPS)
 
-endurance: $(READY)
+endurance: $(READY) ## check that busy cores and short pauses evict no node (11 minutes)
 	@DIDA_LONG=1 $(BIN)/pytest tests/system/test_failures.py -k "busy or silent" --timeout 900
+
+soak: $(READY) ## check that memory stays bounded over 1.1 million writes with a member down
+	@$(BIN)/python -m tools.soak
+
+runs: $(READY) ## check that memory stays bounded over 10,000 runs
+	@$(BIN)/python -m tools.many_runs --runs 10000
 
 check: $(READY)
 	@$(MAKE) -j2 lint docs
@@ -159,31 +182,8 @@ docs: $(READY)
 	@$(BIN)/sphinx-build -q -W -E -d build/doctrees docs build/site
 	$(say) "docs" "ok"
 
-chains: $(READY)
-	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_chains.py tests/system/test_lost_writes.py
-
-disks: $(READY)
-	@$(pytest) tests/system/test_disks.py tests/system/test_chains.py tests/test_docs.py -k "disk or everything"
-
-BLACKOUTS ?= 20
-blackouts: $(READY)
-	@$(BIN)/python -m tools.torture --seconds 60 --nodes 5 --clients 20 --blackouts $(BLACKOUTS)
-
-stops: $(READY)
-	@$(BIN)/python -m tools.stop_orders
-
 secured: $(READY)
 	@TESTS_TLS=1 $(pytest) $(or $(TESTS),tests/contract) -m "not long"
-
-hosts: $(READY)
-	@$(BIN)/pytest tests/system/test_hosts.py -rs
-
-cluster: $(READY)
-	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_cluster_hosts.py -rs --timeout 1800
-
-year: $(READY)
-	$(compile)
-	@$(BIN)/pytest -svx --fail-on-skip tests/system/test_year.py $(if $(CHAPTERS),-k "$(CHAPTERS)")
 
 ENGINE ?= dask
 engine: $(READY)
@@ -202,38 +202,8 @@ s3: $(READY)
 	@unshare --map-root-user --net sh -c 'ip link set lo up && exec $(BIN)/pytest -k s3 -m "long or not long" \
 	    tests/blobs/test_objects.py tests/system/test_media_example.py'
 
-ROUNDS ?= 50
-orders: $(READY)
-	@DIDA_ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/system/test_orders.py
-
-failover: $(READY)
-	@DURABLE_RUNS=5000 $(BIN)/pytest -m system tests/system/test_failover.py
-
-bank: $(READY)
-	@$(BIN)/python -m tools.bank crashes
-	@$(BIN)/python -m tools.payments crashes
-
-flows: $(READY)
-	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_short_steps.py tests/system/test_live.py
-
-tasks: $(READY)
-	@$(BIN)/pytest -s tests/system/test_celery_crashes.py
-
-mixed: $(READY)
-	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed
-
-upgrade: $(READY)
-	@$(BIN)/python -m tools.bank upgrade
-	@$(BIN)/python -m tools.payments upgrade
-
-rolling: $(READY)
-	@$(BIN)/python -m tools.rolling --nodes 5 --workers 3 --turns 10
-
 makespan: $(READY)
 	@$(BIN)/python -m tools.makespan
-
-runs: $(READY)
-	@$(BIN)/python -m tools.many_runs --runs 10000
 
 # Exit status 1 says that a target is missed, which is no error of make's.
 bench: $(READY)
