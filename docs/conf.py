@@ -24,3 +24,22 @@ autodoc_type_aliases = {"Concern": "Concern"}
 html_theme = "furo"
 html_title = "DIDA"
 html_copy_source = False
+
+# The address of a page that was merged into another one leads to its new place.
+MOVED = {
+    "explanation/control": "explanation/architecture#control-processes",
+    "explanation/reliability": "reference/guarantees#records",
+    "howto/attach-to-a-system": "tutorial/puppetmaster#attach-to-a-running-system",
+    "howto/find-out-why": "howto/retry#find-out-why",
+    "howto/index": "index#guides",
+    "howto/reproduce-a-seed": "explanation/test-results#reproduce-a-seed",
+    "howto/run-nodes": "howto/start-by-hand#pid-files-and-logs",
+    "howto/standby": "howto/start-by-hand#add-a-standby-scheduler",
+    "howto/systemd": "howto/start-by-hand#run-nodes-under-systemd",
+    "howto/write-a-client": "reference/protocol#write-a-client",
+    "howto/write-a-script": "tutorial/puppetmaster#write-a-script",
+    "reference/environment": "reference/configuration#environment-variables",
+}
+templates_path = ["templates"]
+html_additional_pages = dict.fromkeys(MOVED, "redirect.html")
+html_context = {"moved": MOVED}

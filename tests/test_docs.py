@@ -53,7 +53,7 @@ from tools.doc_tables import (
     PROTOCOL,
     PYTHON,
     README,
-    RELIABILITY,
+    REPLICATION,
     SHAPES,
     STATUS,
     TELNET,
@@ -66,9 +66,9 @@ from tools.harness.nodes import ROOT, environment, free_port, until
 # --- what the tables of docs/reference/protocol.md are made from --------------------------------------------
 
 
-def test_the_states_in_reliability_md_are_those_of_the_code() -> None:
+def test_the_states_in_replication_md_are_those_of_the_code() -> None:
     """The table of a transaction's states is drawn from the transitions that the code asserts."""
-    text = RELIABILITY.read_text()
+    text = REPLICATION.read_text()
     assert with_tables(text) == text, "run: python -m tools.doc_tables"
     assert [match[2] for match in _TABLE.finditer(text)] == ["transitions"]
 
@@ -135,7 +135,7 @@ def test_the_generated_references_are_current(page):
     """Every command, route and environment variable is listed and described."""
     text = page.read_text()
     assert with_tables(text) == text, "run: python -m tools.doc_tables"
-    rows = [cells(line) for line in text.splitlines() if line.startswith("| `")]
+    rows = [cells(line) for table in _TABLE.finditer(text) for line in table[4].splitlines() if line.startswith("| `")]
     assert rows
     assert [row[0] for row in rows if not row[1]] == []
 
@@ -219,9 +219,23 @@ def test_links_lead_somewhere(document: Path) -> None:
         assert not anchor or anchor in heading_anchors(path.read_text()), f"{document.name} links to {target}"
 
 
+def test_old_addresses_lead_to_a_heading():
+    for old, new in runpy.run_path(str(DOCS / "conf.py"))["MOVED"].items():
+        page, anchor = new.split("#")
+        assert not (DOCS / f"{old}.md").exists()
+        assert anchor in heading_anchors((DOCS / f"{page}.md").read_text()), new
+
+
+def test_the_classes_that_pages_name_are_exported():
+    for page in DOCUMENTS:
+        named = re.findall(r"\bdida\.([A-Z]\w+)", page.read_text())
+        assert [name for name in named if not hasattr(dida, name)] == [], page
+
+
 CONSOLE = DOCS / "reference" / "console.md"
 SCRIPTS = DOCS / "tutorial" / "puppetmaster.md"
 BY_HAND = DOCS / "howto" / "start-by-hand.md"
+RETRY = DOCS / "howto" / "retry.md"
 FROM_PYTHON = DOCS / "howto" / "use-from-python.md"
 
 # --- examples -----------------------------------------------------------------------------------------
@@ -428,46 +442,35 @@ def by_hand(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
 
 
 @pytest.mark.system
-def test_the_demo(place: Place) -> None:
-    """`make demo` prints what the tutorial shows."""
-    shown = next(block for block in blocks(SCRIPTS, "# Scripts and crashes") if "make demo" in block.text)
-    _, output = commands_of(shown.text)
-    (place.folder / "demo").write_text(place.here((ROOT / "pmscripts" / "demo").read_text()))
-    played = place.shell(f"twistd -n puppetmaster --pcs localhost:10000 --files {ROOT}/pmscripts < demo")
-    end = output.index("Next:")
-    place.compare(output[output.index("playing") : end], played)
-    alone = {name: value for name, value in os.environ.items() if name not in ("PYTHON", "MAKEFLAGS", "MAKELEVEL")}
-    make = ["make", "-n", "-o", ".venv/.installed", "demo"]
-    recipe = subprocess.run(make, cwd=ROOT, env=alone, capture_output=True, text=True)
-    play, _, hints = recipe.stdout.partition("\n")
-    assert play.endswith("twistd -n puppetmaster < pmscripts/demo")
-    hinted = subprocess.run(hints, shell=True, capture_output=True, text=True)
-    assert hinted.stdout.strip() == output[end:].strip()
+def test_the_demo(place):
+    """`make demo` completes its order with one charge, names the puppetmaster's script, and leaves nothing behind."""
+    output = place.shell("TMPDIR=$PWD python -m tools.demo")
+    assert "The bank got 2 requests and made 1 charge. There are 3 packets left." in output
+    assert "puppetmaster < pmscripts/demo" in output
+    assert list(place.folder.glob("dida-demo-*")) == []
 
 
+@pytest.mark.parametrize("name", ["demo", "baseline"])
 @pytest.mark.system
-def test_the_baseline(place: Place) -> None:
-    """The baseline prints what the tutorial shows."""
-    _, baseline = blocks(SCRIPTS, "# Scripts and crashes")
-    command, output = commands_of(baseline.text)
-    assert command == ".venv/bin/twistd -n puppetmaster < pmscripts/baseline"
-    (place.folder / "baseline").write_text(place.here((ROOT / "pmscripts" / "baseline").read_text()))
-    played = place.shell(f"twistd -n puppetmaster --pcs localhost:10000 --files {ROOT}/pmscripts < baseline")
-    place.compare(output, played)
+def test_the_stock_scripts(place, name):
+    """The scripts print what their page shows."""
+    shown = dict(commands_of(block.text) for block in blocks(SCRIPTS, "## Play a script"))
+    (place.folder / name).write_text(place.here((ROOT / "pmscripts" / name).read_text()))
+    played = place.shell(f"twistd -n puppetmaster --pcs localhost:10000 --files {ROOT}/pmscripts < {name}")
+    place.compare(shown[f".venv/bin/twistd -n puppetmaster < pmscripts/{name}"], played)
 
 
 @pytest.mark.system
 def test_getting_started(place):
-    """The README works as printed, and the first Python client works in its project."""
-    # Any node's address is enough for a client, and the gateway's port can be chosen.
-    gateway = place.ports["2000"] = free_port()
+    """The README works as printed, and so do the guides to Python and to retries in its project."""
+    gateway = free_port()
     place = evolve(place, forking=False)  # one system starts exactly as a user's does
     inside = evolve(place, folder=place.folder / "hello")
-    commands, down = blocks(README, "## Use it")[0].text.rstrip().rsplit("\n", 1)
+    commands, down = blocks(README, "### A new project")[0].text.rstrip().rsplit("\n", 1)
     try:
         output = place.shell(commands.replace("dida up", f"dida up --ports 21000 --http {gateway}"))
-        assert "Hello Eve, visit 1\nHello Eve, visit 2\n" in output
-        for block in blocks(FROM_PYTHON, "## Call your functions"):
+        assert "HELLO EVE, VISIT 1\n" in output
+        for block in blocks(FROM_PYTHON, "# Use DIDA from Python") + blocks(RETRY, "# Debug and retry failed runs"):
             inside.run(block)
         inside.shell(down)
     finally:
@@ -479,11 +482,10 @@ def test_getting_started(place):
     ("page", "heading"),
     [
         (BY_HAND, "## Talk to the nodes"),
-        (FROM_PYTHON, "## Run operators, and use records"),
-        (FROM_PYTHON, "## Use the storage alone"),
-        (FROM_PYTHON, "## Run a chain with Twisted"),
+        (PYTHON, "### Use the storage alone"),
+        (PYTHON, "### Run a chain with Twisted"),
     ],
-    ids=["by hand", "system", "storage", "chain"],
+    ids=["by hand", "storage", "chain"],
 )
 @pytest.mark.system
 def test_the_system_by_hand(by_hand: Place, page: Path, heading: str) -> None:
@@ -600,7 +602,7 @@ def test_the_references_on_a_project(place: Place) -> None:
 @pytest.mark.system
 def test_the_script_that_is_a_test(place: Place) -> None:
     """The script of the guide is taken by --check, and all that it expects comes."""
-    script, played = blocks(DOCS / "howto" / "write-a-script.md", "## A script that is a test")
+    script, played = blocks(SCRIPTS, "## A script that is a test")
     place.run(script)
     command = f"{commands_of(played.text)[0].removesuffix(' < script')} --files {ROOT}/pmscripts --pcs localhost:10000"
     place.shell(f"{command} --operators {ROOT}/operators --check < script")
@@ -612,7 +614,7 @@ def test_the_script_that_is_a_test(place: Place) -> None:
 @pytest.mark.system
 def test_the_seeds(place: Place) -> None:
     """The commands of the guide to seeds are taken, and find nothing."""
-    for block in blocks(DOCS / "howto" / "reproduce-a-seed.md", "# Reproduce a seed"):
+    for block in blocks(DOCS / "explanation" / "test-results.md", "## Reproduce a seed"):
         place.shell(commands_of(block.text)[0])
 
 

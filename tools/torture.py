@@ -1,7 +1,7 @@
 """Real storage nodes under crashes, pauses, restarts and joins, with clients that never stop; then the checkers.
 
 `python -m tools.torture --seconds 60` is the long form (a make target), the test suite runs a short one.
-Promises proven: see docs/explanation/reliability.md. What is measured and judged is printed; exit status 1 when
+Promises proven: see docs/reference/guarantees.md. What is measured and judged is printed; exit status 1 when
 anything is wrong.
 """
 

@@ -135,7 +135,7 @@ def resource(factory: Callable[[], Iterator[T]], /) -> Resource[T]: ...
 @overload
 def resource(factory: Callable[[], T], /) -> Resource[T]: ...
 def resource(factory: Callable[[], Any], /) -> Resource[Any]:
-    """Evaluate a function once per worker process, on first use. Await the call if it is an ``async def``.
+    """Evaluate a function once in each runner, on first use. Await the call if it is an ``async def``.
 
     On reload and shutdown, a generator is resumed after its ``yield``; a returned value's ``close()`` is called.
     """

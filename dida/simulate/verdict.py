@@ -231,7 +231,7 @@ class Verdict:
 
         Not where a session's updates were lost, or may have been discarded with one side of a partition, and only its
         refusals are left: a node that is being given a snapshot does not receive those
-        (docs/explanation/reliability.md, what can be lost).
+        (docs/reference/guarantees.md, what can be lost).
         """
         first, *others = [replica.state.executed for replica in replicas]
         for one, another in [*((first, other) for other in others), *((other, first) for other in others)]:

@@ -43,7 +43,12 @@ def test_the_tutorial(tmp_path):
 
 
 def test_the_flow_in_the_readme_is_that_of_the_tutorial():
-    assert blocks(README, "## Flows")[0].text in TUTORIAL.read_text()
+    assert blocks(README, "# DIDA")[0].text in TUTORIAL.read_text()
+
+
+@pytest.mark.parametrize("way", ["Django", "Celery"])
+def test_the_settings_in_the_readme_are_those_of_the_guides(way):
+    assert blocks(README, f"### {way}")[0].text in (DOCS / "howto" / f"{way.lower()}.md").read_text()
 
 
 def test_the_flow_patterns():
