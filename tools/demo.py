@@ -15,6 +15,7 @@ from pathlib import Path
 from threading import Event
 
 import dida
+from dida.cli.state import running_pid
 from dida.client.locate import FOLDER, SystemState, read_state
 from examples.checkout.payment_server import PaymentServer
 
@@ -59,7 +60,7 @@ def command(project: Path, *words: str) -> None:
 
 @contextmanager
 def system(keep: bool) -> Iterator[tuple[Path, SystemState]]:
-    """Run a copy of the example. With `keep`, it stays up if the demo succeeds."""
+    """Run a copy of the example. With `keep` it stays up afterwards. If the demo fails, only its files stay."""
     project = Path(tempfile.mkdtemp(prefix="dida-demo-"))
     stays = False
     try:
@@ -69,11 +70,14 @@ def system(keep: bool) -> Iterator[tuple[Path, SystemState]]:
         assert state is not None
         yield project, state
         stays = keep
+    except BaseException:
+        say(f"The logs are in {project / FOLDER}.")
+        raise
     finally:
-        if not stays:
-            if read_state(project / FOLDER):
-                command(project, "down")
-            shutil.rmtree(project)
+        if not stays and running_pid(project / FOLDER) is not None:
+            command(project, "down")
+    if not keep:
+        shutil.rmtree(project)
 
 
 def place_order(d: dida.Client, bank: Bank) -> None:
@@ -85,8 +89,10 @@ def place_order(d: dida.Client, bank: Bank) -> None:
         raise SystemExit(f"demo: the order has not reached the bank: it is {order.status().phase}")
 
     nodes = d.status()
-    worker = next(node for node in nodes if node["role"] == "worker" and node["active"])
-    storage = next(node for node in nodes if node["role"] == "storage")
+    worker = next((node for node in nodes if node["role"] == "worker" and node.get("active")), None)
+    storage = next((node for node in nodes if node["role"] == "storage" and node.get("ready")), None)
+    if worker is None or storage is None:
+        raise SystemExit("demo: the nodes do not answer: try again when the machine is less busy")
     say(f"2. The tea is reserved. Worker {worker['id']} has charged the card, and is waiting for the bank's answer.")
     for node in (worker, storage):
         os.kill(node["pid"], signal.SIGKILL)

@@ -157,6 +157,7 @@ def init(folder: Path) -> None:
     elif app.django:
         click.echo(f"\nMake sure that this is in {app.django}:")
         say(f"  {DJANGO_SETTING}")
+        click.echo('Before Django 6, also install django-tasks and add "django_tasks" to INSTALLED_APPS.')
     click.echo("\nNext:")
     if folder != Path():
         say(f"  cd {folder}")
