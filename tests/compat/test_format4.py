@@ -1,0 +1,42 @@
+"""Data in format 4 opens whole, and its runs finish. `format4/write.py` wrote it with release 0.4.0."""
+
+import shutil
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.test_docs import Place
+from tools.harness.nodes import free_port
+
+pytestmark = pytest.mark.system
+DATA = Path(__file__).with_name("format4")
+FINISH = """
+import dida
+from app4 import app
+
+with dida.connect() as d:
+    d.resume_queue("later")
+    print(d.find(key="flow").value(60), app.AsyncResult("chord").get(60), app.AsyncResult("retried").get(60))
+    print(len(d.runs(tags={"task_id": "half"}).runs))
+"""
+
+
+@pytest.mark.parametrize("source", ["data", "backups"])
+def test_a_deployed_flow_a_chord_and_a_retry_finish(source, tmp_path):
+    shutil.copytree(DATA / "project", tmp_path, dirs_exist_ok=True)
+    with tarfile.open(DATA / "data.tar.gz") as packed:
+        for member in packed:
+            if member.name.startswith(source):
+                (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
+                (tmp_path / member.name).write_bytes(packed.extractfile(member).read())
+    (tmp_path / "open").touch()
+    (tmp_path / "finish.py").write_text(FINISH)
+    place = Place(tmp_path)
+    if source == "backups":
+        place.shell("dida recover backups")
+    place.shell(f"dida up --detach --ports {free_port()} --http {free_port()}")
+    try:
+        assert place.shell("python finish.py") == "[1, 2, 13, 3] 7 again\n1\n"
+    finally:
+        place.shell("dida down")
