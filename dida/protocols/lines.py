@@ -132,9 +132,12 @@ Answer = Reply | Deferred[Reply] | LateReply | None
 class LineServer(Protocol):
     """The server side of one connection."""
 
+    # Python shares the names of only about 30 attributes among instances. Beyond that, each connection doubles in size.
+    __slots__ = ("_flush_call", "_hold", "_linger", "_patience", "_resumption")
+
     factory: LineServerFactory
     _scrape: Any = None
-    """The protocol that has taken over a request for metrics. One more attribute would enlarge every connection."""
+    """The protocol that has taken over a request for metrics."""
 
     def __init__(self, node: NodeCommands, clock: IReactorTime, max_line: int) -> None:
         self.node = node
