@@ -16,7 +16,7 @@ import click
 from dida.addresses import Address
 from dida.cli.connection import system
 from dida.cli.output import say, warn
-from dida.cli.state import FOLDER, STOP_ERRORS, read_state, running_pid
+from dida.cli.state import FOLDER, STOP_ERRORS, no_system_error, read_state, running_pid
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.protocols.clock import monotonic, sleep
 
@@ -49,7 +49,7 @@ def down(wait: float) -> None:
     """Stop this directory's system and list interrupted runs."""
     folder = Path(FOLDER).absolute()
     if running_pid(folder) is None:
-        raise UserError("no system is running in this directory: start one with dida up")
+        raise no_system_error()
     state = None
     try:
         state = read_state(folder)

@@ -25,7 +25,7 @@ _OPERATOR = re.compile(
 
 def is_existing_project(folder: Path) -> bool:
     """Return True for the directory of a Django project, a Python package or a Celery application."""
-    if (folder / "manage.py").is_file() or (folder / "pyproject.toml").is_file():
+    if any((folder / name).is_file() for name in ("manage.py", "src/manage.py", "pyproject.toml")):
         return True
     return bool(_celery_in([each for each in (folder / "src", folder) if each.is_dir()], depth=1))
 

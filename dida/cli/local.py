@@ -12,7 +12,7 @@ import click
 
 from dida.cli.inputs import read_input
 from dida.cli.layout import FreePorts, on_one_machine
-from dida.cli.review import check_blob_store, review
+from dida.cli.review import check_blob_store, review, warn_of_missing_config
 from dida.cli.scripted import PUPPETMASTER, check_after_nodes
 from dida.cli.settings import given_flags, options_of, settings
 from dida.cli.state import claim, refuse_second_system
@@ -71,6 +71,8 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
         refuse_unfinished_join(folder)
     project = settings(flags, machine)
     review(project, Path(CONFIG))
+    if machine is None:
+        warn_of_missing_config(project)
     check_data_root(project.data)
     check_blob_store(project, MachineFolder(folder / MEMBERSHIP))
     member = None

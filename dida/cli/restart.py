@@ -16,7 +16,7 @@ from dida.cli.layout import FreePorts, Layout, Node, issue_certificates, on_one_
 from dida.cli.output import report, say, warn
 from dida.cli.review import review
 from dida.cli.settings import fixed_part, options_of, settings
-from dida.cli.state import running_pid
+from dida.cli.state import no_system_error, running_pid
 from dida.client.declared import Declared
 from dida.client.locate import FOLDER, MEMBERSHIP, SystemState, read_state
 from dida.client.project import CONFIG, Project
@@ -46,7 +46,7 @@ def restart(what: str) -> None:
 
     folder = Path(FOLDER).absolute()
     if running_pid(folder) is None or (state := read_state(folder)) is None:
-        raise UserError("no system is running in this directory: start one with dida up")
+        raise no_system_error()
     if not state.pcs:
         raise UserError(f"this system was started with a script or by an earlier release: {ANEW}")
     if not (os.path.isdir(state.project) and folder.parent.samefile(state.project)):

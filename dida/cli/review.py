@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from dida.cli.output import warn
-from dida.client.locate import FOLDER, MEMBERSHIP
-from dida.client.project import Project, located, looks_like_no_directory
+from dida.client.locate import FOLDER, MEMBERSHIP, project_root
+from dida.client.project import CONFIG, Project, located, looks_like_no_directory
 from dida.errors import UserError
 from dida.security.machine import MachineFolder
 from dida.wire.app import APP
@@ -33,6 +33,21 @@ def review(project: Project, config: Path) -> None:
     if project.app and project.app.env_file:
         with suppress(UserError):  # the import reports it
             _review_env_file(project.app.env_file, config)
+
+
+def warn_of_missing_config(project: Project) -> None:
+    """Warn if `dida up` is about to start without the code that the user probably means it to run."""
+    from dida.cli.existing_project import is_existing_project
+
+    if os.path.exists(CONFIG) or project.operators or os.path.isdir("operators"):
+        return
+    root = project_root(Path.cwd().parent)
+    if root is not None and os.path.isfile(root / CONFIG):
+        warn(f"warning: this is a separate system: for that of the project, run dida up in {root}")
+        return
+    with suppress(OSError):
+        if is_existing_project(Path()):
+            warn(f"warning: there is no {CONFIG}, so the workers lack this project's code: run dida init first")
 
 
 def check_blob_store(project: Project, membership: MachineFolder) -> None:

@@ -143,7 +143,8 @@ def init(folder: Path) -> None:
 
     samples = {} if is_existing_project(folder) else SAMPLES
     if there := [name for name in (CONFIG, *samples) if os.path.lexists(folder / name)]:
-        raise UserError(f"{folder / there[0]} exists already: {'choose another folder' if samples else 'edit it'}")
+        advice = "edit it, or start its system with dida up" if CONFIG in there else "choose another folder"
+        raise UserError(f"{folder / there[0]} exists already: {advice}")
     app = App(("operators",), (".",) if (folder / "src").is_dir() else ()) if samples else app_of(folder)
     data = _data_directory(folder)
     for name, content in {CONFIG: SETTINGS.format(data=data, app=_table_of(app)), **samples}.items():

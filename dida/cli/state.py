@@ -6,10 +6,20 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 from typing import IO
 
-from dida.client.locate import FOLDER, STATE, read_state
+from dida.client.locate import FOLDER, STATE, project_root, read_state
 from dida.errors import UserError
 
-__all__ = ["FOLDER", "LAST_DATA", "STATE", "STOP_ERRORS", "claim", "read_state", "refuse_second_system", "running_pid"]
+__all__ = [
+    "FOLDER",
+    "LAST_DATA",
+    "STATE",
+    "STOP_ERRORS",
+    "claim",
+    "no_system_error",
+    "read_state",
+    "refuse_second_system",
+    "running_pid",
+]
 
 LAST_DATA = "last-data"
 """File with the path of the most recently used data directory."""
@@ -28,6 +38,14 @@ def running_pid(folder: Path) -> int | None:
     except BlockingIOError:
         return int((folder / "lock").read_text() or 0)
     return None
+
+
+def no_system_error() -> UserError:
+    """Return the error for a command that needs the system of the working directory, which has none."""
+    root = project_root(Path.cwd().parent)
+    if root is not None and running_pid(root / FOLDER) is not None:
+        return UserError(f"no system is running in this directory, but one is in {root}: run the command there")
+    return UserError("no system is running in this directory: start one with dida up")
 
 
 def refuse_second_system(folder: Path) -> None:

@@ -63,6 +63,18 @@ class Project:
             raise ImproperlyConfigured(f"LOGGING: {problem}: {type(cause).__name__}: {cause}") from problem
         return task_modules()
 
+    def warnings(self) -> list[str]:
+        """Return a warning if the project has tasks, and none of them is sent to DIDA."""
+        try:
+            from dida.django.backend import Backend
+            from dida.django.registry import imported_tasks
+        except ImportError:  # there is no Tasks API
+            return []
+        tasks = imported_tasks()
+        if tasks and not any(isinstance(task.get_backend(), Backend) for task in tasks):
+            return ['Django: tasks are not sent to DIDA: set "BACKEND": "dida.django.Backend" in TASKS']
+        return []
+
     def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]:
         """Return what the imports have declared with the tasks added, and hints for names that several tasks share."""
         if not self._testing:

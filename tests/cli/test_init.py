@@ -4,6 +4,8 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
+from dida.cli.review import warn_of_missing_config
+from dida.cli.state import claim
 from dida.client.project import Project, load, resolved
 from dida.disk.folder import DataFolder
 from dida.wire.app import App
@@ -96,3 +98,25 @@ def test_a_django_site_is_told_about_tasks(tmp_path):
     done = CliRunner().invoke(main, ["init", str(write(tmp_path, {"manage.py": MANAGE}))])
     assert '"BACKEND": "dida.django.Backend"' in done.output
     assert done.output.partition(f"cd {tmp_path}")[2].split()[0] == "@task"
+
+
+def test_a_django_site_in_src_is_found(tmp_path):
+    assert init(write(tmp_path, {"src/manage.py": MANAGE})).app.django == "mysite.settings.dev"
+
+
+@pytest.mark.parametrize(
+    ("files", "advice"),
+    [({"here/manage.py": ""}, "run dida init"), ({"dida.toml": "", "here/a.py": ""}, "run dida up in")],
+)
+def test_a_system_without_the_projects_code_gets_a_warning(tmp_path, monkeypatch, capsys, files, advice):
+    monkeypatch.chdir(write(tmp_path, files) / "here")
+    warn_of_missing_config(Project())
+    assert advice in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["down", "restart"])
+def test_a_subdirectory_is_told_where_the_system_runs(tmp_path, monkeypatch, command):
+    init(tmp_path)
+    monkeypatch.chdir(tmp_path / "operators")
+    with claim(tmp_path / ".dida"):
+        assert f"one is in {tmp_path}:" in CliRunner().invoke(main, [command]).output

@@ -145,6 +145,15 @@ def test_dida_check(tmp_path, files, expected):
     assert (bool(status), expected in output, len(lines)) == (bool(files), True, 1), output
 
 
+def test_dida_check_notices_that_the_backend_is_not_set(tmp_path):
+    files = {
+        "dida.toml": '[app]\ndjango = "settings"',
+        "settings.py": "INSTALLED_APPS = ['shop']",
+        "shop/tasks.py": "from django_tasks import task\n@task\ndef job(): ...",
+    }
+    assert "tasks are not sent to DIDA" in python(write(tmp_path, files), {}, "-m", "dida.cli.main", "check")[1]
+
+
 def test_operators_need_no_tasks_api(tmp_path):
     files = {
         "dida.toml": '[app]\ndjango = "settings"',

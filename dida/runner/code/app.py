@@ -40,6 +40,7 @@ class Framework(Protocol):
 
     def deployment_problem(self, directory: str) -> str: ...
     def set_up(self) -> list[str]: ...
+    def warnings(self) -> list[str]: ...
     def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]: ...
     def hooks(self, target: Target, declared: Hooks) -> Hooks: ...
 
@@ -336,7 +337,8 @@ class AppCode:
 
     def warnings(self) -> list[str]:
         """Return what the framework's settings ask for in vain. Raises LoadingError."""
-        return list(self._guarded("celery", self._celery.warnings)) if self._celery else []
+        frameworks = {"django": self._django, "celery": self._celery}
+        return [text for name, each in frameworks.items() if each for text in self._guarded(name, each.warnings)]
 
     def _label_of(self, name: str) -> str:
         target = self._targets[name]
