@@ -120,8 +120,8 @@ def _flow_timers_are_lost(launch: Any, jobs: Jobs, job: Any, inherited: bool = F
         jobs.timers.difference_update(jobs.flows._timers_of(job))
 
 
-def _signal_without_id(send: Any, jobs: Jobs, job: Any, name: str, value: str, id: str) -> None:
-    send(jobs, job, name, value, str(jobs.environment.now()))
+def _signal_without_id(send: Any, jobs: Jobs, job: Any, name: str, value: str, id: str, *rest: Any) -> Any:
+    return send(jobs, job, name, value, str(jobs.environment.now()), *rest)
 
 
 def _compensations_are_lost(load: Any, jobs: Jobs) -> None:

@@ -148,7 +148,11 @@ SCHEDULER_BUGS = tuple(
         ("refused atomic steps count", around(Proposals, "settle", _taken_as_committed), ATOMIC),
         ("flows on one key share a batch", ((Proposal, "conflicts", lambda *rest: False),), ATOMIC),
         ("atomic steps ignore later events", around(Proposals, "_holds", _blind_to_events), ATOMIC),
-        ("an atomic step hides its predecessor", around(WriteBuffer, "add", _forgets_writes), ATOMIC),
+        (
+            "an atomic step hides its predecessor",
+            (*around(WriteBuffer, "add", _forgets_writes), (Proposal, "note_versions", lambda *rest: None)),
+            ATOMIC,
+        ),
         ("live: readers see uncommitted items", around(Streams, "append", _shown_at_once), FAILOVERS),
         ("live: a repeated emit counts twice", around(Attempts, "emit", _counted_from_zero), FAILOVERS),
         ("live: no item is superseded", ((Attempts, "_supersede", lambda *rest: None),), FAILOVERS),

@@ -133,6 +133,7 @@ class Audit:
         elif old.phase == RUNNING and (job.phase in ENDED or retried):
             self._on_failure(old.child, job, retried)
         if job.phase == RUNNING:
+            assert len(job.steps) < len(job.operators), f"{job.id} has finished its steps, and is running again"
             self.world.started[job.child] = (job.operators[len(job.steps)],)
             if job.child in self.failed:
                 assert not (late := self._late(job.child, self.world.updates_of(job.child))), late
@@ -188,6 +189,8 @@ class Audit:
                 continue  # it was postponed in the same batch, perhaps after that start
             if other.phase == QUEUED and other.operator in POOLED and job.operators[0] not in POOLED:
                 continue  # a run that waits for a process holds up only those that need one too
+            if job.queue == NARROW.name and job.operators[0] in POOLED and other.number > job.number:
+                continue  # it may have held its key, while it waited for a process, before the other arrived
             if other.phase == QUEUED and not (other.not_before or other.serial or root_of(other, self.jobs).retry_id):
                 assert (-job.priority, job.number) < (-other.priority, other.number), f"{job.id} overtook {other.id}"
 
