@@ -133,13 +133,15 @@ class LineServer(Protocol):
     """The server side of one connection."""
 
     # Python shares the names of only about 30 attributes among instances. Beyond that, each connection doubles in size.
-    __slots__ = ("_flush_call", "_hold", "_linger", "_patience", "_resumption")
+    __slots__ = ("connected", "factory", "transport")
 
     factory: LineServerFactory
     _scrape: Any = None
     """The protocol that has taken over a request for metrics."""
 
     def __init__(self, node: NodeCommands, clock: IReactorTime, max_line: int) -> None:
+        self.connected = 0
+        self.transport = None
         self.node = node
         self.clock = clock
         self.introduction: PeerIdentity | None = None
