@@ -14,12 +14,11 @@ from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.ledger.effects import Acknowledge, LedgerEffect, LedgerEnvironment
 from dida.ledger.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
 from dida.ledger.ledger import Ledger
-from dida.ledger.table import LEADER
 from dida.scheduling.context import Context
 from dida.scheduling.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduling.tasks import Work
 from dida.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE
-from dida.wire.messages import LedgerRead, Ok, Reply, Status
+from dida.wire.messages import LedgerList, Ok, Reply, Status
 
 T = TypeVar("T")
 
@@ -149,23 +148,24 @@ class Election:
         yield from self._probe()
 
     def _probe(self) -> Work[DidaError | None]:
-        """Ask the storage whether it holds a ledger. Return its error, or None if it does."""
-        if isinstance(problem := (yield AskLedger(LedgerRead(LEADER, deadline=PROBE_TIMEOUT))), DidaError):
-            if problem.code not in TRANSIENT:
-                self._exists = bool(self._exists)
-            return problem
-        self._exists = True
+        """Ask the storage whether it holds a ledger, and return the error if it does not say.
+
+        Any row counts, because a recovery removes that of the leader.
+        """
+        reply = yield AskLedger(LedgerList(limit=1, deadline=PROBE_TIMEOUT))
+        if isinstance(reply, DidaError) and reply.code in TRANSIENT:
+            return reply
+        self._exists = bool(self._exists or reply.object.get("records") or reply.object.get("next"))
         return None
 
     def has_ledger(self) -> Work[bool]:
         """Return True if the storage holds a ledger. Raises Unavailable if it has never said."""
         if self.active or self._context.storage.unknown:
             return self.active
-        if problem := (yield from self._probe()):
-            if problem.code in (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME) and not self._heard:
-                raise Unavailable(f"durable runs are in the storage, which does not reply yet ({problem})")
-            return self.active
-        return True
+        problem = yield from self._probe()
+        if problem is not None and not self._heard:
+            raise Unavailable(f"durable runs are in the storage, which does not reply yet ({problem})")
+        return self.active or bool(self._exists)
 
     def on_presence(self, reply: Reply) -> None:
         """Take note of a node's reply to this scheduler's announcement."""
