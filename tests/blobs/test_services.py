@@ -208,7 +208,7 @@ def test_deleting_a_run_erases_its_blob_unless_that_was_stored_again(s3, store, 
     once = put(store, b"once")
     again = put(store, b"again")
     ended = time_of_day()
-    sleep(2 * blobs.SKEW)
+    sleep(2 * blobs.SKEW)  # so that the second upload is clearly after the run's end
     put(store, b"again")
     delete_run(once, ended)
     delete_run(again, ended)

@@ -4,7 +4,6 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from dida.cli.review import warn_of_missing_config
 from dida.cli.state import claim
 from dida.client.project import Project, load, resolved
 from dida.disk.folder import DataFolder
@@ -108,10 +107,10 @@ def test_a_django_site_in_src_is_found(tmp_path):
     ("files", "advice"),
     [({"here/manage.py": ""}, "run dida init"), ({"dida.toml": "", "here/a.py": ""}, "run dida up in")],
 )
-def test_a_system_without_the_projects_code_gets_a_warning(tmp_path, monkeypatch, capsys, files, advice):
+def test_a_system_without_the_projects_code_gets_a_warning(tmp_path, monkeypatch, files, advice):
     monkeypatch.chdir(write(tmp_path, files) / "here")
-    warn_of_missing_config(Project())
-    assert advice in capsys.readouterr().err
+    DataFolder("node", "storage", "s1").close()  # this is refused as --data, so that no system starts
+    assert advice in CliRunner().invoke(main, ["up", "--data", "node"]).output
 
 
 @pytest.mark.parametrize("command", ["down", "restart"])
