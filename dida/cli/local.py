@@ -58,8 +58,9 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
 
     State and logs are kept in .dida.
     """
+    from dida.cli.detach import go_on_in_background
     from dida.cli.generations import check_startable
-    from dida.cli.running import Running, go_on_in_background
+    from dida.cli.running import Running
     from dida.cli.supervisor import end_leftovers, refuse_copy
     from dida.pcs.data_root import check_data_root
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import resource
 import signal
 import sys
@@ -33,7 +32,6 @@ from dida.client.declared import Declared
 from dida.client.locate import FOLDER, STATE, SystemState
 from dida.client.project import CONFIG, Project
 from dida.errors import DidaError, TimedOut, Unavailable, plain
-from dida.file_modes import private
 from dida.pcs.messages import HURRIED
 from dida.protocols.clock import sleep
 from dida.security.files import write
@@ -330,35 +328,3 @@ def _report_data(data: str | None, folder: Path) -> None:
         warn(f"this system is memory-only: records are lost when it stops; use --data DIR, or set data in {CONFIG}")
     if os.path.isdir(previous) and not (data and os.path.realpath(data) == os.path.realpath(previous)):
         warn(f"the previous system here used --data {previous}: those records are still there, but are not loaded")
-
-
-def go_on_in_background(folder: Path) -> None:
-    """Return in a new process of a new session. This one prints what that prints, and ends when its system is ready."""
-    log = folder / "up.log"
-    sys.stdout.flush()
-    with open(log, "wb", opener=private) as output:
-        if (child := os.fork()) == 0:
-            os.setsid()
-            with open(os.devnull, "rb") as nothing:
-                os.dup2(nothing.fileno(), 0)
-            os.dup2(output.fileno(), 1)
-            os.dup2(output.fileno(), 2)
-            return
-    status = 0
-    is_over = False
-    with log.open("rb") as file:
-        unshown = b""
-        while not is_over:
-            sleep(0.05)  # a file can't be awaited
-            ended, status = os.waitpid(child, os.WNOHANG)
-            is_over = bool(ended) or (folder / STATE).exists()
-            *lines, unshown = (unshown + file.read()).split(b"\n")
-            for line in lines:
-                _pass_on(line.decode(errors="replace"))
-    sys.exit(os.waitstatus_to_exitcode(status))
-
-
-def _pass_on(line: str) -> None:
-    """Print a line of the process in the background, with the advice that holds for a detached system."""
-    line = line.replace("Next, in another terminal in this folder:", "Next:")
-    click.echo(re.sub("^Ctrl-C stops ", "dida down stops ", line), err=line.startswith("dida: "))
