@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import click
-from msgspec import convert, json
+from msgspec import json
 
+from dida import decoding
 from dida.addresses import Address
 from dida.cli import connection, founding, local
 from dida.cli.down import stop_system
@@ -276,7 +277,7 @@ def _unlist(folder: MachineFolder, name: str) -> None:
         reply = _one_success(_ask_servers(folder, UnlistServer(name), but=name))
     except UnknownVerb:
         raise BadRequest("the servers cannot change until every machine is upgraded: upgrade them first") from None
-    servers = convert(reply.object["servers"], ServerList)
+    servers = decoding.convert(reply.object["servers"], ServerList)
     folder.learn(servers)
     if len(servers.names) == 2:
         warn(TWO_SERVERS)
@@ -286,7 +287,7 @@ def _refresh_servers(folder: MachineFolder) -> None:
     """Bring the machine's list up to date, so that a request reaches the servers that have been added."""
     for reply in _ask_servers(folder, System()).values():
         if isinstance(reply, Ok) and "servers" in reply.object:
-            folder.learn(convert(reply.object["servers"], ServerList))
+            folder.learn(decoding.convert(reply.object["servers"], ServerList))
 
 
 @click.command()

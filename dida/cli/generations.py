@@ -11,8 +11,7 @@ from functools import partial
 from pathlib import Path
 from threading import Lock
 
-import msgspec
-
+from dida import decoding
 from dida.addresses import Address
 from dida.cli.output import report, say
 from dida.cli.state import LAST_DATA
@@ -90,7 +89,7 @@ class Exchange:
             reply = expect_ok(self._connections.ask(server, request, TIMEOUT)).object
         except UnknownVerb:  # an earlier release
             return Generation(), True
-        theirs = msgspec.convert(reply["highest"], Generation)
+        theirs = decoding.convert(reply["highest"], Generation)
         self._generations.hear(theirs)
         return theirs, not reply["behind"]
 
@@ -137,7 +136,7 @@ def must_rejoin(folder: MachineFolder, server: Address) -> bool:
         access = Access.by((folder.path / "ca.pem").read_text(), "")  # its own certificate may have expired
         with closing(Connection(server, access)) as connection:
             reply = expect_ok(connection.ask(ExchangeGeneration(), TIMEOUT))
-            theirs = msgspec.convert(reply.object["highest"], Generation)
+            theirs = decoding.convert(reply.object["highest"], Generation)
             if folder.machine.role == "server" or not theirs.number:
                 return theirs.rank > Generations(folder.path).own().rank
             return bool(connection.ask(renew_request(folder, 0), TIMEOUT).object.get("unknown"))

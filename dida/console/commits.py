@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from dida import decoding
 from dida.errors import UserError, shown
 from dida.versions import Version
 
@@ -28,7 +29,7 @@ def _version(kind: type, value: object) -> Version:
 def parse_transaction(text: str) -> NewTransaction:
     """Parse JSON, or raise UserError."""
     try:
-        return msgspec.json.decode(text, type=NewTransaction, dec_hook=_version)
+        return decoding.decode(text, type=NewTransaction, dec_hook=_version)
     except (ValueError, RecursionError) as problem:
         raise UserError(f"invalid commit: {problem}: write it like {EXAMPLE}") from None
 

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgspec
 
+from dida import decoding
 from dida.functions.annotations import field_annotations, is_model, is_pydantic_dataclass, reachable, unwrap
 from dida.functions.json_text import Number, dump, read_exactly, unsupported
 from dida.scalars import scalar_base
@@ -246,7 +247,7 @@ def decode_custom(kind: Any, data: Any) -> Any:
         base = scalar_base(kind)
         if base is None:
             raise TypeError(unsupported(kind))
-        return kind(msgspec.convert(data, base))
+        return kind(decoding.convert(data, base))
     try:
         return adapter_of(kind).validate(data)
     except Rejected as problem:

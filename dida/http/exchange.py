@@ -12,6 +12,7 @@ import msgspec
 from attrs import field, frozen
 from msgspec import Struct
 
+from dida import decoding
 from dida.client.conversation import Call, Conversation
 from dida.errors import STATUS, BadRequest, DidaError, plain
 from dida.http.events import RunEvents, StreamEvents
@@ -157,6 +158,6 @@ def decode_after(text: str) -> Timestamp:
     """Return what `encode_after` has written; BadRequest if it is something else."""
     try:
         data = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
-        return msgspec.json.decode(data, type=WireTimestamp)
+        return decoding.decode(data, type=WireTimestamp)
     except (ValueError, binascii.Error):
         raise BadRequest("invalid Dida-After: give the header of an earlier response") from None

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 from twisted.logger import Logger
 
+from dida import decoding
 from dida.errors import BadRequest, UserError
 from dida.protocols import tls
 from dida.protocols.clock import monotonic, time_of_day
@@ -51,7 +52,7 @@ class ScheduleState(Struct, frozen=True):
 def schedule_state(folder: Path) -> ScheduleState | None:
     """Return the state in a project's `.dida`; None if this machine makes no backups."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((folder / SCHEDULE_STATE).read_bytes(), type=ScheduleState)
+        return decoding.decode((folder / SCHEDULE_STATE).read_bytes(), type=ScheduleState)
     return None
 
 

@@ -10,6 +10,7 @@ import msgspec
 from attrs import field, frozen
 from twisted.logger import Logger
 
+from dida import decoding
 from dida.file_modes import private
 from dida.fsync import sync_file
 from dida.pcs.messages import NodeEntry
@@ -54,7 +55,7 @@ class KeptTable:
         """Return the content; nothing, and a line in the log, when it cannot be read."""
         try:
             with open(self.path, "rb") as file:
-                return msgspec.json.decode(file.read(), type=list[KeptEntry])
+                return decoding.decode(file.read(), type=list[KeptEntry])
         except FileNotFoundError:
             return []
         except (OSError, msgspec.MsgspecError) as problem:

@@ -309,7 +309,7 @@ def decode(
             members[form.words[-1]] = words[1 + plain :]
             words = words[: 1 + plain]
         members.update(zip(form.words, words[1:], strict=False))
-        return tag, msgspec.convert(members, kind, strict=False, dec_hook=_read)
+        return tag, msgspec.convert(members, kind, strict=False, dec_hook=_read)  # noqa: TID251 - prepared by _decoder
     except ValueError as problem:
         raise BadRequest(f"{_path(problem, form)}; expected: {form.usage}") from None
 

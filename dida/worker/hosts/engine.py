@@ -17,6 +17,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from dida import decoding
 from dida.addresses import NodeAddress
 from dida.chains.messages import StepCall
 from dida.chains.worker.effects import StepFailed
@@ -182,7 +183,7 @@ class EngineSteps:
         if request.begin:
             return self._begin(step, request, peer)
         try:
-            return step.exchange(msgspec.convert(request.messages, list[m.FromAttempt]))
+            return step.exchange(decoding.convert(request.messages, list[m.FromAttempt]))
         except msgspec.ValidationError as problem:
             return Error(BAD_REQUEST, (f"invalid messages: {problem}",))
 
