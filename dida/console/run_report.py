@@ -11,12 +11,13 @@ from attrs import frozen
 from dida.chains.records import Step, short_id
 from dida.console.flow_tree import tree_lines
 from dida.console.live import json_text
-from dida.console.style import cut, wrapped
+from dida.console.style import columns, cut, wrapped
 from dida.console.tables import WIDTH, minute, printable, table, tags_text
 from dida.records import Access
 
 MAX_KEY = 40
 """Longest part of a key that is shown, in characters."""
+MAX_PRINTED_LINES = 30
 MAX_TEXT = 2000
 """Longest part of a text that a terminal shows, in characters, over several lines."""
 INDENT = "      "
@@ -95,7 +96,7 @@ def run_report(
         lines += _paragraph("output" if state == "done" else "reason", text, width)
     lines += [INDENT + printable(line) for line in outcome.traceback.splitlines()]
     if outcome.printed:
-        lines += _paragraph("printed", outcome.printed, width)
+        lines += _printed(outcome.printed, width)
     for warning in outcome.warnings:
         lines += _paragraph("warning", warning, width)
     if outcome.rounds:
@@ -130,7 +131,7 @@ def _steps(outcome: Outcome, tree: Mapping[str, Any], width: int | None) -> list
         for how, touches in groupby(step.records, lambda touch: touch.how):
             lines += _paragraph(how, ", ".join(_record(touch, width) for touch in touches), width, INDENT)
         if step.printed:
-            lines += _paragraph("printed", step.printed, width, INDENT)
+            lines += _printed(step.printed, width, INDENT)
         if flow and flow["position"] == position:
             lines, drawn = lines + drawn, []
     return lines + shown[len(outcome.steps) :] + drawn
@@ -146,10 +147,20 @@ def _right(rows: list[list[str]], *columns: int) -> Iterable[list[str]]:
     return [[cell.rjust(widths.get(column, 0)) for column, cell in enumerate(row)] for row in rows]
 
 
+def _printed(text: str, width: int | None, indent: str = "  ") -> list[str]:
+    """Return a step's output line by line. On a terminal, only its beginning is shown."""
+    lines: list[str] = []
+    for line in text.strip("\n").split("\n"):
+        lines += _paragraph("" if lines else "printed", line, width, indent) if line or not lines else [""]
+    if width is not None and len(lines) > MAX_PRINTED_LINES + 1:
+        lines[MAX_PRINTED_LINES:] = _paragraph("", f"… and {len(lines) - MAX_PRINTED_LINES} more lines", width, indent)
+    return lines
+
+
 def _paragraph(name: str, text: str, width: int | None, indent: str = "  ") -> list[str]:
     """Return the text after its name, over as many lines as it needs."""
     start = f"{indent}{name:<9} "
     text = printable(text) or '""'
-    if width is None:
+    if width is None or columns(start + text) <= width:
         return [start + text]
     return wrapped(cut(text, MAX_TEXT), max(width, 40), start, " " * len(start))

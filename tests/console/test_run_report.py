@@ -85,3 +85,16 @@ def test_a_run_that_goes_on() -> None:
 def test_a_cancelled_plain_run_is_called_cancelled() -> None:
     outcome = Outcome(run="r1-x", phase="cancelled")
     assert run_report("failed", "cancelled, at A at position 0", outcome)[0] == "run      r1-x  cancelled, 0.0 ms"
+
+
+def test_printed_lines_stay_apart():
+    def shown(text):
+        return run_report("failed", "why", Outcome(printed=text), 80)[3:-1]
+
+    assert shown("Traceback:\n  File a\n\nValueError\n") == [
+        "  printed   Traceback:",
+        "              File a",
+        "",
+        "            ValueError",
+    ]
+    assert shown("x\n" * 500)[30:] == ["            … and 470 more lines"]
