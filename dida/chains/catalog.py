@@ -325,4 +325,5 @@ def meant(name: str, names: Collection[str], code: str = "") -> str:
     if not names:
         return "the workers have no operators: check their operators folder (--operators)"
     rest = f" and {len(names) - MAX_SHOWN} more" if len(names) > MAX_SHOWN else ""
-    return f"the workers have {', '.join(sorted(names)[:MAX_SHOWN])}{rest}: add its file to their folder, or correct it"
+    own_first = sorted(names, key=lambda each: (each.startswith(("celery.", "dida.")), each))
+    return f"the workers have {', '.join(own_first[:MAX_SHOWN])}{rest}: add its file to their folder, or correct it"

@@ -15,7 +15,18 @@ from msgspec.inspect import BoolType, DictType, FloatType, IntType, UnionType, t
 from dida.cli.connection import F, asks, system
 from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
-from dida.errors import NO_SUCH_RUN, STATUS, TIMED_OUT, UNAVAILABLE, BadRequest, DidaError, LineTooLong, NoSuchRun
+from dida.errors import (
+    NO_SUCH_RUN,
+    STATUS,
+    TIMED_OUT,
+    UNAVAILABLE,
+    BadRequest,
+    DidaError,
+    LineTooLong,
+    NoSuchOperator,
+    NoSuchRun,
+    shown,
+)
 from dida.wire.options import Option, RunOptions, sent
 
 if TYPE_CHECKING:
@@ -163,8 +174,22 @@ def run(
     """
     chain, application = chain_of(operators, app)
     with system(url, deadline=STARTING if timeout is None else min(STARTING, max(1.0, timeout))) as d:
-        started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application)
+        try:
+            started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application)
+        except (BadRequest, NoSuchOperator) as problem:
+            if operators and _is_swapped(d, input, operators[-1]):
+                raise DidaError(problem.code, f"{shown(operators[-1])} is not an operator; {INPUT_FIRST}") from None
+            raise
         follow(started, detach, timeout, form)
+
+
+def _is_swapped(d: Client, first: str, last: str) -> bool:
+    """Return True if the first argument of `dida run` names an operator, and the last one does not."""
+    try:
+        names = {each["operator"] for each in d.operators()}
+    except DidaError:
+        return False
+    return first in names and last not in names
 
 
 def wait_for(run: Run, timeout: float | None) -> Outcome:

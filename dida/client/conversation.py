@@ -23,7 +23,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dida import errors
-from dida.addresses import Address, StorageAddress, entry_address
+from dida.addresses import Address, StorageAddress, entry_address, is_loopback
 from dida.blobs.references import MAX_ON_LINE, NO_STORE, PREFIX, Packed, expanded, pack, size_on_line, value_reference
 from dida.client.health import Health, health_of, with_the_dead
 from dida.client.operations import (
@@ -275,7 +275,9 @@ class Conversation:
             urls = " ".join(map(str, self.nodes.urls))
             if isinstance(problem, DidaError) and problem.code in (FORBIDDEN, TLS_REQUIRED):
                 raise problem  # somebody is there
-            raise Unavailable(f"cannot reach a DIDA node at {urls} ({problem}): is it running? try dida up")
+            is_local = any(url.host == "localhost" or is_loopback(url.host) for url in self.nodes.urls)
+            where = "" if is_local else " on its machine, and check the network"
+            raise Unavailable(f"cannot reach a DIDA node at {urls} ({problem}): is it running? try dida up{where}")
 
     def _learn_servers(self, source: Address, nodes: KnownNodes) -> None:
         """Take the list of servers from a reply, unless that is from some worker machine."""

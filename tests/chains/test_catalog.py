@@ -115,3 +115,8 @@ def test_answers_follow_the_lists():
     assert lists.has_flow(["checkout"], "")
     lists.on_unknown("w1")
     assert not lists.has_flow(["checkout"], "")
+
+
+def test_a_hint_names_the_users_tasks_before_those_of_celery():
+    names = {"shop.mail", "dida.celery.record_ending", *(f"celery.task{n}" for n in range(10))}
+    assert meant("Zzz", names).startswith("the workers have shop.mail, celery.task0,")

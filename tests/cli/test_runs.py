@@ -242,6 +242,14 @@ def test_a_mistyped_command_gets_a_hint(url, words, hint):
     assert hint in done.output
 
 
+@pytest.mark.parametrize("text", ["Eve", "Eve Smith", "12"])
+def test_an_operator_before_its_input_gets_a_hint(url, text):
+    swapped, wrong = (CliRunner().invoke(main, ["run", first, text, "--url", url]) for first in ("Sleeps", "nothing"))
+    assert "the input comes first" in swapped.output
+    assert "the input comes first" not in wrong.output
+    assert swapped.exit_code == wrong.exit_code != 0
+
+
 def test_deploying_a_project_without_an_app_ships_only_its_operators(url, tmp_path):
     assert CliRunner().invoke(main, ["init", str(tmp_path)]).exit_code == 0
     (tmp_path / "dida.toml").write_text('data = "data"')
