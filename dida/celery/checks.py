@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 from celery import Task
@@ -29,10 +29,19 @@ _UNSUPPORTED = {
 _QUEUE_LIMITS = ("expires", "message_ttl", "max_length", "max_length_bytes")
 
 
-def warnings_for(app: Any) -> list[str]:
-    """Return one line for each finding. None has a URL, which may contain a password."""
+def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
+    """Return one line for each finding. None has a URL, which may contain a password.
+
+    `earlier_modules` were imported before the application existed.
+    """
     tasks = [task for name, task in sorted(app.tasks.items()) if not is_built_in(name)]
     found = [*_connection(app.conf), *_worker(app), *_queues(app), *_tasks(app, tasks), *_pool(app, tasks)]
+    unbound = [task for task in tasks if task.__module__ in earlier_modules]
+    if unbound:
+        found.append(
+            f"{unbound[0].name} is imported without the application, so delay() may use the default broker:"
+            " import the application in the __init__.py beside the settings"
+        )
     return [f"Celery: {text}" for text in found]
 
 

@@ -9,6 +9,7 @@ from types import ModuleType
 from typing import Any
 
 from celery import Celery
+from celery._state import _get_active_apps
 from celery.app.utils import find_app
 
 from dida.celery.checks import warnings_for
@@ -27,9 +28,12 @@ class Project:
         id, address = worker
         if address:
             os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
+        modules, apps = set(sys.modules), set(_get_active_apps())
         self.app = find_app(name, imp=import_module)
         if not isinstance(self.app, Celery):
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
+        self._earlier_modules = modules if "django" in modules and self.app not in apps else set()
+        """What Django has imported without creating the application, as it would in a web server."""
         self._worker = workers[self.app] = Worker(self.app, id)
 
     def set_up(self) -> list[ModuleType]:
@@ -56,7 +60,7 @@ class Project:
 
     def warnings(self) -> list[str]:
         """Return the settings that are unsupported, or work differently."""
-        return warnings_for(self.app)
+        return warnings_for(self.app, self._earlier_modules)
 
     def start(self, is_pooled: bool) -> None:
         """See `Worker.start`."""

@@ -9,7 +9,6 @@ from typing import Any
 
 from dida.addresses import Address
 from dida.cli.layout import Layout, Node
-from dida.cli.output import report
 from dida.cli.progress import showing_progress
 from dida.client.sockets import Connections
 from dida.errors import DidaError, TimedOut, Unavailable, plain
@@ -99,21 +98,25 @@ class Control:
             if not rest_is_ready and (rest_is_ready := all(node.role in optional for node in waiting.values())):
                 ends = monotonic() + patience
 
-    def check_imports(self, nodes: Iterable[Node], app: App | None, strict: bool = True) -> None:
-        """Warn if ready workers cannot import their application. They go on, since saving a fix reloads it.
+    def check_imports(self, nodes: Iterable[Node], app: App | None, strict: bool = True) -> list[str]:
+        """Return ready workers' warnings about their application. A failed import is one, since a fix reloads it.
 
         If it is `strict`, an import that has exceeded the project's own `import-timeout` raises Unavailable instead.
         """
         workers: dict[str, list[str]] = {}
+        warnings: list[str] = []
         for node in (node for node in nodes if node.role == "worker" and app is not None):
             with suppress(DidaError):  # it has ended since, which is reported elsewhere
-                workers.setdefault(self.ask(Tell(node.id, "status")).get("app_problem", ""), []).append(node.id)
+                status = self.ask(Tell(node.id, "status"))
+                workers.setdefault(status.get("app_problem", ""), []).append(node.id)
+                warnings += status.get("app_warnings", ())
         workers.pop("", None)
         for problem, ids in workers.items():
             text = f"{', '.join(ids)} cannot import the application: {problem}"
             if strict and import_timeout(app, 0) and RAISE_IMPORT_TIMEOUT in problem:
                 raise Unavailable(text)
-            report(f"warning: {text}", error=True)
+            warnings.append(text)
+        return list(dict.fromkeys(warnings))
 
     def stop(self, entry: NodeEntry, within: float | None = None, forget: bool = False) -> str:
         """Stop a node, at once after `within` seconds. Return what went wrong if it keeps data; otherwise nothing."""

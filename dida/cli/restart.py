@@ -147,7 +147,8 @@ def _replace(
         return
     try:
         control.await_ready([node], app=app)
-        control.check_imports([node], app)
+        for text in control.check_imports([node], app):
+            report(f"warning: {text}", error=True)
     except Unavailable as problem:
         raise Unavailable(f"{problem.words[0]}; no further node was restarted") from None
 

@@ -59,6 +59,8 @@ class Running:
         self._options = options
         self._declared = Declared(project)
         self._started = False
+        self._warnings: list[str] = []
+        """About the application. They are printed last, where they are seen."""
         self._passphrase = os.environ.pop(PASSPHRASE, "")  # the nodes, and the code that they run, must not get it
         if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
             os.environ.setdefault("MALLOC_ARENA_MAX", "2")  # else glibc reserves 64 MiB for each thread of a worker
@@ -106,7 +108,7 @@ class Running:
             interruptible()
             self._start(supervisor, layout)
             supervisor.control.await_ready(layout.nodes, app=project.app)
-            supervisor.control.check_imports(layout.nodes, project.app)
+            self._warnings = supervisor.control.check_imports(layout.nodes, project.app)
             state = self._state(layout, certificate)
             self._declare(state, len(layout.schedulers) > 1)
             self._announce(state, browser)
@@ -134,7 +136,8 @@ class Running:
             self._start(supervisor, layout)
             for node in supervisor.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app):
                 report(f"waiting  {node.id} serves once it has the records, and a majority of the servers is running")
-            supervisor.control.check_imports(layout.nodes, self._project.app, strict=False)  # others need this machine
+            # A slow import must not stop this machine, which the others need.
+            self._warnings = supervisor.control.check_imports(layout.nodes, self._project.app, strict=False)
             upkeep.check()
             applied = json.encode([self._project.queues, self._project.schedules], enc_hook=str)
             is_founder = machine.name == machine.settings.servers[0] and not generation_of(self._folder).server
@@ -229,6 +232,8 @@ class Running:
         if state.http:
             report(f"Dashboard: {state.http}")
         report("Ctrl-C stops the system." if absent is None else "Ctrl-C stops this machine's nodes.")
+        for text in self._warnings:
+            report(f"warning: {text}", error=True)
         self._start_backups(state)
         self._record(state)
         if browser and state.http:

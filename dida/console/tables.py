@@ -311,7 +311,7 @@ _SHOWN_ELSEWHERE = (
     *("notes", "log", "policy", "gossip_delay", "sessions", "pid", "memory", "max_memory", "metrics"),
     *("auth", "identity", "certificate_ends", "project", "leading", "leader", "term", "faults"),
     *("lineage", "retired", "data_loss", "data_losses", "servers", "absent", "machine", "serves", "app_problem"),
-    *("time", "clock", "release", "problems", "leader_silent", "gateways", "unrevoked", "format"),
+    *("time", "clock", "release", "problems", "leader_silent", "gateways", "unrevoked", "format", "app_warnings"),
 )
 _HIDDEN = {"storage": ("executed",), "pcs": ("failed",), "worker": ("runners",)}
 """By role, what says nothing to a person."""

@@ -15,6 +15,7 @@ from functools import partial
 from threading import Lock, Thread
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import (
@@ -35,6 +36,7 @@ from dida.protocols.forks import leave_nothing_to_children
 from dida.runner import messages as m
 from dida.runner.attempt import Attempt
 from dida.runner.code.app import AppCode
+from dida.runner.code.loading import LoadingError
 from dida.runner.code.source import Code
 from dida.runner.deferreds import run_on_reactor
 from dida.runner.failures import lacking
@@ -55,7 +57,7 @@ from dida.runner.process.launch import (
 )
 from dida.runner.step_threads import StepThreads
 from dida.runner.turns import Turns
-from dida.wire.deployments import Manifest
+from dida.wire.deployments import MAX_WARNINGS, Manifest
 from dida.wire.flows import turn_after
 
 _log = Logger()
@@ -255,6 +257,17 @@ def _show_twisted_log() -> None:
     globalLogBeginner.beginLoggingTo([observer], discardBuffer=True, redirectStandardIO=False)
 
 
+def _manifest_of(code: Code, launch: m.Launch) -> Manifest:
+    """Only the worker's own application reports warnings here, since `dida deploy` prints those of a deployment."""
+    if not isinstance(code, AppCode):
+        return Manifest()
+    try:
+        warnings = [] if launch.source.deployment else code.warnings()
+    except LoadingError as problem:
+        warnings = [str(problem)]
+    return replace(code.manifest(), warnings=tuple(warnings[:MAX_WARNINGS]))
+
+
 def main() -> None:
     """Load the code and serve the worker until it closes its pipe."""
     os.setsid()  # in a background group of the worker's terminal, one program's prompt would stop the whole runner
@@ -272,7 +285,7 @@ def main() -> None:
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), "shared")
     gc.freeze()
     runner = SharedRunner(reactor, pipes, code, launch)
-    pipes.send(m.Loaded(0, code.manifest() if isinstance(code, AppCode) else Manifest()))
+    pipes.send(m.Loaded(0, _manifest_of(code, launch)))
     reactor.addReader(_Reader(pipes, runner))
     LoopingCall(runner.beat).start(m.BEAT_INTERVAL, now=False).addErrback(_logged)
     reactor.callWhenRunning(ignore_requests_to_stop)

@@ -15,6 +15,8 @@ MAX_BUNDLE = 10 * 2**20
 PART = 64 * 1024
 """The most bytes of one part of a bundle."""
 MAX_PARTS = MAX_BUNDLE // PART
+MAX_WARNINGS = 10
+"""The most warnings that `dida deploy` and `dida up` print about an application."""
 DEPLOY_TIMEOUT = 90.0
 """Seconds for the workers to fetch and import a bundle."""
 MAX_INSTALL_TIMEOUT = 14_400.0
@@ -54,7 +56,7 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     app: bool = False
     """True for an application, which workers of release 0.2 cannot run."""
     warnings: tuple[str, ...] = ()
-    """For whoever deploys it; they are not stored."""
+    """For whoever deploys or starts it; they are not stored."""
     installer: str = ""
     """The program that has installed its requirements on this worker. It is not stored either."""
     pooled: tuple[str, ...] = ()

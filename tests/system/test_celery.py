@@ -12,8 +12,9 @@ from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostErr
 
 from dida.client import shared
 from dida.errors import DidaError
-from tests.support.apps import is_alive
+from tests.support.apps import is_alive, write
 from tests.support.machines import Machine
+from tests.system.test_up import running
 from tools.harness.nodes import ROOT, free_port, until
 from tools.harness.systems import DurableSystem
 
@@ -117,3 +118,18 @@ def test_the_example(tmp_path):
         assert "paid 13" in machine("""run '["tea", "cup"]' order""")
     finally:
         machine.power_off()
+
+
+@pytest.mark.parametrize("package", ["", "from .celery import app"])
+def test_up_ends_with_what_keeps_a_django_site_from_sending_its_tasks(tmp_path, package):
+    files = {
+        "dida.toml": '[app]\ndjango = "shop.settings"\ncelery = "shop.celery:app"',
+        "shop/__init__.py": package,
+        "shop/settings.py": "INSTALLED_APPS = ['shop']",
+        "shop/celery.py": "from celery import Celery\napp = Celery()",
+        "shop/tasks.py": "from celery import shared_task\n@shared_task\ndef job(): ...",
+    }
+    with running(write(tmp_path, files)) as text:
+        end = text.partition("dida down stops the system.")[2]
+    assert "warning: Celery: tasks are not sent to DIDA" in end
+    assert ("shop.tasks.job is imported without the application" in end) == (not package)

@@ -54,7 +54,7 @@ def test_up_shows_progress_and_reloads_and_restarts_follow_a_changed_setting(tmp
 
 def test_up_warns_of_any_other_import_error_and_goes_on(tmp_path):
     with running(project(tmp_path, 60, "None")) as text:
-        assert "warning: w1 cannot import the application: tasks.py line 3: TypeError" in text
+        assert "warning: w1 cannot import the application: tasks.py line 3: TypeError" in text.splitlines()[-1]
 
 
 def test_a_deployment_brings_its_own_time(tmp_path):

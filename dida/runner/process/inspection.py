@@ -29,12 +29,10 @@ from dida.runner.process.children import end_children_with_this_process
 from dida.runner.process.crashes import MAX_DUMP, failed_import, watched_import
 from dida.runner.process.interpreter import python_command
 from dida.wire.app import APP
-from dida.wire.deployments import Manifest
+from dida.wire.deployments import MAX_WARNINGS, Manifest
 
 MAX_DETAILS = 4 * 2**20
 """The most bytes of signatures and schemas in a manifest, which the ledger keeps for each version."""
-MAX_WARNINGS = 10
-"""The most warnings of a deployment."""
 
 
 class Check(msgspec.Struct, frozen=True):

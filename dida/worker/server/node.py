@@ -413,7 +413,7 @@ class WorkerNode(NodeCommands):
             stuck_threads=self.operators.threads.stuck,
             **({"runners": runners} if runners else {}),
             **({"labels": self.operators.labels} if self.operators.labels else {}),
-            **({"app_problem": problem} if (problem := self.versions.app and self.versions.app.problem) else {}),
+            **(self.versions.app.status() if self.versions.app else {}),
             reports=self.reports.waiting,
             gossip_delay=round(self.gossip_delay * 1000),
             debug=self.debug,

@@ -99,6 +99,14 @@ class OwnApp:
         """Why it cannot be imported, unless a deployment has taken its place."""
         return "" if self._shadowed else self._invalid or self._current.runners.problem
 
+    def status(self) -> dict[str, object]:
+        """Return what the worker's `status` says about it."""
+        if self.problem:
+            return {"app_problem": self.problem}
+        if self.manifest.warnings and not self._shadowed:
+            return {"app_warnings": self.manifest.warnings}
+        return {}
+
     @property
     def newest_edit(self) -> tuple[float, str]:
         """The time and the path of the file that was saved last."""
