@@ -1,4 +1,4 @@
-"""What `dida check` and `dida deploy` say about Celery's settings that DIDA ignores or treats differently."""
+"""The warnings about those of Celery's settings that DIDA ignores or treats differently."""
 
 from __future__ import annotations
 
@@ -35,14 +35,18 @@ def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
     `earlier_modules` were imported before the application existed.
     """
     tasks = [task for name, task in sorted(app.tasks.items()) if not is_built_in(name)]
-    found = [*_connection(app.conf), *_worker(app), *_queues(app), *_tasks(app, tasks), *_pool(app, tasks)]
+    found = [*_connection(app.conf), *_import_order(tasks, earlier_modules)]
+    found += [*_worker(app), *_queues(app), *_tasks(app, tasks), *_pool(app, tasks)]
+    return [f"Celery: {text}" for text in found]
+
+
+def _import_order(tasks: list[Any], earlier_modules: Container[str]) -> Iterator[str]:
     unbound = [task for task in tasks if task.__module__ in earlier_modules]
     if unbound:
-        found.append(
+        yield (
             f"{unbound[0].name} is imported without the application, so delay() may use the default broker:"
             " import the application in the __init__.py beside the settings"
         )
-    return [f"Celery: {text}" for text in found]
 
 
 def _connection(conf: Any) -> Iterator[str]:
@@ -67,7 +71,7 @@ def _worker(app: Any) -> Iterator[str]:
 
 
 def _queues(app: Any) -> Iterator[str]:
-    for queue in app.amqp.queues.values():
+    for queue in list(app.amqp.queues.values()):
         shown = queue.alias or queue.name
         if isinstance(queue, Broadcast):
             yield f"the Broadcast queue {shown} is unsupported: send to one labelled queue for each worker"
@@ -81,7 +85,7 @@ def _queues(app: Any) -> Iterator[str]:
 
 
 def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
-    limited = [task for task in tasks if rate(task.rate_limit) and not app.conf.worker_disable_rate_limits]
+    limited = [task for task in tasks if _has_rate_limit(task) and not app.conf.worker_disable_rate_limits]
     for limit in dict.fromkeys(task.rate_limit for task in limited):
         names = _named([task for task in limited if task.rate_limit == limit])
         suggested = limit if "/" in str(limit) else f"{limit}/s"
@@ -98,6 +102,13 @@ def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
     priorities += (route.get("priority") for route in static_routes(app))
     if any(each is not None for each in priorities) or options.get("queue_order_strategy") == "priority":
         yield "a higher priority starts first, as on RabbitMQ: Redis had the opposite order, so reverse its numbers"
+
+
+def _has_rate_limit(task: Any) -> bool:
+    try:
+        return bool(rate(task.rate_limit))
+    except (KeyError, ValueError):  # it is malformed
+        return True
 
 
 def _pool(app: Any, tasks: list[Any]) -> Iterator[str]:

@@ -40,6 +40,7 @@ class Control:
         self._pcs = pcs
         self._connections = Connections(Access.given(certificate) if certificate else Access())
         self._say = say
+        self._warned: set[str] = set()
         self.awaited: dict[int, list[str]] = {}
         """The steps that cannot run again, by the pid of each worker whose stop is waiting for some."""
 
@@ -99,7 +100,7 @@ class Control:
                 ends = monotonic() + patience
 
     def check_imports(self, nodes: Iterable[Node], app: App | None, strict: bool = True) -> list[str]:
-        """Return ready workers' warnings about their application. A failed import is one, since a fix reloads it.
+        """Return workers' new warnings about their application. A failed import is one, since a fix reloads it.
 
         If it is `strict`, an import that has exceeded the project's own `import-timeout` raises Unavailable instead.
         """
@@ -116,7 +117,9 @@ class Control:
             if strict and import_timeout(app, 0) and RAISE_IMPORT_TIMEOUT in problem:
                 raise Unavailable(text)
             warnings.append(text)
-        return list(dict.fromkeys(warnings))
+        new = [text for text in dict.fromkeys(warnings) if text not in self._warned]
+        self._warned.update(new)
+        return new
 
     def stop(self, entry: NodeEntry, within: float | None = None, forget: bool = False) -> str:
         """Stop a node, at once after `within` seconds. Return what went wrong if it keeps data; otherwise nothing."""

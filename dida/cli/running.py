@@ -180,6 +180,7 @@ class Running:
         finally:
             for number in (signal.SIGTERM, signal.SIGHUP):  # a second dida down must not release the lock early
                 signal.signal(number, signal.SIG_IGN)
+            self._print_warnings()  # they may explain why the start has failed
             (self._folder / STATE).unlink(missing_ok=True)
             errors = stop() if can_stop else []
             if self._started and not self._project.data:
@@ -232,12 +233,15 @@ class Running:
         if state.http:
             report(f"Dashboard: {state.http}")
         report("Ctrl-C stops the system." if absent is None else "Ctrl-C stops this machine's nodes.")
-        for text in self._warnings:
-            report(f"warning: {text}", error=True)
+        self._print_warnings()
         self._start_backups(state)
         self._record(state)
         if browser and state.http:
             webbrowser.open(state.http)
+
+    def _print_warnings(self) -> None:
+        while self._warnings:
+            report(f"warning: {self._warnings.pop(0)}", error=True)
 
     def _start_backups(self, state: SystemState) -> None:
         from dida.backup.schedule import Schedule

@@ -25,7 +25,6 @@ from dida.errors import (
     LineTooLong,
     NoSuchOperator,
     NoSuchRun,
-    shown,
 )
 from dida.wire.options import Option, RunOptions, sent
 
@@ -178,7 +177,7 @@ def run(
             started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application)
         except (BadRequest, NoSuchOperator) as problem:
             if operators and _is_swapped(d, input, operators[-1]):
-                raise DidaError(problem.code, f"{shown(operators[-1])} is not an operator; {INPUT_FIRST}") from None
+                raise DidaError(problem.code, *problem.words[:-1], f"{problem.words[-1]}; {INPUT_FIRST}") from None
             raise
         follow(started, detach, timeout, form)
 

@@ -17,7 +17,8 @@ from dida.records import Access
 
 MAX_KEY = 40
 """Longest part of a key that is shown, in characters."""
-MAX_PRINTED_LINES = 30
+PRINTED_LINES = 15
+"""How many lines are shown from each end of a step's output."""
 MAX_TEXT = 2000
 """Longest part of a text that a terminal shows, in characters, over several lines."""
 INDENT = "      "
@@ -148,12 +149,13 @@ def _right(rows: list[list[str]], *columns: int) -> Iterable[list[str]]:
 
 
 def _printed(text: str, width: int | None, indent: str = "  ") -> list[str]:
-    """Return a step's output line by line. On a terminal, only its beginning is shown."""
+    """Return a step's output line by line. On a terminal, the middle of a long one is left out."""
     lines: list[str] = []
-    for line in text.strip("\n").split("\n"):
+    for line in text.replace("\r\n", "\n").strip("\n").split("\n"):
         lines += _paragraph("" if lines else "printed", line, width, indent) if line or not lines else [""]
-    if width is not None and len(lines) > MAX_PRINTED_LINES + 1:
-        lines[MAX_PRINTED_LINES:] = _paragraph("", f"… and {len(lines) - MAX_PRINTED_LINES} more lines", width, indent)
+    hidden = len(lines) - 2 * PRINTED_LINES
+    if width is not None and hidden > 1:
+        lines[PRINTED_LINES:-PRINTED_LINES] = _paragraph("", f"… {hidden} more lines: see dida logs", width, indent)
     return lines
 
 
@@ -161,6 +163,6 @@ def _paragraph(name: str, text: str, width: int | None, indent: str = "  ") -> l
     """Return the text after its name, over as many lines as it needs."""
     start = f"{indent}{name:<9} "
     text = printable(text) or '""'
-    if width is None or columns(start + text) <= width:
+    if width is None or max(len(text), columns(start + text)) <= width:
         return [start + text]
     return wrapped(cut(text, MAX_TEXT), max(width, 40), start, " " * len(start))

@@ -57,7 +57,7 @@ from dida.runner.process.launch import (
 )
 from dida.runner.step_threads import StepThreads
 from dida.runner.turns import Turns
-from dida.wire.deployments import MAX_WARNINGS, Manifest
+from dida.wire.deployments import Manifest, bounded_warnings
 from dida.wire.flows import turn_after
 
 _log = Logger()
@@ -265,7 +265,7 @@ def _manifest_of(code: Code, launch: m.Launch) -> Manifest:
         warnings = [] if launch.source.deployment else code.warnings()
     except LoadingError as problem:
         warnings = [str(problem)]
-    return replace(code.manifest(), warnings=tuple(warnings[:MAX_WARNINGS]))
+    return replace(code.manifest(), warnings=tuple(bounded_warnings(warnings)))
 
 
 def main() -> None:

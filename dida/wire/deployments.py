@@ -17,6 +17,7 @@ PART = 64 * 1024
 MAX_PARTS = MAX_BUNDLE // PART
 MAX_WARNINGS = 10
 """The most warnings that `dida deploy` and `dida up` print about an application."""
+MAX_WARNING_LENGTH = 1000
 DEPLOY_TIMEOUT = 90.0
 """Seconds for the workers to fetch and import a bundle."""
 MAX_INSTALL_TIMEOUT = 14_400.0
@@ -62,6 +63,14 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     pooled: tuple[str, ...] = ()
     """The operators with `isolation="pool"`."""
     pool: PoolDefaults | None = None
+
+
+def bounded_warnings(warnings: list[str]) -> list[str]:
+    """Return the first warnings in a form that a message can carry, and count the others."""
+    first = [text.encode(errors="backslashreplace").decode()[:MAX_WARNING_LENGTH] for text in warnings[:MAX_WARNINGS]]
+    if len(warnings) > MAX_WARNINGS:
+        first.append(f"dida check lists {len(warnings) - MAX_WARNINGS} more warnings")
+    return first
 
 
 def deploy_timeout(import_timeout: float) -> float:

@@ -39,6 +39,7 @@ def application(task=None, **settings):
         ({"task_protocol": 1}, "task_protocol"),
         ({"task": {"rate_limit": "10/m"}}, 'rate = "10/m"'),
         ({"task_annotations": {"*": {"rate_limit": 5}}}, 'rate = "5/s"'),
+        ({"task": {"rate_limit": "10/min"}}, "rate_limit of shop.echo"),
         ({"task": {"priority": 0}}, "Redis had the opposite order"),
         ({"task": {"Strategy": "shop:strategy"}}, "Strategy of shop.echo"),
         ({"task_queues": [Broadcast("all")]}, "Broadcast queue all"),

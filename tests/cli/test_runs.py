@@ -246,6 +246,7 @@ def test_a_mistyped_command_gets_a_hint(url, words, hint):
 def test_an_operator_before_its_input_gets_a_hint(url, text):
     swapped, wrong = (CliRunner().invoke(main, ["run", first, text, "--url", url]) for first in ("Sleeps", "nothing"))
     assert "the input comes first" in swapped.output
+    assert swapped.output.startswith(wrong.output.strip())
     assert "the input comes first" not in wrong.output
     assert swapped.exit_code == wrong.exit_code != 0
 

@@ -97,4 +97,5 @@ def test_printed_lines_stay_apart():
         "",
         "            ValueError",
     ]
-    assert shown("x\n" * 500)[30:] == ["            … and 470 more lines"]
+    long = [line.strip() for line in shown("".join(f"{number}\r\n" for number in range(500)))]
+    assert (long[14:17], long[-1]) == (["14", "… 470 more lines: see dida logs", "485"], "499")

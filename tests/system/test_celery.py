@@ -14,7 +14,7 @@ from dida.client import shared
 from dida.errors import DidaError
 from tests.support.apps import is_alive, write
 from tests.support.machines import Machine
-from tests.system.test_up import running
+from tests.system.test_up import SMALL, dida, running
 from tools.harness.nodes import ROOT, free_port, until
 from tools.harness.systems import DurableSystem
 
@@ -133,3 +133,17 @@ def test_up_ends_with_what_keeps_a_django_site_from_sending_its_tasks(tmp_path, 
         end = text.partition("dida down stops the system.")[2]
     assert "warning: Celery: tasks are not sent to DIDA" in end
     assert ("shop.tasks.job is imported without the application" in end) == (not package)
+
+
+def test_up_bounds_its_warnings_and_prints_them_even_if_it_fails(tmp_path):
+    queues = "[kombu.Queue(f'{n}\\udcff', expires=1) for n in range(6)]"
+    files = {
+        "dida.toml": '[app]\ncelery = "shop:app"\n[schedules.x]\nevery = "1h"\noperators = "job"\nqueue = "mail"',
+        "shop.py": f"import celery, kombu\napp = celery.Celery(task_queues={queues})",
+    }
+    status, text = dida(write(tmp_path, files), "up", *SMALL, "--ports", str(free_port()))
+    dida(tmp_path, "down")
+    assert status != 0
+    assert "there is no queue mail" in text
+    assert text.count("warning: Celery:") == 10
+    assert "dida check lists 4 more warnings" in text

@@ -29,7 +29,7 @@ from dida.runner.process.children import end_children_with_this_process
 from dida.runner.process.crashes import MAX_DUMP, failed_import, watched_import
 from dida.runner.process.interpreter import python_command
 from dida.wire.app import APP
-from dida.wire.deployments import MAX_WARNINGS, Manifest
+from dida.wire.deployments import Manifest, bounded_warnings
 
 MAX_DETAILS = 4 * 2**20
 """The most bytes of signatures and schemas in a manifest, which the ledger keeps for each version."""
@@ -189,8 +189,8 @@ def _bounded(found: Manifest, directory: str, for_check: bool) -> Manifest:
         list(dict.fromkeys(text.replace(directory + os.sep, "") for text in found.warnings)),
         found.details,
     )
-    if not for_check and len(warnings) > MAX_WARNINGS:
-        warnings[MAX_WARNINGS:] = [f"dida check lists {len(warnings) - MAX_WARNINGS} more warnings"]
+    if not for_check:
+        warnings = bounded_warnings(warnings)
     if len(msgspec.json.encode(details)) > MAX_DETAILS:
         details = _without_schemas(details)
         warnings.append(f"the operators' schemas exceed {MAX_DETAILS >> 20} MiB, so they are not listed")
