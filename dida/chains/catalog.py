@@ -15,6 +15,7 @@ from attrs import define
 from dida.wire.app import APP
 from dida.wire.deployments import Manifest
 from dida.wire.flows import SEMANTICS
+from dida.wire.live import LEDGER_FORMAT, TASKS_FORMAT
 
 MAX_NAMES = 20_000
 """The most class names that are kept of one worker; a worker with more may have any operator."""
@@ -57,6 +58,8 @@ class Catalog:
         """The location of the blob store (`dida.blobs.store`); empty if there is none."""
         self.without_blobs: set[str] = set()
         """The workers that are too old for it."""
+        self.older_formats: dict[str, int] = {}
+        """The newest ledger format of each worker that is older than this release."""
         self.outdated_workers: set[str] = set()
         """The workers that are older than ledger format 4."""
         self.has_outdated_scheduler = False
@@ -86,6 +89,19 @@ class Catalog:
         """The deployment for new plain runs; empty: the workers' own folders."""
         self.deployed = 0.0
         """When that became current, in seconds since 1970."""
+
+    def set_format(self, worker: str, format: int) -> None:
+        """Note the newest ledger format that a worker understands."""
+        self.forget_format(worker)
+        if format < LEDGER_FORMAT:
+            self.older_formats[worker] = format
+        if format < TASKS_FORMAT:
+            self.outdated_workers.add(worker)
+
+    def forget_format(self, worker: str) -> None:
+        """Stop holding newer features back for a worker that is gone."""
+        self.older_formats.pop(worker, None)
+        self.outdated_workers.discard(worker)
 
     def of(self, code: str) -> Catalog | BundleCatalog:
         """Return the catalog for runs that are pinned to that deployment."""

@@ -32,6 +32,8 @@ class LedgerEnvironment:
     """True while all other schedulers understand the rows that came after release 0.2."""
     may_postpone: bool = False
     """True while they all understand format 4, in which a step can wait for its next attempt."""
+    scheduler_format: int = 0
+    """The newest format that all schedulers understand; 0 while that is unknown."""
     shared_commits: bool = False
     """True while all storage nodes accept users' keys in a ledger commit."""
     splittable: bool = False
@@ -48,6 +50,10 @@ class LedgerEnvironment:
     def __attrs_post_init__(self) -> None:
         what = "ended runs or idempotency keys"
         self.clock_jumps = ClockJumps(what, self.now(), self.wall(), self.warn)
+
+    def supports(self, format: int) -> bool:
+        """Return True if every scheduler and every known worker understands a format, from 5 on."""
+        return self.scheduler_format >= format and all(each >= format for each in self.catalog.older_formats.values())
 
 
 class Launch(Struct, frozen=True):

@@ -78,6 +78,8 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     """True if all schedulers were known to be newer than release 0.2, so that a successor need not wait to find out."""
     may_postpone: bool = False
     """True if they were all known to understand format 4."""
+    format: int = 0
+    """The newest format that they were all known to understand. Releases before 0.5 leave it out."""
 
 
 class Sleep(Struct, frozen=True):
@@ -170,9 +172,7 @@ class Leadership:
         old = self.leader or Leader("", "", 0, ())
         urls = (*(url for url in old.urls if url != self._url), self._url)[-MAX_URLS:]
         term = max(old.term + 1, int(self._environment.wall() * 1000))
-        self.leader = Leader(
-            self._url, self._life, term, urls, staged=old.staged, upgraded=old.upgraded, may_postpone=old.may_postpone
-        )
+        self.leader = replace(old, url=self._url, life=self._life, term=term, urls=urls, beat=0, after={}, busy=0.0)
         merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
         yield RoleChanged()
         yield from self._commit({})
@@ -267,8 +267,10 @@ class Leadership:
     def _commit(self, writes: Writes, steps: Sequence[Proposal] = (), **changes: Any) -> Work[Sequence[Proposal]]:
         """Commit the writes, and return the steps that were committed with them."""
         assert self.leader is not None
-        changes["upgraded"] = self._environment.upgraded if self.ledger else self.leader.upgraded
-        changes["may_postpone"] = self._environment.may_postpone if self.ledger else self.leader.may_postpone
+        if self.ledger:
+            changes["upgraded"] = self._environment.upgraded
+            changes["may_postpone"] = self._environment.may_postpone
+            changes["format"] = self._environment.scheduler_format
         attempts: list[tuple[Leader, Sequence[Proposal]]] = []
         sent = self._environment.now()
         usual = min(self._durations)  # one stall, as when a storage node fails, must not delay a takeover

@@ -25,7 +25,6 @@ from dida.chains.scheduling import LeastActive, Load
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
 from dida.wire.flows import SEMANTICS
-from dida.wire.live import LEDGER_FORMAT
 from dida.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.wire.runs import ListOperators
 
@@ -363,8 +362,7 @@ class Workers:
                 (self._catalog.without_blobs.discard if "blobs" in found else self._catalog.without_blobs.add)(
                     worker.id
                 )
-                outdated = self._catalog.outdated_workers
-                (outdated.add if found.get("format", 0) < LEDGER_FORMAT else outdated.discard)(worker.id)
+                self._catalog.set_format(worker.id, found.get("format", 0))
                 if "threads" in found:
                     self._catalog.threads[worker.id] = found["threads"]
                     self._catalog.semantics[worker.id] = found.get("semantics", 0)
@@ -413,7 +411,7 @@ class Workers:
         """Stop holding back the features that a worker is too old for."""
         self._catalog.semantics.pop(worker.id, None)
         self._catalog.without_blobs.discard(worker.id)
-        self._catalog.outdated_workers.discard(worker.id)
+        self._catalog.forget_format(worker.id)
 
     def _forget(self, worker: Worker) -> None:
         worker.link.stop()

@@ -17,7 +17,7 @@ from dida.ledger.ledger import Ledger
 from dida.scheduling.context import Context
 from dida.scheduling.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduling.tasks import Work
-from dida.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE
+from dida.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE, TASKS_FORMAT
 from dida.wire.messages import LedgerList, Ok, Reply, Status
 
 T = TypeVar("T")
@@ -208,7 +208,7 @@ class Election:
     def check_format(self, feature: str, on_workers: bool) -> None:
         """Do the same for a feature of format 4, which the workers may have to understand too."""
         catalog = self.environment.catalog
-        if self._lacks(LEDGER_FORMAT) or (on_workers and catalog.outdated_workers):
+        if self._lacks(TASKS_FORMAT) or (on_workers and catalog.outdated_workers):
             raise BadRequest(f"{feature} {NEEDS_FORMAT}")
         if not self.environment.may_postpone:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
@@ -220,9 +220,13 @@ class Election:
         now = environment.now()
         self._formats = {each: self._formats.get(each, (None, float("-inf"))) for each in self._others}
         all_known = all(format is not None for format, _ in self._formats.values())
-        is_outdated = environment.catalog.has_outdated_scheduler = self._lacks(LEDGER_FORMAT)
+        is_outdated = environment.catalog.has_outdated_scheduler = self._lacks(TASKS_FORMAT)
         environment.upgraded = not self.has_older and (all_known or bool(leader and leader.upgraded))
         environment.may_postpone = not is_outdated and (all_known or bool(leader and leader.may_postpone))
+        assumed = leader.format if leader else 0
+        environment.scheduler_format = min(
+            [LEDGER_FORMAT, *(format or assumed for format, _ in self._formats.values())]
+        )
         for each in self._others if self.state.ledger is not None else ():
             format, asked = self._formats[each]
             if now >= asked + CHECK_INTERVAL:
