@@ -110,6 +110,25 @@ def _short_names(run: RunRecord) -> tuple[str, str]:
     return run.id.partition("-")[0], short_id(run.id)
 
 
-def call_id(flow: str, generation: int, command: int) -> str:
+BY_POSITION, BY_CONTENT = 0, 1
+"""The schemes for the ids of a flow's calls, and so for their idempotency keys.
+
+After a recovery from a backup, a flow may make a different call at the same position. Since ledger format 5, the id
+therefore depends on the operator and its input too.
+"""
+
+
+def call_id(flow: str, generation: int, command: int, scheme: int, operator: str, input: str) -> str:
     """Return the id of the run that a flow's command starts."""
-    return computed(f"{flow} {generation} {command}", "", (), "")
+    return _child_id(f"{flow} {generation} {command}", scheme, operator, input)
+
+
+def undo_id(call: str, scheme: int, operator: str, input: str) -> str:
+    """Return the id of the run that undoes a call."""
+    return _child_id(f"{call} undo", scheme, operator, input)
+
+
+def _child_id(position: str, scheme: int, operator: str, input: str) -> str:
+    if scheme == BY_POSITION:
+        return computed(position, "", (), "")
+    return computed(position, input, (operator,), "")

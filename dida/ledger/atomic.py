@@ -92,6 +92,8 @@ class Proposals:
         environment = jobs.environment
         if not environment.shared_commits or session.worker in environment.catalog.outdated_workers:
             return None
+        if job.id_scheme and session.worker in environment.catalog.older_formats:  # it would compute other ids
+            return None
         if job.fresh or job.idle_retry or history.spare or len(history.commands) < history.careful_until:
             return None
         if not self._is_allowed(job) or (
@@ -101,7 +103,9 @@ class Proposals:
         backlog = jobs.backlogs[DEFAULT_QUEUE]
         if backlog.queued and job not in backlog.running and len(backlog.running) >= environment.room():
             return None
-        return RunAhead(job.generation, session.commands, dict(self._after), job.traceparent, self._flows.now())
+        return RunAhead(
+            job.generation, session.commands, dict(self._after), job.traceparent, self._flows.now(), job.id_scheme
+        )
 
     def _is_allowed(self, job: Job) -> bool:
         """Return True unless the default queue, the storage or a cancellation keeps a flow from running ahead."""
@@ -152,7 +156,8 @@ class Proposals:
         job, history = it.job, self._flows.histories[it.job.id]
         entries: list[Entry] = []
         for number, step in enumerate(it.steps.steps, len(history.commands)):
-            start, run = round(step.result.time - step.ms / 1000, 6), call_id(job.id, job.generation, number)
+            start = round(step.result.time - step.ms / 1000, 6)
+            run = call_id(job.id, job.generation, number, job.id_scheme, step.call.name, step.call.value)
             entries += RecordedCommand("call", start, step.call.name, digest(step.call.value), run), step.result
             it.children.append(self._child(it, step, run, start))
         it.segment = history.propose(entries)

@@ -86,7 +86,8 @@ class Commands:
         known = spellings(it) if history.spare and it.kind == "call" else ()
         spare = next((marker for each in known for marker in history.spare.get((it.name, each), ())), None)
         value = spare.input if spare else value
-        run = call_id(job.id, job.generation, number) if it.kind in ("call", "owe") else ""
+        has_run = it.kind in ("call", "owe")
+        run = call_id(job.id, job.generation, number, job.id_scheme, it.name, it.value) if has_run else ""
         until = 0.0 if it.seconds is None else now + it.seconds
         recorded_run = spare.id if spare else run
         history.append(RecordedCommand(it.kind, now, it.name, value, recorded_run, it.target, until, it.request))

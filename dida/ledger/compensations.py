@@ -6,7 +6,7 @@ waits for its children to end, and then runs its compensations one by one, newes
 
 from __future__ import annotations
 
-from dida.chains.run_ids import computed
+from dida.chains.run_ids import undo_id
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import COMPENSATING, DEFAULT_QUEUE, ENDED, Job, PendingCompensation
 from dida.wire.flows import CallOptions
@@ -45,7 +45,7 @@ class Compensations:
             return
         if job.undo:
             options = CallOptions(**{name: job.option(name) for name in sent(SingleRunOptions) if name != "deadline"})
-            id = computed(f"{job.id} undo", "", (), "")
+            id = undo_id(job.id, job.id_scheme, *job.undo)
             rows.append(PendingCompensation(id, *job.undo, job.queue, options=options, call=job.undo_call))
         heir = self._jobs.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
         for row in rows:

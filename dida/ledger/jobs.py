@@ -9,6 +9,7 @@ from itertools import islice
 from sortedcontainers import SortedSet
 
 from dida.chains.records import Step
+from dida.chains.run_ids import BY_CONTENT
 from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
 from dida.functions.warnings import MAX_WARNINGS
@@ -145,6 +146,8 @@ class Jobs:
         """Queue a new run. Raises BadRequest."""
         self.backlog(job.queue)
         job.number = self.number = self.number + 1
+        if not job.parent and self.environment.supports(5):
+            job.id_scheme = BY_CONTENT
         job.start = job.start or round(self.environment.wall(), 3)
         if job.client_id:
             self.retention.runs[job.client_id] = job.id
@@ -155,6 +158,7 @@ class Jobs:
         """Queue a call or a compensation, which uses the same code as its parent."""
         child.parent, child.code, child.traceparent = parent.id, parent.code, parent.traceparent
         child.application = child.application or parent.application
+        child.id_scheme = parent.id_scheme
         self.add(child)
         if child.undoing and (history := self.flows.histories.get(parent.id)):
             history.append(Marker("compensation", child.id, child.operator, input=digest(child.input)))

@@ -124,6 +124,8 @@ class RunAhead(Struct, frozen=True, array_like=True, gc=False):
     traceparent: str
     time: float = 0.0
     """The leader's time of day. A leader of release 0.3, which would keep no runs for the steps, leaves it out."""
+    id_scheme: int = 0
+    """The flow's scheme for those ids (`dida.chains.run_ids`)."""
 
 
 class Progress(Struct, frozen=True, array_like=True, gc=False):

@@ -44,7 +44,7 @@ def run_ahead(worker: WorkerState, turn: Turn, first: Turned) -> Work[Turned]:
             break
         if now < worker.slow.get(call.name, now) or buffer.bytes + len(call.value) > MAX_BYTES // 4:
             break
-        run = call_id(turn.run, turn.ahead.generation, number + len(steps))
+        run = call_id(turn.run, turn.ahead.generation, number + len(steps), turn.ahead.id_scheme, call.name, call.value)
         start = clock_offset + now
         trial = buffer.copy()
         events = (Event("result", start, number + len(steps)),)
