@@ -17,6 +17,7 @@ from benchmarks.browser import pages, streams, watched
 from benchmarks.calls import calls
 from benchmarks.celery_rows import celery
 from benchmarks.cluster import resize, slow_server
+from benchmarks.contention import contention
 from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
@@ -366,6 +367,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "backlog": ledger.backlog,
     "flows": ledger.flows,
     "calls": calls,
+    "contention": contention,
     "runners": runners,
     "pool": pool,
     "celery": celery,

@@ -72,3 +72,15 @@ def compute(seconds: float) -> None:
 @dida.operator(isolation="pool")
 def compute_in_pool(seconds: float) -> None:
     compute(seconds)
+
+
+@dida.operator(atomic=True)
+def transfer(ctx: dida.Context, amount: int) -> None:
+    ctx.state.update("source", int, lambda balance: balance - amount)
+    ctx.state.update("target", int, lambda balance: balance + amount)
+
+
+@dida.flow
+async def transfers(flow: dida.Flow, calls: int) -> None:
+    for _ in range(calls):
+        await flow.call(transfer, 1)

@@ -6,7 +6,7 @@ snapshot and then needs no further check, so writers cannot starve it.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from random import SystemRandom
 from typing import Any, ClassVar, TypeVar
 
@@ -142,7 +142,11 @@ async def transact(
         pause = SystemRandom().uniform(0, min(BACKOFF * 2 ** min(tries, 10), MAX_BACKOFF)) if tx.writes else 0.0
         if (now := await call(Backoff(pause))) is not None and now >= (ends := ends or now + seconds):
             break
-    keys = ", ".join(map(repr, list(reply.stale)[:5]))
-    raise DidaError(
-        TIMED_OUT, f"the transaction had {tries + 1} conflicts, last on {keys}, and changed nothing: retry it"
-    )
+    conflicts = describe_conflicts(tries + 1, reply.stale)
+    raise DidaError(TIMED_OUT, f"the transaction had {conflicts}, and changed nothing: retry it")
+
+
+def describe_conflicts(count: int, keys: Iterable[str]) -> str:
+    """Return the number of a transaction's conflicts and the first keys of the last one, for an error message."""
+    names = ", ".join(map(repr, list(keys)[:5]))
+    return f"{count} {'conflict' if count == 1 else 'conflicts'}, last on {names}"

@@ -190,6 +190,8 @@ class Connection:
         else:
             cause = "the limit is --operator-timeout"
         text = f"did not return within {self.seconds:.1f} s, {cause}"
+        if (contender := self.storage.contender) is not None and contender.summary:
+            text += f"; its transaction had {contender.summary}"
         self.give_up("timeout", f"the step {text}")
         failed = StepFailed(text + remark)
         failed.final = policy.final_timeout

@@ -39,6 +39,7 @@ from dida.worker.hosts.pool import Pool
 from dida.worker.hosts.shared import Runners
 from dida.worker.hosts.slots import Slots
 from dida.worker.server.buffered_storage import BufferedStorage
+from dida.worker.server.contention import Contention
 from dida.worker.server.listing import OperatorNames, names_in_folder
 from dida.worker.server.run_storage import LiveCalls, RunStorage
 from dida.worker.server.step_log import LogOfSteps
@@ -116,6 +117,7 @@ class Operators:
         )
         self.pool = Pool(self.runner_settings, CodeSource(folder.path, search_path=search_path(None)), folder.path)
         """The pool for the worker's own folder."""
+        self._contention = Contention(reactor)
         self._connections: set[Connection] = set()
         self._bundles: WeakKeyDictionary[Runners, EngineBundle] = WeakKeyDictionary()
 
@@ -215,6 +217,7 @@ class Operators:
         if buffer is not None and isinstance(storage, BufferedStorage):
             storage.buffer = buffer
         storage.live = live
+        storage.contender = self._contention.contender(request.start, limit)
         if self._tracer_provider is not None:
             request = _in_own_span(request, self._tracer_provider)
         connection = Connection(request, policy, storage, limit, budget, printed)

@@ -37,6 +37,7 @@ from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import Commit, Create, Delete, Epoch, Read, Replace, Request, UpdateIf, Write
 from dida.wire.texts import ENVELOPE, plain
+from dida.worker.server.contention import Contender
 
 AT_ONCE = 100
 """Results that are delivered in one turn of the reactor: an operator may read what the run knows without end."""
@@ -107,6 +108,8 @@ class RunStorage(AsyncStorage):
         self._keep_defaults = keep_defaults
         self.live: LiveCalls | None = None
         """Of a step of a durable run."""
+        self.contender: Contender | None = None
+        """Set on a worker, where steps that conflict take turns."""
         self.awaited: dict[str, Version | None] = {}
         """What the step had read, if it has raised `Wait`."""
         self.deadline = deadline
@@ -169,7 +172,7 @@ class RunStorage(AsyncStorage):
                 return self._commit(Commit(*words[:2]), words[2:])
             if type(request) is Backoff:
                 self._check()
-                return self._in_order(deferLater(self._storage_client.reactor, request.seconds), lambda result: None)
+                return self._in_order(self._pause(request.seconds), lambda result: None)
             if type(request) is KeepDefaults:
                 return self._in_order(maybeDeferred(self._keep_defaults, request.text), lambda result: None)
             if type(request) is AnyDeleted:
@@ -179,6 +182,11 @@ class RunStorage(AsyncStorage):
             return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
             return self._refused(problem)
+
+    def _pause(self, seconds: float) -> Deferred[None]:
+        if self.contender is None:
+            return deferLater(self._storage_client.reactor, seconds)
+        return self.contender.pause(seconds, self.deadline / 2)  # like any call, it ends within the deadline
 
     async def _any_deleted(self, request: AnyDeleted) -> bool:
         if self._history.has_updates_ahead:
@@ -196,6 +204,8 @@ class RunStorage(AsyncStorage):
 
     def _read(self, request: Read, key: str, version: Version | None) -> Deferred[Record]:
         """Return the record: that version, or the one that the run has seen, or the newest."""
+        if self.contender is not None:
+            self.contender.on_read()
         first = key not in self._versions or version not in (None, self._versions[key])
         call = self._made("r", key, *(() if version is None else (str(version),)))
         if call.answered:
@@ -257,13 +267,14 @@ class RunStorage(AsyncStorage):
         call = self._made("t", "", text)
         if call.answered:
             return self._again(call, self._commit_again, partial(self._has_committed, commit))
-        call.outcome = outcome
-        self._history.committing |= bool(outcome)
+        overtaken = self.contender.overtaken_keys(commit) if outcome and self.contender else []
 
         def work() -> Deferred[Committed]:
             return self._storage_client.call_as(self._in_flight(), commit, self.deadline, self._update(call, key))
 
         def note(call: Call, result: Committed) -> None:
+            if self.contender is not None:
+                self.contender.on_commit(commit, overtaken or result.stale)
             unpinned = self._has_committed(commit, call, result)
             if result and commit.writes:
                 shards = len(self._storage_client.replicas.groups)
@@ -271,6 +282,10 @@ class RunStorage(AsyncStorage):
             else:
                 self._history.checked(call, result.stale, unpinned)
 
+        if overtaken:  # all of its reads count as stale, so that it repeats them in its turn
+            return self._really(call, succeed(Committed(stale=commit.checks)), note)
+        call.outcome = outcome
+        self._history.committing |= bool(outcome)
         texts = (key, text, *outcome[:1])
         fits = not commit.writes or self._fits(*texts)
         asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, *texts))
@@ -388,6 +403,8 @@ class RunStorage(AsyncStorage):
     def close(self, why: str) -> None:
         """Refuse further calls: the step has ended. Calls that the operator has given up are not unanswered."""
         self._closed = why
+        if self.contender is not None:
+            self.contender.leave()
         for slot in [slot for slot in self._slots if slot.answer.called]:
             if slot.note is not None:
                 self._slots.remove(slot)
