@@ -11,6 +11,7 @@ from typing import Any
 from celery import Celery
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
+from kombu.utils.imports import symbol_by_name
 
 from dida.celery.checks import warnings_for
 from dida.celery.definition import definition_of_task, epilogue_for
@@ -21,6 +22,28 @@ from dida.functions.definition import Definition
 from dida.wire.deployments import PoolDefaults
 
 
+def _find_application(name: str) -> Any:
+    """Find it as `celery -A` does, but raise a module's own error, which Celery takes for a sign of a wrong guess."""
+    if ":" in name:
+        return symbol_by_name(name)
+    failures: list[Exception] = []
+
+    def import_candidate(module: str, package: str | None = None) -> ModuleType:
+        try:
+            return import_module(module, package)
+        except (AttributeError, ImportError) as problem:
+            if not (isinstance(problem, ModuleNotFoundError) and problem.name == module):
+                failures.append(problem)
+            raise
+
+    try:
+        return find_app(name, imp=import_candidate)
+    except Exception:
+        if not failures:
+            raise
+    raise failures[0]
+
+
 class Project:
     """`name` is the setting. `worker` is the id and the address of this process's worker, if it has one."""
 
@@ -29,7 +52,7 @@ class Project:
         if address:
             os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
         modules, apps = set(sys.modules), set(_get_active_apps())
-        self.app = find_app(name, imp=import_module)
+        self.app = _find_application(name)
         if not isinstance(self.app, Celery):
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
         self._earlier_modules = modules if "django" in modules and self.app not in apps else set()

@@ -11,6 +11,7 @@ from dida.runner.code.aliases import add_aliases
 from dida.runner.code.app import AppCode
 from dida.runner.code.loading import OperatorFolder
 from dida.runner.code.roots import add_roots
+from dida.runner.code.standard_classes import restore_standard_classes
 from dida.wire.app import App
 
 Code = OperatorFolder | AppCode
@@ -39,6 +40,7 @@ class CodeSource(Struct, frozen=True, omit_defaults=True):
 
     def open(self) -> Code:
         """Make the code importable, and import an application. Raises LoadingError."""
+        restore_standard_classes()
         if self.app is None:
             sys.path[:] = dict.fromkeys((*self.search_path, *sys.path))
             if self.deployment:

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from importlib import import_module
 from tempfile import TemporaryFile
 from typing import Any
 
@@ -25,9 +26,11 @@ from dida.runner.code.mistakes import direct_calls_in, mistakes_in
 from dida.runner.code.names import Names, dotted
 from dida.runner.code.source import Code, CodeSource, file_variables
 from dida.runner.policy import DEFAULT_TIMEOUT, policy_of
+from dida.runner.printing import Streams
 from dida.runner.process.children import end_children_with_this_process
 from dida.runner.process.crashes import MAX_DUMP, failed_import, watched_import
 from dida.runner.process.interpreter import python_command
+from dida.runner.programs import watch_programs
 from dida.wire.app import APP
 from dida.wire.deployments import Manifest, bounded_warnings
 
@@ -240,12 +243,22 @@ def _without_schemas(details: dict[str, dict[str, Any]]) -> dict[str, dict[str, 
     return brief if len(msgspec.json.encode(brief)) <= MAX_DETAILS else {}
 
 
+def _imitate_runner() -> None:
+    """Give this process the modules, reactor and streams that an application meets in a shared runner."""
+    import_module("dida.runner.shared")
+    import_module("twisted.internet.reactor")
+    Streams().start()
+    watch_programs()
+
+
 def main() -> None:
     """Answer the question on standard input."""
     question = decoding.convert(json.load(sys.stdin), _Question)
     end_children_with_this_process()
     with open(os.dup(1), "wb") as result:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        if question.source.app:
+            _imitate_runner()
         found: Manifest | str
         try:
             with watched_import(question.dump, question.seconds):
