@@ -10,6 +10,7 @@ from celery.utils.time import rate
 from kombu.common import Broadcast
 
 from dida.celery.client import SCHEME
+from dida.celery.ignored import ignored_settings, operator_options, uncalled_receivers
 from dida.celery.settings import is_built_in, is_queue_name, queue_names, static_routes
 from dida.celery.transport import Transport
 from dida.celery.worker import worker_of
@@ -17,15 +18,6 @@ from dida.celery.worker import worker_of
 TRANSPORT = "dida.celery:Transport"
 MAX_NAMED = 3
 """The most tasks that one warning names."""
-_NO_EVENTS = "no events are sent, so Flower sees nothing; use DIDA's dashboard"
-_UNSUPPORTED = {
-    "worker_send_task_events": _NO_EVENTS,
-    "task_send_sent_event": _NO_EVENTS,
-    "worker_direct": 'start the worker with --label, and set on = "LABEL" for a queue',
-    "worker_autoscaler": "the pool starts processes on demand, up to worker_concurrency",
-    "worker_consumer": "DIDA's workers have no consumer",
-}
-"""The advice for each setting that must keep its default."""
 _QUEUE_LIMITS = ("expires", "message_ttl", "max_length", "max_length_bytes")
 
 
@@ -62,10 +54,8 @@ def _connection(conf: Any) -> Iterator[str]:
 
 
 def _worker(app: Any) -> Iterator[str]:
-    for setting, advice in _UNSUPPORTED.items():
-        namespace, _, name = setting.partition("_")
-        if app.conf.get(setting) not in (None, app.conf.find_option(name, namespace).type.default):
-            yield f"{setting} is unsupported: {advice}"
+    yield from ignored_settings(app.conf)
+    yield from uncalled_receivers()
     if any(app.steps.values()):
         yield "bootsteps are unsupported, and do not run: use the signals worker_init and worker_shutdown"
 
@@ -92,6 +82,11 @@ def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
         yield (
             f'the rate_limit of {names} is unsupported: use a queue with rate = "{suggested}"'
             " under [queues.NAME] in dida.toml, which counts for the whole cluster"
+        )
+    for option, holders in operator_options(tasks).items():
+        yield (
+            f"the option {option} of {_named(holders)} does not change where or how a Celery task runs:"
+            f" for that, move the work to a function with @dida.operator({option}=...)"
         )
     custom = [task for task in tasks if task.Strategy != Task.Strategy]
     if custom:

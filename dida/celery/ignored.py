@@ -1,0 +1,118 @@
+"""Finds the settings, task options and signal receivers of a Celery application that have no effect on DIDA."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+from celery import signals
+from celery.app.defaults import DEFAULTS
+
+from dida.celery.client import SCHEME
+from dida.functions.definition import Options
+
+SUPPORTED = (
+    "broker_url",
+    "broker_write_url",
+    "broker_transport",
+    "broker_transport_options",
+    "broker_pool_limit",
+    "broker_pool_acquire_timeout",
+    "worker_pool",
+    "worker_concurrency",
+    "worker_max_tasks_per_child",
+    "worker_max_memory_per_child",
+    "worker_task_log_format",
+    "worker_disable_rate_limits",
+    "worker_hijack_root_logger",
+    "worker_redirect_stdouts",
+)
+"""Every other `broker_*` and `worker_*` setting is reported if it is changed, including those of future releases."""
+_TRANSPORT_OPTIONS = ("timeout", "tls", "token")
+_KOMBU_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout")
+"""The transport options that kombu itself applies when it connects."""
+_NO_EVENTS = "no events are sent, so Flower sees nothing; use DIDA's dashboard"
+_USE_TOKEN = "set token in broker_transport_options"  # noqa: S105 - advice, not a token
+_ADVICE = {
+    "broker_use_ssl": "to encrypt connections, set tls in broker_transport_options",
+    "broker_user": _USE_TOKEN,
+    "broker_password": _USE_TOKEN,
+    "broker_login_method": _USE_TOKEN,
+    "broker_connection_timeout": "set timeout in broker_transport_options",
+    "task_send_sent_event": _NO_EVENTS,
+    "worker_send_task_events": _NO_EVENTS,
+    "worker_direct": 'start the worker with --label, and set on = "LABEL" for a queue',
+    "worker_autoscaler": "the pool starts processes on demand, up to worker_concurrency",
+    "worker_consumer": "DIDA's workers have no consumer",
+    "worker_soft_shutdown_timeout": "set drain under [worker] in dida.toml",
+    "worker_proc_alive_timeout": "set import-timeout under [app] in dida.toml",
+    "worker_state_db": "revocations are kept in DIDA's storage",
+}
+_NO_EVENTLET = "there is no eventlet pool"
+_UNSENT_SIGNALS = {
+    "task_unknown": "a task that no worker knows waits in its queue",
+    "task_rejected": "a message that is not a task is refused when it is sent",
+    "worker_before_create_process": "use worker_init or worker_process_init",
+    "beat_embedded_init": "run celery beat, and use beat_init",
+    "user_preload_options": "workers are not started by the celery command",
+    "eventlet_pool_started": _NO_EVENTLET,
+    "eventlet_pool_preshutdown": _NO_EVENTLET,
+    "eventlet_pool_postshutdown": _NO_EVENTLET,
+    "eventlet_pool_apply": _NO_EVENTLET,
+}
+
+
+def ignored_settings(conf: Any) -> Iterator[str]:
+    """Yield a warning for each changed setting that is not supported. Values are left out, as they may be secret."""
+    for name, default in sorted(DEFAULTS.items()):
+        is_relevant = name.startswith(("broker_", "worker_")) or name in _ADVICE
+        if not is_relevant or name in SUPPORTED or conf.get(name) in (None, default):
+            continue
+        if name in _ADVICE:
+            yield f"{name} is unsupported: {_ADVICE[name]}"
+        elif name != "broker_read_url" or SCHEME not in str(conf.get(name)):
+            yield f"{name} has no effect on DIDA's workers: you can remove it"
+    for name in conf.broker_transport_options or ():
+        if name not in (*_TRANSPORT_OPTIONS, *_KOMBU_OPTIONS):
+            yield f"{name} in broker_transport_options has no effect: DIDA reads {', '.join(_TRANSPORT_OPTIONS)}"
+
+
+def operator_options(tasks: list[Any]) -> dict[str, list[Any]]:
+    """Return the tasks that have each option of `dida.operator`. Celery accepts any option, as a mere attribute."""
+    found: dict[str, list[Any]] = {}
+    for option in sorted(Options.__annotations__.keys() - {"name"}):
+        for task in tasks:
+            value = inspect.getattr_static(task, option, None)
+            # An object, such as a database engine, is there for the task's own use.
+            if type(value) in (str, bool, int, float, tuple, list, dict, type) and value:
+                found.setdefault(option, []).append(task)
+    return found
+
+
+def uncalled_receivers() -> Iterator[str]:
+    """Yield a warning for each receiver that Celery's worker would call, but DIDA's does not."""
+    for signal, advice in _UNSENT_SIGNALS.items():
+        for receiver, _ in _receivers(signal):
+            yield f"the receiver {receiver} of {signal} will not be called: {advice}"
+    for signal in ("celeryd_init", "celeryd_after_setup", "worker_shutting_down"):
+        for receiver, sender in _receivers(signal):
+            if isinstance(sender, str) and not re.match(r"w\d+@", sender):
+                yield (
+                    f"the receiver {receiver} of {signal} will not be called unless a worker is named {sender}:"
+                    " DIDA's have names like w1@HOST, so remove the sender"
+                )
+
+
+def _receivers(signal: str) -> Iterator[tuple[str, object]]:
+    """Yield the name and the sender's key of each receiver, except for Celery's own."""
+    for (_, sender), reference in getattr(signals, signal).receivers:
+        receiver = reference() if isinstance(reference, weakref.ReferenceType) else reference
+        if receiver is None:
+            continue
+        named = receiver if hasattr(receiver, "__qualname__") else type(receiver)
+        name = f"{named.__module__}.{named.__qualname__}"
+        if not name.startswith("celery.fixups."):
+            yield name, sender
