@@ -5,7 +5,9 @@ from __future__ import annotations
 import ast
 import os
 import re
+import sys
 from collections.abc import Iterator
+from importlib.machinery import PathFinder
 from math import inf
 from pathlib import Path
 
@@ -27,11 +29,17 @@ def is_existing_project(folder: Path) -> bool:
     """Return True for the directory of a Django project, a Python package or a Celery application."""
     if any((folder / name).is_file() for name in ("manage.py", "src/manage.py", "pyproject.toml")):
         return True
+    package = _exported_settings().partition(".")[0]  # the variable may be left over from another project
+    if package and PathFinder.find_spec(package, [str(folder.absolute()), str(folder.absolute() / "src"), *sys.path]):
+        return True
     return bool(_celery_in([each for each in (folder / "src", folder) if each.is_dir()], depth=1))
 
 
-def app_of(folder: Path) -> App:
-    """Return the settings that fit an existing project. Raises UserError and OSError."""
+def app_of(folder: Path, celery: str = "") -> App:
+    """Return the settings that fit an existing project. `celery` names its application, which is otherwise sought.
+
+    Raises UserError and OSError.
+    """
     env_file = ".env" if (folder / ".env").is_file() else ""
     default = folder / "src" if (folder / "src").is_dir() else folder
     inner = (each for each in sorted(folder.glob("*/manage.py")) if _is_source(each.parent))
@@ -39,13 +47,19 @@ def app_of(folder: Path) -> App:
         if settings := _settings_in(manage):
             roots = [manage.parent]
             roots += [default] if default not in (folder, manage.parent) and any(_modules_in(default)) else []
-            return App(django=settings, path=_path(folder, roots, default), env_file=env_file, celery=_celery_in(roots))
+            celery = celery or _celery_in(roots)
+            return App(django=settings, path=_path(folder, roots, default), env_file=env_file, celery=celery)
         if "django" in (text := manage.read_text(errors="replace")) and "execute_from_command_line" in text:
             raise UserError(f"{manage} names no settings module: set DJANGO_SETTINGS_MODULE, and run dida init again")
     root = default if any(_modules_in(default)) else folder
-    celery = _celery_in([root])
-    modules = _task_modules(folder, root, must_find=not celery)
-    return App(modules=modules, path=_path(folder, [root], default), env_file=env_file, celery=celery)
+    celery = celery or _celery_in([root])
+    settings = _exported_settings()
+    modules = _task_modules(folder, root, must_find=not (celery or settings))
+    return App(modules=modules, django=settings, path=_path(folder, [root], default), env_file=env_file, celery=celery)
+
+
+def _exported_settings() -> str:
+    return os.environ.get("DJANGO_SETTINGS_MODULE", "")
 
 
 def _celery_in(roots: list[Path], depth: float = inf) -> str:
@@ -91,11 +105,12 @@ def _path(folder: Path, roots: list[Path], default: Path) -> tuple[str, ...]:
 
 def _settings_in(manage: Path) -> str:
     if found := _SETTINGS.search(text := manage.read_text(errors="replace")):
-        return found[1]
+        is_default = "setdefault" in found[0] or text[: found.start()].rstrip().endswith("setdefault(")
+        return (_exported_settings() or found[1]) if is_default else found[1]
     if "django" not in text:  # other frameworks have a file of that name too
         return ""
     guesses = [f"{each.parent.name}.settings" for each in manage.parent.glob("*/settings.py")]
-    return os.environ.get("DJANGO_SETTINGS_MODULE") or (guesses[0] if len(guesses) == 1 else "")
+    return _exported_settings() or (guesses[0] if len(guesses) == 1 else "")
 
 
 def _task_modules(folder: Path, root: Path, must_find: bool) -> tuple[str, ...]:

@@ -134,18 +134,25 @@ NEXT_WITH_SAMPLES = (
 
 @click.command()
 @click.argument("folder", default=".", type=click.Path(file_okay=False, path_type=Path))
-def init(folder: Path) -> None:
+@click.option("--celery", metavar="NAME", help="the Celery application, as for celery -A")
+def init(folder: Path, celery: str | None = None) -> None:
     """Create a project with a sample flow and its tests, or add DIDA to an existing one.
 
     Beside a manage.py, a pyproject.toml or a Celery application it writes only dida.toml, and adds to .gitignore.
     """
     from dida.cli.existing_project import app_of, is_existing_project
 
-    samples = {} if is_existing_project(folder) else SAMPLES
+    if celery == "":
+        raise UserError("--celery is empty: write MODULE:NAME, such as shop.celery:app")
+    samples = {} if celery or is_existing_project(folder) else SAMPLES
     if there := [name for name in (CONFIG, *samples) if os.path.lexists(folder / name)]:
         advice = "edit it, or start its system with dida up" if CONFIG in there else "choose another folder"
         raise UserError(f"{folder / there[0]} exists already: {advice}")
-    app = App(("operators",), (".",) if (folder / "src").is_dir() else ()) if samples else app_of(folder)
+    app = App(("operators",), (".",) if (folder / "src").is_dir() else ()) if samples else app_of(folder, celery or "")
+    if problem := app.problem():
+        setting, advice = problem
+        source = {"celery": "--celery", "django": "DJANGO_SETTINGS_MODULE"}.get(setting, setting)
+        raise UserError(f"invalid {source}: {advice}")
     data = _data_directory(folder)
     for name, content in {CONFIG: SETTINGS.format(data=data, app=_table_of(app)), **samples}.items():
         path = folder / name
