@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -11,6 +12,7 @@ from typing import Any
 
 from celery import _state, signals
 from celery.exceptions import ImproperlyConfigured
+from kombu import Queue
 from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.serialization import loads
@@ -106,16 +108,21 @@ class Channel(virtual.Channel):
         raise Unsupported(NO_CONSUMERS)
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Only a passive declaration asks the system, and has the queue's length."""
+        """Return the queue's length. The queue itself is created when its first task is sent."""
         if options.get("auto_delete") and any(queue == app.thread_oid for app in _applications()):
             raise Unsupported('DIDA does not carry the replies of the rpc:// backend: set result_backend = "dida://"')
         declared = super().queue_declare(queue, **options)
-        if not passive:
+        # Sending a task calls Queue.declare(), which discards the length, so it must not cost a request.
+        # Its arguments are the same as those of Queue.queue_declare(), which returns the length.
+        caller = sys._getframe(1).f_back
+        if caller is not None and caller.f_code is Queue._create_queue.__code__:
             return declared
         with connected(self.destination, f"look at the queue {queue}") as client:
             for each in client.queues():
                 if each.name == queue:
                     return declared._replace(message_count=each.queued)
+        if not passive:
+            return declared
         raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")
 
     def _purge(self, queue: str) -> int:

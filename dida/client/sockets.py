@@ -130,6 +130,8 @@ class Connection:
     @property
     def is_closed(self) -> bool:
         """True if the node has closed the connection."""
+        if not hasattr(select, "poll"):  # eventlet removes it, but its own select() takes any descriptor
+            return bool(select.select([self._socket], [], [], 0)[0])
         ready = select.poll()  # select() takes no descriptor from 1024 on
         ready.register(self._socket, select.POLLIN)
         return bool(ready.poll(0))

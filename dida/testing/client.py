@@ -22,6 +22,7 @@ from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning
 from dida.runner.code.loading import OperatorFolder
+from dida.runner.code.standard_classes import restore_standard_classes
 from dida.scheduling.ended import Ended
 from dida.security.client import Access
 from dida.testing.app import app_for
@@ -38,6 +39,8 @@ from dida.wire.results import GetResults, PutResult
 from dida.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.wire.whole import whole
 
+restore_standard_classes()  # a test may import its application before it creates a client
+
 entered: list[LocalClient] = []
 """The clients whose `with` blocks are running. Django's tasks are enqueued on the last one."""
 
@@ -46,10 +49,12 @@ def local_client(folder: str = "operators") -> LocalClient:
     """Return a client whose runs execute in this process, on an empty storage. Names are looked up in `folder`,
     or by default in the project's `[app]`, whose middleware then applies too.
 
-    It has the queues of the nearest `dida.toml`, but not its schedules, which would fire whenever a test skips time.
+    It has the queues of the nearest `dida.toml` and of its Celery application. It has no schedules, since they would
+    fire whenever a test skips time.
     """
     client = LocalClient(LocalSystem(folder))
-    Declared(Project(queues=project_around(Path(folder)).queues)).apply(client)
+    code = app_for(folder)
+    Declared(Project(app=code.app if code else None, queues=project_around(Path(folder)).queues)).apply(client)
     return client
 
 
