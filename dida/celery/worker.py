@@ -12,15 +12,19 @@ import os
 import socket
 import sys
 from functools import cached_property
-from threading import Thread
+from threading import Event, Thread
 from typing import Any
 
 from celery import signals
+from celery.app import trace
 from celery.app.log import TaskFormatter
-from celery.app.trace import setup_worker_optimizations
 from kombu.serialization import prepare_accept_content
 
 THREADED_POOLS = ("thread", "gevent", "eventlet")
+HEARTBEAT_INTERVAL = 2.0
+"""The seconds between two `heartbeat_sent` signals, as in Celery."""
+
+_strategy_log = logging.getLogger("celery.worker.strategy")
 
 workers: dict[Any, Worker] = {}
 """The worker of each application."""
@@ -42,6 +46,8 @@ class Worker:
         self.has_started = False
         self.is_pooled = False
         """True in a process of a pool, whose tasks run in the main thread."""
+        self._stopping = Event()
+        self._heart = Thread(target=self._send_heartbeats, name="heartbeat_sent", daemon=True)
 
     @property
     def pool_cls(self) -> str:
@@ -59,7 +65,7 @@ class Worker:
         app = self.app
         self.has_started = True
         self.is_pooled = is_pooled
-        setup_worker_optimizations(app, self.hostname)
+        trace.setup_worker_optimizations(app, self.hostname)
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
         signals.worker_init.send(sender=self)
         self._set_up_logging()
@@ -71,9 +77,31 @@ class Worker:
         else:
             # Its receivers often send tasks, which the system may accept only once this worker is ready.
             Thread(target=signals.worker_ready.send, args=(self,), name="worker_ready", daemon=True).start()
+            if signals.heartbeat_sent.receivers:
+                self._heart.start()
             atexit.register(self._shut_down)
 
+    def log_received(self, request: Any) -> None:
+        """Log the line with which Celery's worker takes a task from the broker."""
+        if _strategy_log.isEnabledFor(logging.INFO):
+            data = {
+                "id": request.id,
+                "name": request.name,
+                "args": request.argsrepr,
+                "kwargs": request.kwargsrepr,
+                "eta": request.eta,
+            }
+            _strategy_log.info(trace.LOG_RECEIVED, data, extra={"data": data})
+
+    def _send_heartbeats(self) -> None:
+        while not self._stopping.is_set():
+            signals.heartbeat_sent.send(sender=self)
+            self._stopping.wait(HEARTBEAT_INTERVAL)
+
     def _shut_down(self) -> None:
+        self._stopping.set()
+        if self._heart.is_alive():  # a liveness file must not be touched after `worker_shutdown` has removed it
+            self._heart.join(HEARTBEAT_INTERVAL)
         signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
         self.app.loader.shutdown_worker()
         signals.worker_shutdown.send(sender=self)
@@ -90,15 +118,21 @@ class Worker:
         if is_custom:
             return
         library = logging.getLogger("celery")
+        fallback = logging.StreamHandler(sys.stderr)
         if not (_writes(library) or _writes(logging.root)):  # its NullHandler would hide the errors of signals
-            library.addHandler(logging.StreamHandler(sys.stderr))
+            library.addHandler(fallback)
         if not _writes(logger):
             handler = logging.StreamHandler(sys.stderr)
             is_default = conf.worker_task_log_format == conf.find_option("task_log_format", "worker").type.default
             handler.setFormatter(TaskFormatter("%(message)s" if is_default else conf.worker_task_log_format, False))
             logger.addHandler(handler)
             logger.propagate = False
-        signals.after_setup_logger.send(logger=logging.root, format=conf.worker_log_format, **arguments)
+        root_level = logging.root.level
+        receivers = signals.after_setup_logger.send(logger=logging.root, format=conf.worker_log_format, **arguments)
+        has_chosen_level = library.level != logging.NOTSET or logging.root.level is not root_level
+        if receivers and not has_chosen_level and root_level > logging.INFO:
+            library.setLevel(logging.INFO)  # the level that the receivers were told
+            fallback.setLevel(root_level)
         signals.after_setup_task_logger.send(logger=logger, format=conf.worker_task_log_format, **arguments)
 
 
