@@ -14,9 +14,9 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet
 from kombu.exceptions import OperationalError
 
-from dida.celery.chords import Chord
+from dida.celery.chords import MAX_GROUP_KEY, Chord
 from dida.celery.client import SCHEME, broker_of, destination_of
-from dida.celery.store import ResultStore, Value
+from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 from dida.protocols.clock import monotonic
 from dida.wire.results import MAX_KEYS, Finality
 
@@ -50,6 +50,15 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: Meta | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
 
+    def get_key_for_task(self, task_id: str, key: str = "") -> str:
+        return short_key(super().get_key_for_task(task_id, key))
+
+    def get_key_for_group(self, group_id: str, key: str = "") -> str:
+        return short_key(super().get_key_for_group(group_id, key))
+
+    def get_key_for_chord(self, group_id: str, key: str = "") -> str:
+        return short_key(super().get_key_for_chord(group_id, key), MAX_GROUP_KEY)
+
     def get(self, key: str) -> Value | None:
         return self.store.get(key)
 
@@ -69,14 +78,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = str(task_id)
         finality: Finality = "finished" if state in states.READY_STATES else "interim"
+        if state == states.SUCCESS:
+            finality = "sealed"
         is_in_chord = getattr(request, "chord", None) and getattr(request, "group", None)
-        self.store.put(
-            self.get_key_for_task(task_id),
-            self.encode(meta),
-            self.expires,
-            finality="sealed" if state == states.SUCCESS else finality,
-            group=self.get_key_for_chord(request.group) if is_in_chord else "",
-        )
+        group = self.get_key_for_chord(request.group) if is_in_chord else ""
+        key = self.get_key_for_task(task_id)
+        value = self.encode(meta)
+        try:
+            self.store.put(key, value, self.expires, finality=finality, group=group)
+        except GroupsFull:  # the lack of room may fail the chord, but not this task
+            self.store.put(key, value, self.expires, finality=finality)
         return result
 
     # --- waiting ----------------------------------------------------------------------------------

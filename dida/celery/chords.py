@@ -2,10 +2,15 @@
 
 A task that reports twice counts once. Whoever finds the group complete sends the body under an idempotency key, and
 only then closes the group. So the body is sent once, even if that process dies in between.
+
+If members have failed, the value that closes the group is a copy of its parts. Unlike an open group, the ledger can
+drop that copy to make room. A member that succeeds after `dida retry` stores its outcome beside the copy, and then
+looks for those of the other failed members, so the last one to succeed finds them all and sends the body.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
@@ -14,14 +19,19 @@ from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.log import get_logger
+from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
+from kombu.utils import json
 
-from dida.celery.store import ResultStore, Value
+from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 from dida.celery.transport import sent_once
 
 COMPLETE = 2**32
 """The weight of a complete group. Each task weighs 1, and the part with the size makes up the rest."""
 SIZE = "~size"
 """That part sorts last, so a reader that has it has read all others before the group was closed."""
+CLOSED = "closed"
+MAX_GROUP_KEY = 445
+"""This leaves room for the name of a part, whose index must survive `short_key`."""
 
 _logger = get_logger("celery.backends.dida")
 
@@ -44,7 +54,11 @@ class Chord:
 
     def set_size(self, size: int) -> None:
         """Celery calls this before it sends the last task."""
-        self._put(SIZE, uuid4().hex, COMPLETE - size, finality="sealed")
+        try:
+            self._put(SIZE, uuid4().hex, COMPLETE - size, finality="sealed")
+        except GroupsFull:
+            self._abandon()
+            raise
 
     def expect(self, task: str) -> None:
         """Wait for one more task."""
@@ -56,16 +70,72 @@ class Chord:
         index = COMPLETE if request.group_index is None else request.group_index
         outcome = backend.encode([request.id, state, backend.encode_result(result, state)])
         finality = "sealed" if state == states.SUCCESS else "finished"
-        if self._put(f"task/{index:012}/{request.id}", outcome, 1, finality=finality) != COMPLETE:
+        name = f"task/{index:012}/{request.id}"
+        try:
+            weight = self._put(name, outcome, 1, finality=finality)
+        except GroupsFull as problem:
+            _logger.exception("Chord %r does not fit", self._id)
+            with sent_once(short_key(f"{self._id}/full", 100)):
+                backend.chord_error_from_stack(self._body(request), ChordError(f"The chord is too large: {problem}"))
+            self._abandon()
             return
-        parts = self._store.parts(self._group)
+        if weight not in (0, COMPLETE):  # a closed group weighs nothing
+            return
+        parts = self._store.parts(self._group) if weight else {}
         if SIZE in parts:
-            with sent_once(str(parts[SIZE])):
-                self._finish(maybe_signature(request.chord, app=backend.app), parts)
-            self._store.put(self._group, "closed", self._ttl)
+            self._complete(request, parts)
+        elif state == states.SUCCESS:
+            self._on_late_success(request, outcome)
 
     def _put(self, name: str, value: Value, weight: int, **members: Any) -> int:
-        return self._store.put(f"{self._group}/{name}", value, self._ttl, group=self._group, weight=weight, **members)
+        key = short_key(f"{self._group}/{name}")
+        return self._store.put(key, value, self._ttl, group=self._group, weight=weight, **members)
+
+    def _body(self, request: Any) -> Any:
+        return maybe_signature(request.chord, app=self._backend.app)
+
+    def _abandon(self) -> None:
+        """Close an incomplete group. An interim value is dropped last, so the remaining members do not reopen it."""
+        self._store.put(self._group, CLOSED, self._ttl, finality="interim")
+
+    def _complete(self, request: Any, parts: dict[str, Value]) -> None:
+        has_failed = bool(self._failed_members(parts))
+        key = str(parts[SIZE])
+        with sent_once(f"{key}/failed" if has_failed else key):
+            self._finish(self._body(request), parts)
+        if has_failed:
+            with suppress(OperationalError):  # parts that are too large for a value would not fit the body's message
+                self._store.put(self._group, json.dumps(parts), self._ttl)
+                return
+        self._store.put(self._group, CLOSED, self._ttl)
+
+    def _failed_members(self, parts: dict[str, Value]) -> dict[str, str]:
+        """Return the name of each failed member's part, by task id."""
+        failed = {}
+        for name, value in parts.items():
+            if name.startswith("task/"):
+                with suppress(ContentDisallowed, DecodeError):  # `_finish` reports it
+                    id, state, _ = self._backend.decode(value)
+                    if state in states.PROPAGATE_STATES:
+                        failed[id] = name
+        return failed
+
+    def _on_late_success(self, request: Any, outcome: Value) -> None:
+        """Send the body of a failed chord once all of its failed members have succeeded."""
+        copy = self._store.get(self._group)
+        if copy is None or copy == CLOSED:
+            return
+        parts = json.loads(copy)
+        failed = self._failed_members(parts)
+        if request.id not in failed:
+            return
+        prefix = f"chord-retry-{parts[SIZE]}-"
+        self._store.put(short_key(f"{prefix}{request.id}"), outcome, self._ttl, finality="sealed")
+        for id, name in failed.items():
+            parts[name] = self._store.get(short_key(f"{prefix}{id}"))
+            if parts[name] is None:
+                return
+        self._complete(request, parts)
 
     def _finish(self, body: Any, parts: dict[str, Value]) -> None:
         stage = "Join"

@@ -4,21 +4,37 @@ from __future__ import annotations
 
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
+from hashlib import sha256
 from typing import Any
 
 from celery.exceptions import TimeoutError as ResultTimeout
+from kombu.exceptions import OperationalError
 
 from dida.blobs.references import MAX_INLINE, Packed, pack
 from dida.celery.client import connected
 from dida.client.shared import Destination
 from dida.client.sync import Client
-from dida.errors import InvalidValue
+from dida.errors import InvalidValue, StorageFull
 from dida.wire.options import MAX_DELAY
-from dida.wire.results import GetResults, PutResult
+from dida.wire.results import MAX_KEY, SMALL_VALUE, GetResults, PutResult
 
 Value = str | bytes
 TEXT, BYTES = "t", "b"
 """The first character of a stored value."""
+MAX_INLINE_IN_GROUP = 16 * 1024
+"""Larger values of an open group go to the blob store, because the ledger cannot drop them to make room."""
+
+
+class GroupsFull(OperationalError):
+    """The ledger has no room for another result of an open group."""
+
+
+def short_key(key: str, limit: int = MAX_KEY) -> str:
+    """Return a key of at most `limit` characters. The end of a longer key is replaced by a hash."""
+    if len(key) <= limit:
+        return key
+    digest = sha256(key.encode(errors="surrogatepass")).hexdigest()[:32]
+    return key[: limit - len(digest)] + digest
 
 
 class ResultStore:
@@ -28,11 +44,24 @@ class ResultStore:
         self._destination = destination
 
     def put(self, key: str, value: Value | None, ttl: float | None = None, **members: Any) -> int:
-        """Store a value, or delete it with None. Return the weight of its group."""
+        """Store a value, or delete it with None. Return the weight of its group. Raises GroupsFull."""
+        if not members.get("group"):
+            return self._put(key, value, ttl, MAX_INLINE, members)
+        try:
+            return self._put(key, value, ttl, MAX_INLINE_IN_GROUP, members)
+        except GroupsFull:  # a reference to a blob may still fit
+            return self._put(key, value, ttl, SMALL_VALUE, members)
+
+    def _put(self, key: str, value: Value | None, ttl: float | None, max_inline: int, members: dict[str, Any]) -> int:
         with connected(self._destination, "store a result") as client:
-            text = None if value is None else _encoded(client, value)
+            text = None if value is None else _encoded(client, value, max_inline)
             request = PutResult(key, text, min(max(ttl or 0.0, 0.0), MAX_DELAY), **members)
-            return int(client._drive(client._talk.ask_leader(request)).object["weight"])
+            try:
+                return int(client._drive(client._talk.ask_leader(request)).object["weight"])
+            except StorageFull as problem:
+                if not request.group:
+                    raise
+                raise GroupsFull(*problem.words) from None
 
     def get(self, key: str) -> Value | None:
         """Return a value, if there is one."""
@@ -61,9 +90,9 @@ class ResultStore:
         return found, reply.get("next")
 
 
-def _encoded(client: Client, value: Value) -> str:
+def _encoded(client: Client, value: Value, max_inline: int) -> str:
     text = TEXT + value if isinstance(value, str) else BYTES + b64encode(value).decode()
-    packed = pack(text, "the result", MAX_INLINE)
+    packed = pack(text, "the result", max_inline)
     if not isinstance(packed, Packed):
         return text
     try:

@@ -159,6 +159,9 @@ def _problems_of(node: Node, is_presumed_dead: bool) -> Iterator[str]:
     yield from (f"{id} {_FAULTS.get(part, f'has a problem with {part}')}" for part in node.get("faults", ()))
     if node.get("app_problem"):
         yield f"{id} cannot import its application"
+    for engine, condition in node.get("engines", {}).items():
+        if not condition.startswith("connected"):
+            yield f"{id} cannot use the engine {engine}: {condition}"
     if node["role"] == "worker" and node.get("schedulers") and "registered" not in node["schedulers"].values():
         yield f"{id} is registered at no scheduler"
     yield from node.get("data_loss", ())

@@ -123,6 +123,14 @@ class LabelledSteps:
         need = self.awaited_operator(job) or self._need_of(job)
         return need if need and self.free(need) <= 0 else None
 
+    def missing_worker(self, job: Job) -> str:
+        """Describe the worker that a run needs if there is no such worker, not even a busy one."""
+        label = self.label_of(job)
+        if label and not self._environment.labelled_threads(label):
+            return worker_with(label)
+        need = self.awaited_operator(job) or Need(label, False, job.operator, self.code_for(job))
+        return "" if self._is_found(need) else self.obstacle(need)
+
     def on_launch(self, job: Job) -> None:
         """Count a run's current step."""
         self.on_end(job)

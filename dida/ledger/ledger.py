@@ -95,7 +95,7 @@ class Ledger:
         self._signals = count()
         self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)
-        self.results = Results(table)
+        self.results = Results(table, environment)
 
     def tick(self) -> float:
         """Do what is due. Return the seconds until something may be."""

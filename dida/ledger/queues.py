@@ -161,6 +161,14 @@ class Backlog:
         """True if runs are set aside until a worker has their operator."""
         return any(need.operator for need in self._for_label) and bool(self.queued)
 
+    def set_aside(self) -> Iterator[Job]:
+        """Yield one queued run for each label, pool or operator for which runs are set aside."""
+        for entries in self._for_label.values():
+            for _, _, ticket, job in entries:
+                if self.queued.get(job) == ticket:
+                    yield job
+                    break
+
     def _wake(self, labels: LabelledSteps) -> None:
         """Let as many runs compete again as there is room for with their label."""
         for label, entries in list(self._for_label.items()):

@@ -8,20 +8,28 @@ group's own name closes it. That deletes its parts, whose keys are GROUP/…, an
 from __future__ import annotations
 
 from collections import OrderedDict
+from math import inf
 from typing import Any
 
 from attrs import Factory, define
 from sortedcontainers import SortedSet
 
 from dida.blobs.references import size_on_line
-from dida.errors import Unavailable
+from dida.errors import StorageFull
+from dida.ledger.effects import LedgerEnvironment
 from dida.ledger.rows import StoredResult
 from dida.ledger.table import Table
-from dida.wire.results import GetResults, PutResult
+from dida.wire.results import SMALL_VALUE, GetResults, PutResult
 
 BUDGET = 128 * 2**20
 ROW_BYTES = 400
 """What each result counts towards the budget, besides its value."""
+RESERVE = 0.25
+"""The share by which open groups may exceed the budget with small values, such as references to blobs."""
+ALWAYS_KEPT = 1 / 64
+"""The share of the budget that the newest results keep, even beside large open groups or in a full storage."""
+REPORTED_FOR = 600.0
+"""The seconds for which the status reports a dropped result, and between two warnings in the log."""
 PAGE_BYTES = 400_000
 MAX_EXPIRED = 1000
 """The most results that expire in one batch."""
@@ -41,7 +49,13 @@ def _size(value: str) -> int:
 class Results:
     """The results of one ledger. Times are seconds since 1970."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
+        self.dropped = 0
+        """The number of results that this leader has dropped before they expired."""
+        self._environment = environment
+        self._drop_warning = ""
+        self._dropped_at = -inf
+        self._warned_at = -inf
         self._table = table
         self._rows = table[StoredResult]
         self._groups: dict[str, _Group] = {}
@@ -59,7 +73,10 @@ class Results:
         """The revision up to which all results are known to be committed."""
 
     def put(self, request: PutResult, now: float, is_crowded: bool) -> int:
-        """Return the weight of the result's group. In a crowded storage it displaces others. Raises Unavailable."""
+        """Return the weight of the result's group. In a crowded storage it displaces others.
+
+        Raises StorageFull, but only for a result in an open group.
+        """
         key, value = request.key, request.value
         old = self._rows.get(key)
         group = "" if request.group in self._rows else request.group
@@ -68,18 +85,47 @@ class Results:
             if old is not None:
                 self._remove(old)
         elif not is_late and (old is None or old.finality != "sealed"):
-            if group and self._grouped_bytes + _size(value) > BUDGET:
-                raise Unavailable(f"the results of open groups take {BUDGET >> 20} MiB: run fewer of them at once")
+            if group:
+                self._check_room_in_groups(value, old)
             room = min(BUDGET, self._bytes) if is_crowded else BUDGET
             if old is not None:
                 self._remove(old)
             self._close(key)
-            while self._bytes + _size(value) > room and (self._finished or self._interim):
-                self._remove(self._rows[next(iter(self._finished or self._interim))])
+            self._make_room(_size(value), room)
             self.revision += 1
             until = round(now + request.ttl, 3) if request.ttl else 0.0
             self._add(StoredResult(key, value, self.revision, until, request.finality, group, request.weight))
         return self._groups[group].weight if group in self._groups else 0
+
+    def _check_room_in_groups(self, value: str, old: StoredResult | None) -> None:
+        growth = _size(value) - (_size(old.value) if old and old.group else 0)
+        limit = BUDGET * (1 + RESERVE) if len(value) <= SMALL_VALUE else BUDGET
+        if growth > 0 and self._grouped_bytes + growth > limit:
+            raise StorageFull(
+                f"the results of open groups exceed the limit of {BUDGET >> 20} MiB: run fewer or smaller ones at once"
+            )
+
+    def _make_room(self, size: int, room: int) -> None:
+        limit = max(room, self._grouped_bytes + ALWAYS_KEPT * BUDGET)
+        while self._bytes + size > limit and (self._finished or self._interim):
+            self._remove(self._rows[next(iter(self._finished or self._interim))])
+            self._report_drop(is_crowded=room < BUDGET)
+
+    def _report_drop(self, is_crowded: bool) -> None:
+        if is_crowded:
+            cause = "the storage is at its memory limit: raise --max-memory"
+        else:
+            cause = f"all results together may take {BUDGET >> 20} MiB: lower result_expires, or set ignore_result"
+        self.dropped += 1
+        self._drop_warning = f"task results were dropped before they expired, because {cause}"
+        self._dropped_at = self._environment.now()
+        if self._dropped_at >= self._warned_at + REPORTED_FOR:
+            self._warned_at = self._dropped_at
+            self._environment.warn(self._drop_warning)
+
+    def problems(self) -> list[str]:
+        """Return a warning for the status if results were dropped recently."""
+        return [self._drop_warning] if self._environment.now() < self._dropped_at + REPORTED_FOR else []
 
     def page(self, request: GetResults) -> dict[str, Any]:
         """Return the revision and the value of the wanted results. `next` is the first key that did not fit."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dida.ledger.rows import FAILED
-from dida.metrics import Metric, gauge
+from dida.metrics import Metric, counter, gauge
 from dida.scheduling.election import Election
 from dida.wire.durable import ListQueues
 
@@ -31,4 +31,5 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
     yield Metric("schedule_failing", "1 if the last outcome of an active schedule is a failure.", failing)
     blocked = [(labels, int(bool(each["problem"]))) for labels, each in schedules]
     yield Metric("schedule_blocked", "1 if a schedule cannot start runs.", blocked)
+    yield counter("results_dropped_total", "Task results dropped before they expired.", ledger.results.dropped)
     yield gauge("flows_parked", "Flows that need a retry or a cancellation.", len(ledger.jobs.parked))

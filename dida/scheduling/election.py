@@ -14,6 +14,7 @@ from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.ledger.effects import Acknowledge, LedgerEffect, LedgerEnvironment
 from dida.ledger.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
 from dida.ledger.ledger import Ledger
+from dida.ledger.problems import problems_of
 from dida.scheduling.context import Context
 from dida.scheduling.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduling.tasks import Work
@@ -106,8 +107,9 @@ class Election:
         members = {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
         if self._active and not self.state.certain:
             members["leader_silent"] = round(self.environment.now() - self.state.heard, 1)
-        if self.state.ledger is not None and (blocked := self.state.ledger.schedules.blocked()):
-            members["problems"] = blocked
+        steps = self._context.runs.children.values()
+        if self.state.ledger is not None and (problems := problems_of(self.state.ledger, steps)):
+            members["problems"] = problems
         return members | {"format": LEDGER_FORMAT}
 
     def ledger(self) -> Ledger:

@@ -11,7 +11,10 @@ from dida.wire.messages import Request, Seconds
 from dida.wire.options import Delay
 
 MAX_KEYS = 500
-ResultKey = Annotated[str, Meta(max_length=500)]
+MAX_KEY = 500
+SMALL_VALUE = 256
+"""A value of at most this length may use the reserve for open groups."""
+ResultKey = Annotated[str, Meta(max_length=MAX_KEY)]
 Finality = Literal["interim", "finished", "sealed"]
 """Finished and sealed results are dropped first when there is no room. A sealed one is never replaced."""
 

@@ -3,12 +3,15 @@
 import pytest
 from celery import Celery, chord, group
 from celery.app.task import Context
+from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import OperationalError
 
 from dida.ledger import results
 from dida.ledger.rows import StoredResult
+from dida.scheduler.metrics import ledger_metrics
 from dida.testing import local_client
+from dida.wire.results import PutResult
 
 
 @pytest.fixture
@@ -127,3 +130,66 @@ def test_open_chords_are_bounded(app, monkeypatch):
     app.backend.set_chord_size("one", 2)
     with pytest.raises(OperationalError, match="open groups"):
         app.backend.set_chord_size("two", 2)
+
+
+@pytest.mark.parametrize("size", [10_000, 400_000])
+def test_a_chord_may_have_more_results_than_fit_the_ledger(app, echo, monkeypatch, size):
+    monkeypatch.setattr(results, "BUDGET", 100_000)
+    chord([echo.s("x" * size) for _ in range(12)], echo.s(), app=app).delay()
+    assert echo.calls[12:] == [["x" * size] * 12]
+
+
+def test_a_chord_that_cannot_fit_fails_and_gives_its_room_back(app, echo, monkeypatch):
+    monkeypatch.setattr(results, "BUDGET", 100_000)
+    result = chord([echo.s(number) for number in range(135)], echo.s(), app=app).delay()
+    with pytest.raises(ChordError, match="open groups.*MiB"):
+        app.AsyncResult(result.id).get()
+    assert result.parent.results[-1].get() == 134
+    assert chord([echo.s(1), echo.s(2)], echo.s(), app=app).delay().get() == [1, 2]
+
+
+@pytest.mark.parametrize("shape", ["tasks", "chains"])
+def test_retrying_the_failed_members_of_a_chord_runs_its_body_once(d, app, echo, shape):
+    @app.task(shared=False, lazy=False, is_fixed=False)
+    def flaky(value):
+        return value if flaky.is_fixed else 1 / 0
+
+    members = [flaky.s(number) if shape == "tasks" else flaky.s(number) | echo.s() for number in (2, 3)]
+    result = chord([echo.s(1), *members], echo.s().on_error(echo.si("errback")), app=app).delay()
+    first, second = (d.find(each["run"]) for each in d.runs(phase="failed").runs)
+    first.retry()
+    flaky.is_fixed = True
+    first.retry()
+    assert app.AsyncResult(result.id).state == "FAILURE"
+    second.retry()
+    assert app.AsyncResult(result.id).get() == [1, 2, 3]
+    assert (echo.calls.count([1, 2, 3]), echo.calls.count("errback")) == (1, 1)
+
+
+def test_ids_may_have_any_length(app, echo):
+    long = "a" * 600
+    sent = [echo.apply_async((number,), task_id=f"{long}{number}") for number in (1, 2)]
+    assert [each.get() for each in sent] == [1, 2]
+    app.GroupResult(long, sent).save()
+    assert app.GroupResult.restore(long).get() == [1, 2]
+    header = group([echo.s(number).set(task_id=f"{long}{number}") for number in (3, 4)], app=app, task_id=long)
+    assert chord(header, echo.s(), app=app).delay().get() == [3, 4]
+
+
+def test_a_full_storage_keeps_the_newest_results_and_reports_the_others(d):
+    ledger = d.system.durable.ledger
+    election = d.system.durable.machine.election
+    warnings = []
+    ledger.environment.warn = warnings.append
+    for number in range(20):
+        ledger.results.put(PutResult(f"small{number}", "x"), ledger.environment.wall(), True)
+    assert (len(ledger.table[StoredResult]), warnings) == (20, [])
+    for number in range(20):
+        ledger.results.put(PutResult(f"large{number}", "x" * 400_000), ledger.environment.wall(), True)
+    (problem,) = election.status()["problems"]
+    assert "--max-memory" in problem
+    assert warnings == [problem]
+    metrics = {each.name: each.values for each in ledger_metrics(election)}
+    assert metrics["results_dropped_total"] == [({}, 35)]
+    d.advance(results.REPORTED_FOR + 1)
+    assert "problems" not in election.status()

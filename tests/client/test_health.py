@@ -4,6 +4,7 @@ import pytest
 
 from dida.client.health import health_of, with_the_dead
 from dida.wire.durable import ChangeSchedule
+from dida.wire.runs import Run
 from tests.support.ledgers import StoredLedger
 
 GIB = 2**30
@@ -88,3 +89,16 @@ def test_a_gateway_is_judged_by_what_it_has_told_its_pcs():
 
 def test_an_unfinished_removal_is_reported():
     assert "run dida remove host4" in str(health_of(servers(3, unrevoked=["host4"])))
+
+
+def test_an_unreachable_engine_degrades_the_system():
+    assert verdict(w1={"engines": {"ray": "connected", "dask": "connected, but versions differ"}}) == "healthy"
+    assert verdict(w1={"engines": {"ray": "no reply"}}) == "degraded: w1 cannot use the engine ray: no reply"
+
+
+def test_a_full_backlog_is_reported_since_tasks_wait_to_send_their_successors(dida_client):
+    election = dida_client.system.durable.machine.election
+    election.environment.max_backlog = 1
+    assert "problems" not in election.status()
+    election.ledger().answer(Run("in", ("later",), durable=True, delay=60))
+    assert "raise --max-backlog" in election.status()["problems"][0]
