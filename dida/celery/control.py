@@ -23,6 +23,7 @@ from dida.client.sync import Client
 from dida.errors import DidaError
 from dida.wire.durable import MAX_REVOKED_AT_ONCE, ListTasks, Revoke, Stage
 from dida.wire.messages import Status
+from dida.wire.runs import ListWorkers
 
 MAX_TAG = 200
 MAX_RESERVED = 10_000
@@ -63,7 +64,7 @@ def answer(client: Client, command: Mapping[str, Any], applications: Sequence[An
     name = command["method"]
     arguments = command["arguments"]
     is_selective = command.get("destination") or command.get("pattern")
-    workers = [each for each in client.workers() if each.reachable] if is_selective or "ticket" in command else []
+    workers = _workers(client, name) if is_selective or "ticket" in command else []
     nodes = {each.id: f"{each.id}@{_hostname(client, each)}" for each in workers}
     addressed = {id: node for id, node in nodes.items() if _is_addressed(node, command)}
     if name in ("revoke", "terminate") and (addressed or not is_selective):
@@ -81,6 +82,13 @@ def answer(client: Client, command: Mapping[str, Any], applications: Sequence[An
             node = nodes.get(entry["worker"]) or min(tasks)
             tasks[node].append(_describe(TaskMessage.decode(text), entry, name, node, bool(arguments.get("safe"))))
     return {node: tasks[node] for node in addressed.values()}
+
+
+def _workers(client: Client, command: str) -> list[WorkerInfo]:
+    """Health checks rely on `ping`, so only the workers that have the application answer it."""
+    request = ListWorkers(having=EPILOGUE if command == "ping" else "")
+    listed = client._drive(client._talk.ask_leader(request)).object["workers"]
+    return [WorkerInfo(each) for each in listed if each["reachable"]]
 
 
 def _hostname(client: Client, worker: WorkerInfo) -> str:
@@ -104,7 +112,7 @@ def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, appli
     senders = [app for app in applications if len(applications) == 1 or app is current_app._get_current_object()]
     terminated = []
     for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
-        request = Revoke(ids[start : start + MAX_REVOKED_AT_ONCE], terminate)
+        request = Revoke(ids[start : start + MAX_REVOKED_AT_ONCE], terminate, spare_native=True)
         reply = client._drive(client._talk.ask_leader(request)).object
         terminated += reply["terminated"]
         if VERSION >= (5, 6) and senders:

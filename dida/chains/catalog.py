@@ -74,6 +74,9 @@ class Catalog:
         """It grows whenever the operators that need a label or a pool change."""
         self.processes: dict[str, int] = {}
         """The size of each worker's pool."""
+        self.pool_groups: dict[str, str] = {}
+        """The group of each worker that shares its application's concurrency with others on its machine."""
+        self._concurrency: dict[str, int] = {}
         self._pooled_at: dict[str, Collection[str]] = {}
         self._pooled: frozenset[str] = frozenset()
         self.has_pools = False
@@ -165,6 +168,36 @@ class Catalog:
             self.has_pools = True
             self.label_changes += 1
 
+    def on_pool_group(self, worker: str, group: str = "", concurrency: int = 0) -> None:
+        """Note a worker's group, if it has one, and the concurrency that its own application asks for."""
+        if group:
+            self.pool_groups[worker] = group
+            self._concurrency[worker] = concurrency
+        elif worker in self.pool_groups:
+            del self.pool_groups[worker], self._concurrency[worker]
+
+    def group_limit(self, worker: str) -> int:
+        """Return how many pool steps a worker's group may run at once, or 0 if there is no such limit."""
+        if worker not in self.pool_groups:
+            return 0
+        manifest = self.bundles[self.current].manifest if self.current in self.bundles else None
+        if manifest is None:
+            return self._concurrency[worker]
+        return manifest.pool.processes if manifest.pool else 0
+
+    def pool_shares(self, workers: Collection[str]) -> dict[str, int]:
+        """Return how many processes each worker may use, when each group's limit is divided among these workers."""
+        shares = {id: self.processes[id] for id in workers if id in self.processes}
+        groups: dict[str, list[str]] = {}
+        for id in shares:
+            if self.group_limit(id):
+                groups.setdefault(self.pool_groups[id], []).append(id)
+        for members in groups.values():
+            for rank, id in enumerate(sorted(members)):
+                share, remainder = divmod(self.group_limit(id), len(members))
+                shares[id] = min(shares[id], share + (rank < remainder))
+        return shares
+
     def is_pooled(self, operator: str) -> bool:
         """Return True if an operator needs a process of a pool."""
         return operator in self._pooled
@@ -178,6 +211,13 @@ class Catalog:
     def has_operator(self, operator: str, code: str, workers: Places) -> bool:
         """Return True if one of the workers is known to have an operator in that version of the code."""
         return self.of(code).all_found((operator,), workers)
+
+    def having(self, operator: str, workers: Places) -> Places:
+        """Return the workers that have an operator in the current code, and have not failed to import it."""
+        if self.current:
+            return self.of(self.current).able(operator, workers)
+        able = self.able(operator, workers)
+        return {id: place for id, place in able.items() if id in self._lists and APP not in self._lists[id].unable}
 
     def on_unknown(self, worker: str) -> None:
         """Forget a worker's operators."""

@@ -146,7 +146,7 @@ def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, 
     catalog = runs.catalog.of(run.code)
     workers = runs.catalog.with_label(run.label, workers)
     able = catalog.able(step.operator, workers) if catalog.is_pooled(step.operator) else {}
-    free = {id: pools.free(id, run) for id in able if id in runs.catalog.processes}
+    free = pools.free(able, run) if able else {}
     if free and free.get(step.worker, 0) <= 0:
         worker = max(free, key=free.__getitem__)
         if free[worker] <= 0:

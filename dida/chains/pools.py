@@ -1,7 +1,10 @@
 """Keeps a step with `isolation="pool"` at the scheduler until some worker has a free process for it.
 
 A worker has few processes, so a step that waited there could be stuck behind a long one while other workers are idle.
-The counts only guide the choice. A worker that gets too many steps, as by a hand-off within a plain chain, queues them.
+A worker that gets too many steps, as by a hand-off within a plain chain, queues them.
+
+The workers of one `dida up` form a group that shares the application's concurrency. Each rounds its pool size up, so
+that any of them can take over, and the scheduler keeps the group within the total.
 """
 
 from __future__ import annotations
@@ -43,23 +46,36 @@ class Pools:
         self.waiting[run] = run.queued = step
         run.redispatch_reason = NO_FREE_PROCESS
 
-    def free(self, worker: str, run: RunRecord | None = None) -> int:
-        """Return the number of a worker's processes that are free, or are counted for that run."""
-        own = run is not None and self.workers.get(run) == worker
-        return self._catalog.processes.get(worker, 0) - self._taken[worker] + own
+    def free(self, workers: Places, run: RunRecord | None = None) -> dict[str, int]:
+        """Return the number of processes that are free, or are counted for that run, at each worker with a pool."""
+        catalog = self._catalog
+        own = self.workers.get(run, "") if run is not None else ""
+        taken = {id: count - (id == own) for id, count in self._taken.items()}
+        in_group: dict[str, int] = {}
+        for id, group in catalog.pool_groups.items():  # this includes a draining worker, whose steps still run
+            in_group[group] = in_group.get(group, 0) + taken.get(id, 0)
+        free = {}
+        for id, share in catalog.pool_shares(workers).items():
+            free[id] = share - taken.get(id, 0)
+            if limit := catalog.group_limit(id):
+                free[id] = min(free[id], limit - in_group[catalog.pool_groups[id]])
+        return free
 
     def next_to_start(self, workers: Places) -> RunRecord | None:
         """Return the run that has waited longest among those for which a process is free."""
-        idle = {id: place for id, place in workers.items() if self.free(id) > 0}
-        if not idle:
+        if not (self.waiting and self._has_free(workers)):
             return None
         blocked = set()
         for run, step in self.waiting.items():
             if (run.code, run.label, step.operator) not in blocked:
-                if self._catalog.of(run.code).able(step.operator, self._catalog.with_label(run.label, idle)):
+                able = self._catalog.of(run.code).able(step.operator, self._catalog.with_label(run.label, workers))
+                if len(able) == len(workers) or self._has_free(able):
                     return run
                 blocked.add((run.code, run.label, step.operator))
         return None
+
+    def _has_free(self, workers: Places) -> bool:
+        return max(self.free(workers).values(), default=0) > 0
 
     def _release(self, run: RunRecord) -> None:
         worker = self.workers.pop(run, "")

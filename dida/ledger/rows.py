@@ -275,6 +275,8 @@ class Revocation(Row, eq=False):
     until: float = 0.0
     terminated: bool = False
     """True if it has interrupted a run."""
+    spare_native: bool = False
+    """See `Revoke`. A leader from before format 5 ignores this."""
 
 
 class StoredResult(Row, eq=False):

@@ -31,6 +31,10 @@ def _task_id(job: Job) -> str:
     return tags.get(TASK_ID, "") if tags and not job.parent else ""
 
 
+def _is_native(job: Job) -> bool:
+    return job.call is None or not job.call.epilogue
+
+
 class Tasks:
     """`cancel` cancels a run, and `has_begun` tells whether its step has recorded its beginning."""
 
@@ -66,10 +70,13 @@ class Tasks:
         if not self._jobs.environment.may_postpone:
             raise BadRequest(f"revoke {NEEDS_FORMAT}")
         terminated = []
-        unknown = [id for id in request.tasks if id not in self._open]
-        for id in request.tasks:
-            self._remember(id)
-            for job in list(self._open.get(id, ())):
+        unknown = []
+        for id in dict.fromkeys(request.tasks):
+            self._remember(id, request.spare_native)
+            jobs = [job for job in self._open.get(id, ()) if not (request.spare_native and _is_native(job))]
+            if not jobs:
+                unknown.append(id)
+            for job in jobs:
                 if self._stage(job) != "active":
                     self._cancel(job)
                 elif request.terminate:
@@ -78,13 +85,18 @@ class Tasks:
                     self._cancel(job)
         return {"terminated": terminated, "unknown": unknown}
 
-    def _remember(self, id: str) -> None:
-        row = self._revoked.pop(id, None) or Revocation(id)
+    def _remember(self, id: str, spare_native: bool) -> None:
+        row = self._revoked.pop(id, None) or Revocation(id, spare_native=spare_native)
+        row.spare_native &= spare_native
         row.until = self._jobs.environment.wall() + REMEMBERED_FOR
         self._revoked[id] = row
         self._jobs.table.put(row)
         if len(self._revoked) > MAX_REVOCATIONS:
             self._forget(next(iter(self._revoked)))
+
+    def _revocation_of(self, job: Job) -> Revocation | None:
+        row = self._revoked.get(_task_id(job))
+        return None if row is None or (row.spare_native and _is_native(job)) else row
 
     def _forget(self, id: str) -> None:
         self._jobs.table.remove(self._revoked.pop(id))
@@ -99,19 +111,19 @@ class Tasks:
 
     def reinstate(self, job: Job) -> None:
         """Forget the revocation of a run that somebody has retried."""
-        if _task_id(job) in self._revoked:
+        if self._revocation_of(job) is not None:
             self._forget(_task_id(job))
 
     def cancel_if_revoked(self, job: Job) -> bool:
         """Check a run that has arrived, is about to begin, or wants another attempt. Return True if it is revoked."""
-        if not self._revoked or _task_id(job) not in self._revoked:
+        if not self._revoked or self._revocation_of(job) is None:
             return False
         self._cancel(job)
         return True
 
     def was_interrupted(self, job: Job) -> bool:
         """Return True if a run's code may have been running when the run was cancelled."""
-        row = self._revoked.get(_task_id(job))
+        row = self._revocation_of(job)
         return job.cancelling and (row is None or row.terminated or self._has_begun(job))
 
     def _stage(self, job: Job) -> Stage:

@@ -239,9 +239,11 @@ class ClientVerbs(NodeCommands, ABC):
         unknown = self.election.active and self.election.state.ledger is None
         more = {"deployments": True} if unknown or self.runs.catalog.current else {}  # the client should ask for them
         labels = self.runs.catalog.labels
-        return ok(
-            workers=[worker.shown(loads[worker.id], labels.get(worker.id, ())) for worker in self.workers], **more
-        )
+        workers = list(self.workers)
+        if request.having:
+            able = self.runs.catalog.having(request.having, self.workers.reachable)
+            workers = [worker for worker in workers if worker.id in able]
+        return ok(workers=[worker.shown(loads[worker.id], labels.get(worker.id, ())) for worker in workers], **more)
 
 
 def _goes_on(failure: Failure, started: Reply) -> Any:

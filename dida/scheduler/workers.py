@@ -383,6 +383,7 @@ class Workers:
                 )
                 self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))
                 self._catalog.on_pool(worker.id, found.get("processes", 0), found.get("pooled", ()))
+                self._catalog.on_pool_group(worker.id, found.get("pool_group", ""), found.get("concurrency", 0))
             else:
                 self._catalog.on_unknown(worker.id)
 
@@ -419,6 +420,7 @@ class Workers:
         self._policy.on_gone(worker.id)
         self._forget_release(worker)
         self._catalog.on_pool(worker.id, 0, ())
+        self._catalog.on_pool_group(worker.id)
         self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)

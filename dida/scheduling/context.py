@@ -92,4 +92,4 @@ class Context:
     def processes(self, label: str = "") -> int:
         """Return the number of processes in the pools of the same workers."""
         catalog = self.runs.catalog
-        return sum(catalog.processes.get(id, 0) for id in catalog.with_label(label, self.workers.reachable))
+        return sum(catalog.pool_shares(catalog.with_label(label, self.workers.reachable)).values())

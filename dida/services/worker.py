@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from math import ceil, inf
 from pathlib import Path
 from typing import Any
@@ -210,6 +211,12 @@ class Options(NodeOptions):
         """Return the size of the pool, if the application wants so many processes on a machine, or 0."""
         return int(self["processes"] or ceil((wanted or cores()) / self["workers-per-machine"]))
 
+    def pool_group(self) -> str:
+        """Return a name that the workers of one `dida up` have in common, unless this pool has a size of its own."""
+        if self["processes"] or self["workers-per-machine"] == 1:
+            return ""
+        return f"{socket.gethostname()} {self.address.host} {os.getcwd()}"
+
     def _app(self) -> AppOrigin | None:
         """Return the application that the options name, or else that of the working directory. Raises UserError."""
         setup, django, env_file = (self[name] or "" for name in ("setup", "django", "env-file"))
@@ -258,5 +265,6 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         streams=Streams(),
         on_end=reactor.stop,
         app=options.app,
+        pool_group=options.pool_group(),
     )
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)

@@ -198,8 +198,9 @@ class Cancel(Request, frozen=True):
 
 class ListWorkers(Request, frozen=True):
     usage: ClassVar[str] = "workers"
-    about: ClassVar[str] = "the workers and how many operators each executes"
+    about: ClassVar[str] = "the workers and how many operators each executes; only those {having} an operator"
     permission: ClassVar[Permission] = Permission.VIEWER
+    having: str = ""
 
 
 class FindBlobs(Request, frozen=True):

@@ -142,7 +142,7 @@ def test_a_chord_may_have_more_results_than_fit_the_ledger(app, echo, monkeypatc
 def test_a_chord_that_cannot_fit_fails_and_gives_its_room_back(app, echo, monkeypatch):
     monkeypatch.setattr(results, "BUDGET", 100_000)
     result = chord([echo.s(number) for number in range(135)], echo.s(), app=app).delay()
-    with pytest.raises(ChordError, match="open groups.*MiB"):
+    with pytest.raises(ChordError, match=r"open groups.*MiB"):
         app.AsyncResult(result.id).get()
     assert result.parent.results[-1].get() == 134
     assert chord([echo.s(1), echo.s(2)], echo.s(), app=app).delay().get() == [1, 2]

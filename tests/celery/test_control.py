@@ -8,6 +8,8 @@ from kombu.exceptions import OperationalError
 
 from dida.ledger import tasks
 from dida.testing import local_client
+from dida.wire.durable import Revoke
+from dida.wire.runs import Run
 
 NODE = f"w1@{socket.gethostname()}"
 
@@ -122,3 +124,18 @@ def test_a_health_check_fails_without_a_system():
         unused.bind(("127.0.0.1", 0))
         with application(f"dida://127.0.0.1:{unused.getsockname()[1]}") as app, pytest.raises(OperationalError):
             app.connection(transport_options={"timeout": 0.2}).ensure_connection()
+
+
+@pytest.mark.parametrize("by_celery", [True, False])
+def test_only_the_plain_verb_revokes_a_native_run_with_the_same_tag(by_celery, d, app):
+    def submit():
+        request = Run("in", ("native",), durable=True, delay=60, tags={"task_id": "7"})
+        return d.system.durable.ledger.answer(request).words[0]
+
+    earlier = submit()
+    if by_celery:
+        app.control.revoke("7")
+    else:
+        d.system.durable.ledger.answer(Revoke(("7",)))
+    phases = {d.system.durable.ledger.job(id).phase for id in (earlier, submit())}
+    assert phases == {"queued" if by_celery else "cancelled"}

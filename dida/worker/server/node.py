@@ -92,10 +92,12 @@ class WorkerNode(NodeCommands):
         on_end: Callable[[], None] = lambda: None,
         timing: Timing = Timing(),
         app: AppOrigin | None = None,
+        pool_group: str = "",
     ) -> None:
         """`drain`: time for finishing the steps at the end, in seconds; `streams`: the standard streams, if the
         process is the worker's own; `on_end` is called when the worker has been drained. An `app`
-        takes the place of the folder of `operators`."""
+        takes the place of the folder of `operators`. Workers with the same `pool_group` share its concurrency."""
+        self._pool_group = pool_group
         self.me = me
         self.operators = operators
         self.max_line = max_line
@@ -349,6 +351,8 @@ class WorkerNode(NodeCommands):
             "labels": self.operators.labels,
             "pooled": names.pooled,
             "processes": request.semantics and self.operators.processes.size,
+            "pool_group": request.semantics and self._pool_group,
+            "concurrency": request.semantics and self.versions.concurrency,
         }
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
         more |= {"semantics": min(request.semantics, SEMANTICS), "blobs": bool(request.semantics)}

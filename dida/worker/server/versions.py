@@ -35,6 +35,8 @@ class Versions:
     def __init__(self, reactor: Any, operators: Operators, bundles: Bundles, app: OwnApp | None) -> None:
         self.bundles = bundles
         self.app = app
+        self.concurrency = 0
+        """The number of pool processes that the current code wants on a machine, or 0."""
         self._reactor = reactor
         self._operators = operators
         self._turns = Turns(reactor, operators.loader)
@@ -113,8 +115,8 @@ class Versions:
         """Give the pool the size that the current code asks for."""
         manifest = self.bundles.current_manifest(self.app.manifest if self.app else Manifest())
         if manifest is not None:
-            wanted = manifest.pool.processes if manifest.pool else 0
-            self._operators.processes.resize(self._operators.pool_size(wanted))
+            self.concurrency = manifest.pool.processes if manifest.pool else 0
+            self._operators.processes.resize(self._operators.pool_size(self.concurrency))
 
     def newest_edit(self) -> tuple[float, str]:
         """Return the time and the path of the worker's own file that was saved last."""
