@@ -1,6 +1,6 @@
 """Runs the attempts at `async def` operators on an asyncio loop, which they all share.
 
-A timeout cancels only a step's main task. The tasks that steps leave behind are cancelled once no step is running,
+A step that fails cancels the tasks that it was awaiting. Other tasks are cancelled only once no step is running,
 because a library may have started one for its first caller, and other steps may depend on it by then.
 """
 
@@ -27,6 +27,7 @@ from dida.protocols.shortage import lack_of
 from dida.runner import messages as m
 from dida.runner import programs
 from dida.runner.attempt import Attempt
+from dida.runner.awaited_tasks import StepTask, cancel_awaited, cancel_step, forget_waits, watch_gather
 from dida.runner.failures import lacking
 from dida.runner.policy import Operator
 from dida.runner.storage import StorageCalls
@@ -90,7 +91,7 @@ class AsyncioCalls(StorageCalls, AsyncStorage):
 
     def _cancel(self) -> None:
         if not self.has_returned:  # a step that blocks the loop ends before its cancellation arrives
-            self.task.cancel()
+            cancel_step(self.task)
 
 
 async def run_in_this_task(attempt: Attempt, operator: Operator) -> m.Done:
@@ -106,6 +107,7 @@ class Loop:
     """One asyncio loop and its steps. Its owner lets it run, in a thread or between other work."""
 
     def __init__(self) -> None:
+        watch_gather()
         self.asyncio = asyncio.new_event_loop()
         self.asyncio.set_task_factory(self._new_task)
         self.running = 0
@@ -130,7 +132,11 @@ class Loop:
         async def main() -> None:
             task.remove_done_callback(never_ran)
             _in_step.set(True)
-            self._finish(await run_in_this_task(attempt, operator), on_done)
+            done = await run_in_this_task(attempt, operator)
+            if isinstance(done.outcome, m.Failed):
+                cancel_awaited(task)
+            forget_waits(task)
+            self._finish(done, on_done)
 
         def never_ran(task: object) -> None:
             self._finish(attempt.fail(StepFailed("was not executed: another step has cancelled its task")), on_done)
@@ -152,7 +158,7 @@ class Loop:
         if options.get("context") is None:
             options["context"] = copy_context()
             options["context"].run(programs.current.set, None)
-        task = asyncio.Task(coroutine, loop=loop, **options)
+        task = StepTask(coroutine, loop=loop, **options)
         self._leftovers.add(task)
         return task
 
