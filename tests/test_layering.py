@@ -45,6 +45,8 @@ TIME_OF_DAY = {
 without some of its members: it must be higher than any before, of which nobody else may know."""
 
 DATES = {
+    "dida.functions.once_arguments",  # only the types
+    "dida.runner.code.shared_variables",  # only the types
     "dida.backup.summary",
     "dida.functions.live",  # the types that `once` records
     "dida.blobs.objects",  # the durations that obstore takes, its retries, and the exact time in a lease

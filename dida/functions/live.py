@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import suppress
 from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
-from hashlib import sha256
 from typing import Any, get_type_hints
 from uuid import UUID
-
-import msgspec
 
 from dida.blobs import references
 from dida.blobs.references import PREFIX, expanded
 from dida.errors import BadRequest, InvalidValue, Unavailable
 from dida.functions.encoding import Codec, codec, encode
-from dida.functions.json_text import dump, to_json
+from dida.functions.json_text import dump
 from dida.functions.large import at_once, is_small, loaded, stored
 from dida.functions.link import Durability, StepLink
+from dida.functions.once_arguments import digest_of_arguments
 from dida.functions.storage import AsyncStorage, Storage
 from dida.versions import Version
 from dida.wire.live import MAX_ONCE, MAX_VALUE, NEEDS_DURABLE, NEEDS_UPGRADE
@@ -133,7 +130,7 @@ class LiveStep:
             raise InvalidValue(f"ctx.once({name!r}, …) was called twice in one attempt: give each call its own name")
         self._names.add(name := str.__str__(name))
         what, annotated, blobs = f"result of ctx.once({name!r})", _result_codec(function), self._link.blobs
-        arguments = _digest_of_arguments(function)
+        arguments = digest_of_arguments(function)
         record = await self._record(RecordOnce(name, arguments=arguments))
         if record is None:
             token = _inside.set((*_inside.get(), name))
@@ -166,16 +163,6 @@ class LiveStep:
             except Unavailable:
                 if (tries := tries + 1) == LEADER_TRIES or self._link.ended:
                     raise
-
-
-def _digest_of_arguments(function: partial[Any]) -> str:
-    """Return a digest of the arguments that have a JSON form. Others, such as a connection, do not count."""
-    digest = sha256()
-    for place, value in (*enumerate(function.args), *sorted(function.keywords.items())):
-        with suppress(Exception):  # encoding may run the user's code
-            data = msgspec.json.decode(to_json(value, "an argument"))
-            digest.update(msgspec.json.encode([place, data], order="sorted"))
-    return digest.hexdigest()[:16]
 
 
 def _result_codec(call: partial[Any]) -> Codec | None:

@@ -1,8 +1,11 @@
 """A name that stands for a call is not silently answered with the result of another call."""
 
 import threading
+import tracemalloc
+from collections.abc import Iterable
 from functools import partial
 
+import pydantic
 import pytest
 
 import dida
@@ -80,3 +83,29 @@ def test_map_refuses_a_unique_key_before_anything_starts(dida_client, options):
     with pytest.raises(BadRequest, match="map"):
         list(dida_client.options(**options).map(["a", "b"], [upper]))
     assert dida_client.runs().runs == []
+
+
+def test_a_lazy_argument_reaches_the_function_unconsumed(dida_client):
+    class Batch(pydantic.BaseModel):
+        amounts: Iterable[int]
+
+    @dida.operator
+    def total(ctx: dida.Context) -> int:
+        return ctx.once("total", lambda batches: sum(batches[0].amounts), [Batch(amounts=[1, 2, 3])])
+
+    assert dida_client.options(durable=True).call(total) == 6
+
+
+def test_a_large_argument_is_not_copied(dida_client):
+    content = b"x" * 2**24
+
+    @dida.operator
+    def upload(ctx: dida.Context) -> int:
+        tracemalloc.start()
+        try:
+            ctx.once("upload", len, {"content": content})
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert dida_client.options(durable=True).call(upload) < len(content) / 4
