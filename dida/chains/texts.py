@@ -18,6 +18,9 @@ from dida.chains.records import MAX_OUTPUT
 from dida.errors import DidaError
 from dida.functions.exception_groups import leaves
 
+RETRY_REQUESTED = "raised dida.Retry to wait"
+"""How the reason begins when an attempt has raised `dida.Retry`. Stored waits are recognized by it."""
+
 MAX_TEXT = 500
 """The most characters of an exception's text."""
 MAX_TRACE = 8000

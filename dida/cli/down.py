@@ -54,9 +54,10 @@ def down(wait: float) -> None:
     try:
         state = read_state(folder)
         if state is not None and state.fixed.get("[cluster]"):  # the runs go on elsewhere
-            _wait_for_runs(wait) if wait else None
+            if wait:
+                _report_put_off(_wait_for_runs(wait))
         elif state is not None:
-            _report(_wait_for_runs(wait), state.memory_only)
+            _report(_wait_for_runs(wait), state.memory_only, has_waited=bool(wait))
     except DidaError as problem:
         if wait:
             raise Unavailable(f"cannot wait for runs ({plain(problem)}): leave out --wait to stop anyway") from None
@@ -81,6 +82,10 @@ def _wait_for_runs(seconds: float) -> list[RunInfo]:
             while monotonic() < give_up and _is_busy(client):
                 sleep(0.2)
         runs = list(islice(_unfinished(client), MAX_COUNTED))
+        if seconds:  # only this listing has the calls of flows
+            listed = {run.run for run in runs}
+            waiting = islice(_unfinished(client, "waiting"), MAX_COUNTED)
+            runs += [run for run in waiting if _is_put_off(run) and run.run not in listed]
         awaited = _unrepeatable(client) if any(run.queue for run in runs) else set()
         return [run for run in runs if run["run"] not in awaited]
 
@@ -104,14 +109,18 @@ def _unfinished(client: Client, phase: Phase | None = None) -> Iterator[RunInfo]
 
 
 def _is_busy(client: Client) -> bool:
-    """Return False if all unfinished runs wait for a time, a signal, a retry or a paused queue."""
+    """Return False if all unfinished runs wait for a time, a signal, `dida retry` or a paused queue."""
     for _ in range(3):  # between two steps, a flow looks idle for a moment
         runs = client.runs(state="running", limit=200).runs
         if not runs:
             break
         if any(not run.queue for run in runs):
             return True
-        if any(queue.running or (queue.oldest_wait and not queue.paused) for queue in client.queues()):
+        queues = client.queues()
+        if any(queue.running or (queue.oldest_wait and not queue.paused) for queue in queues):
+            return True
+        paused = {queue.name for queue in queues if queue.paused}
+        if any(run.get("in_backoff") and run.queue not in paused for run in _unfinished(client, "waiting")):
             return True
         if any(not run.queue for run in _unfinished(client, "running")):
             return True
@@ -119,16 +128,35 @@ def _is_busy(client: Client) -> bool:
     return False
 
 
-def _report(runs: list[RunInfo], memory_only: bool | None) -> None:
+def _is_put_off(run: RunInfo) -> bool:
+    """Return True for a run whose step has asked for a later attempt, with `dida.Retry` or through Celery."""
+    return run.get("phase") == "waiting" and bool(run.get("last_error")) and not run.get("in_backoff")
+
+
+def _report_put_off(runs: list[RunInfo]) -> None:
+    put_off = list(filter(_is_put_off, runs))
+    if put_off:
+        click.echo("not waiting for the runs that are put off until later:")
+        _list_runs(put_off)
+
+
+def _report(runs: list[RunInfo], memory_only: bool | None, has_waited: bool = False) -> None:
     from dida.console.tables import counted
 
     if not runs:
         return
     fate = {True: ", which will be lost", False: ", which will resume at the next dida up", None: ""}[memory_only]
     count = "at least " * (len(runs) >= MAX_COUNTED) + counted(len(runs), "run")
-    click.echo(f"interrupting {count}{fate} (--wait SECONDS lets runs finish):")
-    for run in runs[::-1][:MAX_LISTED]:
-        say(f"  {run['run']}  {' '.join(run['operators'])}")
+    advice = "" if has_waited else " (--wait SECONDS lets runs finish)"
+    click.echo(f"interrupting {count}{fate}{advice}:")
+    _list_runs(runs)
+
+
+def _list_runs(runs: list[RunInfo]) -> None:
+    oldest_first = runs[::-1]
+    for run in sorted(oldest_first, key=_is_put_off, reverse=True)[:MAX_LISTED]:
+        why = f"  waiting for {run.waiting_for} ({run['last_error']})" if _is_put_off(run) else ""
+        say(f"  {run['run']}  {' '.join(run['operators'])}{why}")
     if len(runs) > MAX_LISTED:
         click.echo(f"  and {len(runs) - MAX_LISTED} more")
 

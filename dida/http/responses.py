@@ -72,6 +72,7 @@ class _RunLabels:
     last_error: str | None
     failed_compensations: list[str] | None
     compensated: bool | None
+    in_backoff: bool | None
 
 
 class Step(StepInfo):

@@ -7,6 +7,7 @@ leader finds the time in the step's `Postponed` row. The row stays until the ste
 
 from __future__ import annotations
 
+from dida.chains.texts import RETRY_REQUESTED
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import RUNNING, WAITING, Job, Postponed
 from dida.wire.runs import Continuation
@@ -26,6 +27,13 @@ class PostponedSteps:
     def pending(self, job: Job) -> Postponed | None:
         """Return the same, but only until the next attempt is launched."""
         return self._rows.get(job.id) if self._rows and job.phase != RUNNING else None
+
+    def is_in_backoff(self, job: Job) -> bool:
+        """Return True if a run waits for one of its `retries`, as opposed to a time that its step has asked for."""
+        wait = self.pending(job)
+        if wait is None or job.phase != WAITING or job.awaited:
+            return False
+        return wait.input is None and not wait.error.startswith(RETRY_REQUESTED)
 
     def add(self, job: Job, row: Postponed) -> None:
         """Store a wait, and begin it."""

@@ -104,6 +104,7 @@ class Views:
                 warnings=job.warnings,
                 unique=job.option("unique"),
                 compensated=phase in ENDED and job.compensated and not unpaid,
+                in_backoff=jobs.postponed.is_in_backoff(job),
             ),
         )
         if phase not in ENDED:

@@ -9,7 +9,7 @@ import os
 import sys
 import traceback
 
-from dida.chains.texts import NotAnOutput, raised
+from dida.chains.texts import RETRY_REQUESTED, NotAnOutput, raised
 from dida.chains.worker.effects import StepFailed
 from dida.functions.definition import is_final
 from dida.functions.retry import Continue, requested_wait
@@ -52,7 +52,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
         return Failed(problem.why, retry_after=problem.after, continuation=problem.continuation)
     wait = requested_wait(problem)
     if wait is not None:
-        return Failed(f"raised dida.Retry to wait {wait:.10g} s", retry_after=wait)
+        return Failed(f"{RETRY_REQUESTED} {wait:.10g} s", retry_after=wait)
     if isinstance(problem, NotAnOutput | UnawaitedCalls):
         return Failed(str(problem))
     if isinstance(problem, Lacking):

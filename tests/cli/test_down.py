@@ -1,7 +1,10 @@
 """What `dida down --wait` waits for."""
 
+import pytest
+
+import dida
 from dida.chains import endings, placement
-from dida.cli.down import _is_busy
+from dida.cli.down import _is_busy, _report
 from dida.testing import local_client
 
 
@@ -16,3 +19,36 @@ def test_a_running_run_is_seen_behind_any_number_of_newer_ones():
         assert _is_busy(d)
         endings.on_ended(runs, running.id, running.chain, {}, 0.0)
         assert not _is_busy(d)
+
+
+@dida.operator(retries=1, backoff=20)
+def flaky(ctx: dida.Context) -> None:
+    if ctx.attempt == 1:
+        raise ConnectionError
+
+
+@dida.flow
+async def calls_flaky(flow: dida.Flow) -> None:
+    await flow.call(flaky)
+
+
+@pytest.mark.parametrize("operator", [flaky, calls_flaky])
+def test_a_run_in_its_backoff_is_waited_for(dida_client, operator):
+    dida_client.options(durable=True).submit(operator)
+    assert _is_busy(dida_client)
+    dida_client.advance(60)
+    assert not _is_busy(dida_client)
+
+
+def test_a_run_that_has_put_itself_off_is_named_instead(dida_client, capsys):
+    @dida.operator
+    def throttled() -> None:
+        raise dida.Retry(after="1h")
+
+    dida_client.options(durable=True).submit(throttled)
+    assert not _is_busy(dida_client)
+    _report(dida_client.runs().runs, memory_only=False, has_waited=True)
+    text = capsys.readouterr().out
+    assert "throttled  waiting for attempt 2" in text
+    assert "dida.Retry" in text
+    assert "--wait" not in text
