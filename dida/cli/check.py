@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dida.cli.config import node_options
 from dida.cli.inputs import read_input
 from dida.cli.local import check_script
 from dida.cli.output import say, warn
@@ -53,6 +52,7 @@ def _own_config() -> Path:
 
 
 def _check_project(file: Path) -> None:
+    from dida.cli.check_nodes import check_nodes
     from dida.client.declared import Declared
     from dida.functions.encoding import encode
     from dida.services.stock import stock_folder
@@ -64,12 +64,12 @@ def _check_project(file: Path) -> None:
         from dida.cli.settings import for_cluster
 
         settings_of(for_cluster(project, {}, str(file)), str(file))
-    node_options(project, str(file), standby=project.cluster is not None)
+    check_nodes(project, file)
     declared = Declared(project)
     for warning in declared.warnings:
         warn(f"warning: {file}: {warning}")
-    if project.app and project.app.requirements:
-        _check_requirements(project.app, file)
+    if project.app:
+        _check_bundle(project.app, file)
     folder = file.parent if project.app else _operators_of(project, file)
     if not (has_code := folder.is_dir()):
         if project.operators:
@@ -91,14 +91,26 @@ def _check_project(file: Path) -> None:
     say(f"{file}: ok")
 
 
-def _check_requirements(app: App, config: Path) -> None:
-    """Read them, with the files that they refer to, as `dida deploy` does. Nothing is installed."""
+def _check_bundle(app: App, config: Path) -> None:
+    """Select the files as `dida deploy` does. Nothing is installed.
+
+    A mistake in a setting that only deployments use is an error. Any other obstacle is a warning, because the project
+    may never be deployed.
+    """
+    from dida.client.include import Include
     from dida.client.shipping import app_files
 
     try:
-        app_files(config.parent, App(requirements=app.requirements, env_file=app.env_file))
+        Include(app.include)
+        if app.requirements:
+            app_files(config.parent, App(requirements=app.requirements, env_file=app.env_file))
     except BadRequest as problem:
         raise UserError(located(" ".join(problem.words), str(config))) from None
+    app = resolved(app, config.parent, str(config))
+    try:
+        app_files(config.parent, app)
+    except (BadRequest, UserError) as problem:
+        warn(f"warning: dida deploy would fail: {located(' '.join(problem.words), str(config))}")
 
 
 def _hint(operator: str, found: Manifest) -> str:

@@ -10,6 +10,7 @@ import msgspec
 
 from dida.client.project import Project, known_settings
 from dida.errors import UserError
+from dida.wire.app import APP, App
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}
 """The tables of node options, and the role each applies to."""
@@ -42,10 +43,14 @@ def _role_options(role: str, settings: Mapping[str, Any], where: str) -> list[st
     takes_value = {name.rstrip("="): name.endswith("=") for name in parser.longOpt if name not in ("help", "version")}
     allowed = takes_value.keys() - MANAGED
     for key in settings:
-        if key in allowed:  # even if a system setting has the same name, as with cluster and operators
+        if (
+            key.replace("_", "-") in allowed
+        ):  # even if a system setting has the same name, as with cluster and operators
             continue
         if key.replace("-", "_") in Project.__struct_fields__ and key not in ROLES:
             raise UserError(f"{where}: {key} applies to the whole system: move it above the first table")
+        if key.replace("-", "_") in App.__struct_fields__:
+            raise UserError(f"{where}: {key} is a setting of the application: move it to {APP}")
         if key in MANAGED:
             raise UserError(f"{where}: {key} is set by dida up: remove it")
     options = []

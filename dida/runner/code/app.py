@@ -29,6 +29,7 @@ from dida.runner.code.loading import (
 )
 from dida.runner.code.modules import submodules
 from dida.runner.code.roots import is_own_file
+from dida.runner.code.shared_variables import shared_variable_warnings
 from dida.runner.log_levels import own_logs
 from dida.runner.policy import Hooks
 from dida.wire.app import APP, App
@@ -336,9 +337,10 @@ class AppCode:
         )
 
     def warnings(self) -> list[str]:
-        """Return what the framework's settings ask for in vain. Raises LoadingError."""
+        """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
         frameworks = {"django": self._django, "celery": self._celery}
-        return [text for name, each in frameworks.items() if each for text in self._guarded(name, each.warnings)]
+        found = [text for name, each in frameworks.items() if each for text in self._guarded(name, each.warnings)]
+        return [*found, *self._guarded("setup", partial(shared_variable_warnings, self._places))]
 
     def _label_of(self, name: str) -> str:
         target = self._targets[name]

@@ -1,0 +1,76 @@
+"""`dida check` reports what a later command would refuse, and what steps would share."""
+
+import pytest
+from click.testing import CliRunner
+
+from dida.cli.main import main
+
+pytestmark = pytest.mark.system
+
+APP = '[app]\nmodules = ["shop"]\n'
+PUBLIC = '[gateway]\npublic-name = "shop.example"\npublic-certificate = "a.pem"\npublic-key = "a.key"'
+SHOP = """
+import decimal, sqlite3
+from contextvars import ContextVar
+from dida.functions.large import may_block
+
+connection, tenant = ContextVar("connection"), ContextVar("tenant")
+
+class Audit:
+    events = ContextVar("events")
+
+def setup():
+    connection.set(sqlite3.connect(":memory:"))
+    Audit.events.set([])
+    tenant.set(("acme", 1))
+    may_block.set([])
+    decimal.getcontext().prec = 5
+"""
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def run(config):
+        (tmp_path / "shop.py").write_text(SHOP)
+        (tmp_path / "dida.toml").write_text(config)
+        return CliRunner().invoke(main, ["check"])
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("config", "error"),
+    [
+        ('[gateway]\npublic-name = "shop.example"', "[gateway]: give all of --public-name"),
+        (PUBLIC, "needs TLS"),
+        ("tls = true\n" + PUBLIC, "a.pem"),
+        ('[gateway]\ntokens = "tokens"', "needs TLS"),
+        ('[gateway]\nlisten = "0.0.0.0"', "insecure-network"),
+        ("[storage]\nwrite-concern = 4", "a key is held by 3"),
+        ("[storage]\nping-interval = 900\nping-timeout = 900", "at least twice"),
+        ('[worker]\noperators = "nowhere"', "no such folder"),
+        (APP + '[worker]\nmodules = "shop"', "give only one"),
+        (APP + 'include = ["../locale"]', "line 3: [app] include: '../locale' leaves the project"),
+        ("[worker]\nimport-timeout = 300", "move it to [app]"),
+    ],
+)
+def test_what_a_later_command_refuses_is_an_error(check, config, error):
+    done = check(config)
+    assert done.exit_code == 2
+    assert error in done.stderr
+
+
+def test_a_project_that_runs_but_cannot_be_deployed_gets_a_warning(check):
+    done = check('data = "data"\n' + APP + 'path = [".", ".."]\n[storage]\nwrite-concern = 3')
+    assert done.exit_code == 0
+    assert "outside the project" in done.stderr
+
+
+def test_mutable_values_in_the_applications_context_variables_get_a_warning(check):
+    done = check(APP + 'setup = "shop:setup"')
+    assert done.exit_code == 0
+    first, second = done.stderr.splitlines()
+    assert "'connection'" in first
+    assert "'events'" in second
