@@ -41,7 +41,10 @@ from dida.timestamps import merged
 from dida.versions import Version
 from dida.wire.messages import Commit, Epoch, Fenced, Journal, JournalVerb, KnownUpdate
 
-ONCE_HINT = "; in a durable run, ctx.once records a result that differs between attempts"
+ONCE_HINT = (
+    "; in a durable run, ctx.once records a result that differs between attempts"
+    "; with dida.Retry, raise before the change, or make it in every attempt"
+)
 MAX_CALLS = 1_000_000
 """The most storage calls of one step of a run."""
 LONG = 4096
