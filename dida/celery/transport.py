@@ -12,8 +12,8 @@ from typing import Any
 
 from celery import _state, signals
 from celery.exceptions import ImproperlyConfigured
-from kombu import Queue
 from kombu.common import Broadcast
+from kombu.entity import Queue
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.serialization import loads
 from kombu.transport import virtual
