@@ -2,6 +2,7 @@
 
 Each setup runs in a network namespace of its own, with its own Redis, which the tests also use for their side effects.
 A test that passes on Celery's worker must pass on DIDA, or be listed in celery_exceptions.toml with its reason.
+A test that is listed for a setup must not pass there.
 """
 
 from __future__ import annotations
@@ -18,13 +19,16 @@ import tarfile
 import tomllib
 from collections import Counter
 from contextlib import ExitStack
-from fnmatch import fnmatchcase
 from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 from xml.etree import ElementTree
 
 from tools.harness.systems import DurableSystem
 
+Outcomes = dict[str, bool]
+
+EXCEPTIONS = Path(__file__).with_name("celery_exceptions.toml")
 FOLDER = Path("build/celery-suite").absolute()
 REFERENCE = "celery"
 SETUPS = {REFERENCE: "redis://", "dida-redis": "redis://", "dida": "dida://"}
@@ -124,7 +128,7 @@ def run(setup: str, shard: int, shards: int, selection: str) -> None:
             subprocess.run(command, cwd=folder, env=os.environ | variables, stdout=log, stderr=log, timeout=3600)
 
 
-def outcomes(setup: str) -> dict[str, bool]:
+def outcomes(setup: str) -> Outcomes:
     """Return whether each test has passed."""
     cases = (
         case
@@ -139,23 +143,40 @@ def outcomes(setup: str) -> dict[str, bool]:
     }
 
 
-def compare() -> bool:
-    """Print the counts, and return True if every difference has a reason."""
-    reasons = tomllib.loads(Path(__file__).with_name("celery_exceptions.toml").read_text())
-    expected = [name for name, passed in outcomes(REFERENCE).items() if passed]
-    sys.stdout.write(f"{REFERENCE}: {len(expected)} of {len(outcomes(REFERENCE))} pass\n")
-    is_complete = bool(expected)
+def judge(
+    setup: str, reference: Outcomes, found: Outcomes, listing: dict[str, Any], is_whole: bool
+) -> tuple[Counter[str], list[str]]:
+    """Return the count of each verdict, and the problems. `is_whole` is True if no test was deselected."""
+    groups = (each for each in listing["exceptions"] if setup in each["setups"])
+    reasons = {name: group["reason"] for group in groups for name in group["tests"]}
+    problems = [f"{name} passes: remove it from {EXCEPTIONS.name}" for name in reasons if found.get(name)]
+    if is_whole:
+        unknown = (name for name in (*reasons, *listing["not-counted"]) if name not in reference)
+        problems += (f"{name} does not exist: remove it from {EXCEPTIONS.name}" for name in unknown)
+    counts = Counter[str]()
+    for name in filter(reference.get, reference):
+        if found.get(name):
+            counts["not counted" if name in listing["not-counted"] else "pass"] += 1
+        elif name in reasons:
+            counts[reasons[name]] += 1
+        else:
+            counts["FAIL"] += 1
+            problems.append(f"{name} fails: see {FOLDER / setup}/*/tests.log")
+    return counts, problems
+
+
+def compare(is_whole: bool) -> bool:
+    """Print the counts, and return True if the differences are exactly those that are listed."""
+    listing = tomllib.loads(EXCEPTIONS.read_text())
+    reference = outcomes(REFERENCE)
+    sys.stdout.write(f"{REFERENCE}: {sum(reference.values())} of {len(reference)} pass\n")
+    is_as_listed = any(reference.values())
     for setup in list(SETUPS)[1:]:
-        found, counts = outcomes(setup), Counter[str]()
-        for name in expected:
-            listed = (reason for reason, tests in reasons.items() if any(fnmatchcase(name, each) for each in tests))
-            verdict = "pass" if found.get(name) else next(listed, "FAIL")
-            counts[verdict] += 1
-            if verdict == "FAIL":
-                is_complete = False
-                sys.stdout.write(f"  {name} fails: see {FOLDER / setup}/*/tests.log\n")
+        counts, problems = judge(setup, reference, outcomes(setup), listing, is_whole)
         sys.stdout.write(f"{setup}: {', '.join(f'{count} {verdict}' for verdict, count in counts.most_common())}\n")
-    return is_complete
+        sys.stdout.writelines(f"  {problem}\n" for problem in problems)
+        is_as_listed = is_as_listed and not problems
+    return is_as_listed
 
 
 def main() -> None:
@@ -178,7 +199,7 @@ def main() -> None:
         shutil.rmtree(FOLDER / setup, ignore_errors=True)
         processes += (subprocess.Popen([*inside, "--inside", setup, str(shard)]) for shard in range(shards))
     statuses = [process.wait() for process in processes]
-    sys.exit(any(statuses) or not compare())
+    sys.exit(any(statuses) or not compare(is_whole=not options.k))
 
 
 if __name__ == "__main__":
