@@ -80,10 +80,6 @@ def _check_project(file: Path) -> None:
         for name, settings in declared.schedules.items()
     )
     found = _imported(folder, file.parent, inputs=inputs, config=file if project.app else None)
-    workers = max(1, project.worker_nodes)
-    if found.pooled and found.pool and found.pool.processes % workers and "processes" not in project.worker:
-        text = f"a concurrency of {found.pool.processes} is rounded up, since {workers} workers share it"
-        warn(f"warning: {file}: {text}: set worker-nodes to a number that divides it")
     for name, settings in declared.schedules.items():
         for operator in dict.fromkeys(settings["operators"]):
             if has_code and operator not in found.operators:

@@ -166,7 +166,7 @@ def test_retrying_the_failed_members_of_a_chord_runs_its_body_once(d, app, echo,
     assert (echo.calls.count([1, 2, 3]), echo.calls.count("errback")) == (1, 1)
 
 
-def test_ids_may_have_any_length(app, echo):
+def test_ids_may_have_any_length(d, app, echo):
     long = "a" * 600
     sent = [echo.apply_async((number,), task_id=f"{long}{number}") for number in (1, 2)]
     assert [each.get() for each in sent] == [1, 2]
@@ -174,6 +174,7 @@ def test_ids_may_have_any_length(app, echo):
     assert app.GroupResult.restore(long).get() == [1, 2]
     header = group([echo.s(number).set(task_id=f"{long}{number}") for number in (3, 4)], app=app, task_id=long)
     assert chord(header, echo.s(), app=app).delay().get() == [3, 4]
+    assert max(map(len, d.system.durable.ledger.table[StoredResult])) <= 500  # a real scheduler refuses longer keys
 
 
 def test_a_full_storage_keeps_the_newest_results_and_reports_the_others(d):
