@@ -130,7 +130,7 @@ flows: $(READY) ## run 500 checkouts while nodes are killed, and 1,000 parent fl
 	@$(BIN)/pytest -s -m long tests/system/test_flows.py tests/system/test_short_steps.py tests/system/test_live.py
 
 tasks: $(READY) ## run 10,000 of Celery's tasks twice, while pool processes, workers and leaders are killed
-	@$(BIN)/pytest -s tests/system/test_celery_crashes.py
+	@$(BIN)/pytest -s tests/system/test_celery_crashes.py tests/system/test_celery_endings.py
 
 mixed: $(READY) ## mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)
 	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed

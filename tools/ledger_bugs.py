@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dida.ledger import ledger as ledger_module
+from dida.ledger.attempts import Attempts
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.children import Children
 from dida.ledger.compensations import Compensations
@@ -179,6 +180,8 @@ LEDGER_BUGS = tuple(
         ("compensations are not inherited", around(Jobs, "_load", _compensations_are_lost), FAILOVERS),
         ("a compensation stays owed", around(Compensations, "_start", _stays_pending), FAILOVERS),
         ("the loser of a race is not undone", ((Cancellation, "abandon", lambda *rest: None),), FAILOVERS),
+        ("a decided step is not settled", ((Attempts, "has_decided", lambda *rest: False),), FAILOVERS),
+        ("decisions are not kept", ((Attempts, "_decide", lambda _, job, it, room: (True, it.value)),), FAILOVERS),
         ("a flow ends before its children", around(Compensations, "advance", _children_are_not_awaited), FAILOVERS),
     )
 )

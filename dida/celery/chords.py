@@ -22,8 +22,8 @@ from celery.utils.log import get_logger
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 from kombu.utils import json
 
+from dida.celery.sending import sent_once
 from dida.celery.store import GroupsFull, ResultStore, Value, short_key
-from dida.celery.transport import sent_once
 
 COMPLETE = 2**32
 """The weight of a complete group. Each task weighs 1, and the part with the size makes up the rest."""

@@ -5,15 +5,17 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property
 from math import inf
 from typing import Any, cast
 
 from kombu.utils import json
 
 from dida.blobs.references import Reference, expanded
-from dida.celery.delivery import Delivery, record_ending
-from dida.celery.direct import message_for, stamp_replacement
+from dida.celery.delivery import Delivery
+from dida.celery.direct import message_for
+from dida.celery.epilogue import record_ending
+from dida.celery.interception import intercept_methods
 from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
 from dida.celery.worker import worker_of
 from dida.client.sync import Client
@@ -34,7 +36,7 @@ def definition_of_task(task: Any) -> Definition:
     task = task.app.tasks.get(task.name, task)
     if "__dida__" not in vars(task):
         task.__dida__ = TaskDefinition(task)
-        task.on_replace = partial(stamp_replacement, task, task.on_replace)
+        intercept_methods(task)
     return cast(Definition, task.__dida__)
 
 

@@ -7,24 +7,18 @@ takes the place of the pool and of the broker, and turns what they would be told
 from __future__ import annotations
 
 import os
-import signal
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from threading import Timer, get_ident
+from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any, NoReturn
 
 from attrs import evolve
 from billiard.einfo import ExceptionInfo
-from celery import signals, states
+from celery import signals
 from celery.app.task import Context as RequestContext
-from celery.app.trace import build_tracer
-from celery.backends.base import DisabledBackend
 from celery.exceptions import (
     Ignore,
     Reject,
-    SoftTimeLimitExceeded,
     TaskRevokedError,
-    Terminated,
     TimeLimitExceeded,
     WorkerLostError,
 )
@@ -37,12 +31,18 @@ from kombu.utils import json
 
 from dida.celery import replacements
 from dida.celery.direct import DIRECT, STAMP
+from dida.celery.ending import Ending
+from dida.celery.epilogue import fail_successors, info_of, stored_success
+from dida.celery.interception import build_tracer, intercepting
 from dida.celery.message import TaskMessage
+from dida.celery.outcome import Outcome
+from dida.celery.time_limits import TimeLimits
 from dida.celery.transport import holds_back
 from dida.celery.worker import worker_of
 from dida.chains.texts import MAX_TRACE, bounded, raised
 from dida.chains.worker.effects import StepFailed
-from dida.functions.beginning import begin
+from dida.errors import SUPERSEDED, DidaError
+from dida.functions import decisions
 from dida.functions.context import Context, link_of_context
 from dida.functions.large import stored
 from dida.functions.retry import Continue
@@ -52,6 +52,7 @@ from dida.wire.runs import Continuation
 MAX_SHOWN = 16_384
 """The most characters of a result that its run keeps, unless the run's caller needs it."""
 BEGUN_BEFORE = "the task had begun on a worker that was lost, and without acks_late it must not begin again"
+UNRECORDED = "the task's process was lost, and there was no room to record how the task goes on"
 
 
 class Delivery:
@@ -64,6 +65,8 @@ class Delivery:
         self._worker = worker_of(task.app)
         self._retry: tuple[TaskMessage, str] | None = None
         self._is_requeued = False
+        self._limits = TimeLimits(link_of_context(context), is_repeatable=bool(task.acks_late))
+        self._ending = Ending(task, message, context, self._limits)
 
     def execute(self) -> str:
         """Return the step's output. Raises Continue for a retry, and StepFailed if the task has failed."""
@@ -72,7 +75,12 @@ class Delivery:
         request = self._receive()
         token = holds_back.set(self._hold_retry)
         try:
-            return self._execute(request)
+            with intercepting(self._ending), closing(self._ending):
+                return self._execute(request)
+        except DidaError as problem:
+            if problem.code != SUPERSEDED:
+                raise
+            self._give_way()
         finally:
             holds_back.reset(token)
             state.task_ready(request)
@@ -90,19 +98,57 @@ class Delivery:
             self._fail(problem)
 
     def _execute(self, request: Any) -> str:
-        task = self._task
-        hard_limit = request.time_limits[0] or task.time_limit
+        outcome = self._ending.inherit()
+        if outcome is None:
+            outcome = self._begin(request)
+            if outcome is None:
+                return self._run(request)
+            if not self._ending.decide(outcome):
+                self._give_way()
+        return self._complete(request, outcome)
+
+    def _begin(self, request: Any) -> Outcome | None:
+        """Return None if the body may run now, and otherwise the outcome that takes its place."""
         kind, description = link_of_context(self._context).ending or ("", "")
         if kind == "timeout":
-            return self._after_timeout(request, hard_limit)
+            return Outcome("timeout")
         if kind:
-            return self._after_loss(request, description.replace("the step", "the task", 1))
-        if request.expires:
-            self._check_expiry(request)
+            return _loss(description.replace("the step", "the task", 1))
+        if request.expires and (self._message.expires_before_eta or request.maybe_expire()):
+            state.revoked.discard(request.id)
+            return Outcome("expired")
         if signals.task_received.receivers:
             signals.task_received.send(sender=self._worker, request=request)
-        if not begin(self._context, hard_limit, is_repeatable=bool(task.acks_late)):
-            return self._after_loss(request, BEGUN_BEFORE)
+        if not decisions.begin(self._context, self._hard_limit(request), is_repeatable=bool(self._task.acks_late)):
+            return _loss(BEGUN_BEFORE)
+        return None
+
+    def _hard_limit(self, request: Any) -> float | None:
+        """Before Celery 5.7, only the pool knows the limits in the settings."""
+        return request.time_limits[0] or self._task.time_limit or self._task.app.conf.task_time_limit or None
+
+    def _complete(self, request: Any, outcome: Outcome) -> str:
+        """Act on an outcome that has been decided without this attempt running the body."""
+        kind, values = outcome.kind, outcome.values
+        if kind == "timeout":
+            return self._after_timeout(request)
+        if kind == "expired":
+            self._after_expiry(request)
+        if kind == "ignored":
+            return self._conclude(None, Ignore())
+        if kind == "retried" and "message" in values:
+            self._retry = TaskMessage.decode(values["message"]), values["queue"]
+            return self._conclude(None, None)
+        if kind in ("lost", "retried") or (kind == "replaced" and "signature" not in values):
+            return self._after_loss(request, values.get("description", UNRECORDED))
+        if kind != "replaced" and decisions.is_delivered(self._context):
+            return self._conclude(outcome.result, outcome.exception(self._task) if kind == "raised" else None)
+        decisions.begin(self._context, self._hard_limit(request), is_repeatable=True)
+        request.delivery_info["redelivered"] = False  # or Celery's own deduplication would end the task differently
+        return self._run(request)
+
+    def _run(self, request: Any) -> str:
+        self._limits.on_begin(self._hard_limit(request))
         request.on_accepted(os.getpid(), monotonic())
         try:
             value, problem = self._trace(request)
@@ -113,48 +159,54 @@ class Delivery:
         except BaseException as fatal:
             if not (self._worker.has_started or isinstance(fatal, SystemExit)):
                 raise  # it is meant for the test
-            return self._after_loss(request, f"the task raised {fatal!r}")
+            if self._ending.outcome is not None and link_of_context(self._context).identity is not None:
+                raise  # the next attempt completes what this one has decided
+            loss = _loss(f"the task raised {fatal!r}")
+            if not self._ending.decide(loss):
+                self._give_way()
+            return self._complete(request, loss)
         return self._conclude(value, problem)
-
-    def _check_expiry(self, request: Any) -> None:
-        if self._message.expires_before_eta:
-            request.expires = request.expires.replace(year=2000)
-        if request.revoked():
-            state.revoked.discard(request.id)  # a later message may have the same id
-            _fail_successors(request, TaskRevokedError("expired"))
-            self._fail(TaskRevokedError("expired"))
 
     def _trace(self, request: Any) -> tuple[Any, BaseException | None]:
         """Call the task. Return its result, or else Celery's `ExceptionInfo` and the exception."""
         task, worker = self._task, self._worker
-        if task.__trace__ is None or not worker.has_started:  # a test may have patched the task
-            task.__trace__ = build_tracer(task.name, task, task.app.loader, worker.hostname, app=task.app)
+        if task.name not in worker.tracers or not worker.has_started:  # a test may have patched the task
+            task.__trace__ = worker.tracers[task.name] = build_tracer(task, worker.hostname)
         args, kwargs, embedded = request.message.payload
         members = {**request.request_dict, "is_eager": False, **(embedded or {})}
-        soft_limit = request.time_limits[1] or task.soft_time_limit
+        soft_limit = request.time_limits[1] or task.soft_time_limit or task.app.conf.task_soft_time_limit
         with ExitStack() as surroundings:
             if worker.is_pooled:
                 surroundings.enter_context(denied_join_result())
             if worker.is_pooled and soft_limit:
-                surroundings.enter_context(_soft_limit(request, soft_limit))
-            value, info, seconds, text = task.__trace__(request.id, args, kwargs, members)
+                on_timeout = partial(request.on_timeout, True, soft_limit)
+                surroundings.enter_context(self._limits.soft_limit(soft_limit, on_timeout))
+            value, info, seconds, text = worker.tracers[task.name](request.id, args, kwargs, members)
         with suppress(MemoryError):  # Celery's worker ends at that
             request.on_success((1, value, seconds) if info else (0, text, seconds))
         return value, info.retval if info else None
 
-    def _after_timeout(self, request: Any, seconds: float) -> str:
+    def _after_expiry(self, request: Any) -> NoReturn:
+        request.expires = request.expires.replace(year=2000)  # whatever this worker's clock says
+        request.revoked()
+        state.revoked.discard(request.id)  # a later message may have the same id
+        fail_successors(request, TaskRevokedError("expired"))
+        self._fail(TaskRevokedError("expired"))
+
+    def _after_timeout(self, request: Any) -> str:
+        seconds = self._hard_limit(request)
         problem = TimeLimitExceeded(seconds)
         request.on_timeout(False, seconds)
         if not hasattr(self._task, "acks_on_timeout"):  # before Celery 5.7, only this sends `task_failure`
-            request.on_failure(_info_of(problem))
+            request.on_failure(info_of(problem))
         return self._conclude(None, problem)
 
     def _after_loss(self, request: Any, description: str) -> str:
-        meta = _stored_success(request)
+        meta = stored_success(request)
         if meta is not None and not self._is_from_earlier_run(meta):
             return self._conclude(meta["result"], None)
         problem = WorkerLostError(f"Worker exited prematurely: {description}.")
-        request.on_failure(_info_of(problem))
+        request.on_failure(info_of(problem))
         if meta is not None and self._task.acks_late and self._task.reject_on_worker_lost:
             self._is_requeued = True  # Celery takes the earlier success for this run's
         return self._conclude(None, problem)
@@ -170,6 +222,7 @@ class Delivery:
         if self._retry is not None or not is_later or (message.id, message.name) != (own.id, own.name):
             return False
         self._retry = message, queue
+        self._ending.decide(Outcome("retried", {"message": message.encode(), "queue": queue}))
         return True
 
     def _on_reject(self, logger: object, errors: object, requeue: bool) -> None:
@@ -178,6 +231,8 @@ class Delivery:
     # --- the end of the step ----------------------------------------------------------------------
 
     def _conclude(self, value: Any, problem: BaseException | None) -> str:
+        if self._ending.refusal:
+            self._give_way()
         message = self._message
         is_direct = bool(message.headers.get(DIRECT))
         why = raised(problem).reason if problem else "asked for a retry"
@@ -214,6 +269,12 @@ class Delivery:
         input = stored(link_of_context(self._context), message.encode())
         raise Continue(seconds, Continuation(input, queue, priority), why)
 
+    def _give_way(self) -> NoReturn:
+        """End an attempt that has lost. If this failure counts after all, the ledger sees to the task's ending."""
+        failed = StepFailed(f"could not end its task: {self._ending.refusal or 'the attempt is superseded'}")
+        failed.final = True
+        raise failed
+
     def _fail(self, problem: BaseException, trace: str = "") -> NoReturn:
         described = raised(problem)
         replacements.report_failure(self._task.app, self._message, described.kind, described.text)
@@ -224,51 +285,8 @@ class Delivery:
         raise failed from problem
 
 
-def record_ending(app: Any, message: TaskMessage, context: Context) -> None:
-    """Tell Celery about a task whose run has ended without it, so that nobody waits for its result for ever."""
-    kind, description = link_of_context(context).ending or ("cancelled", "")
-    worker = worker_of(app)
-    task = app.tasks.get(message.name) or app.tasks["celery.accumulate"]  # any task has the application's backend
-    problem = WorkerLostError(description) if kind == "failed" else TaskRevokedError("revoked")
-    replacements.report_failure(app, message, type(problem).__name__, str(problem))
-    try:
-        received = message.as_received(worker.accept, False)
-        request = symbol_by_name(task.Request)(received, hostname=worker.hostname, app=app, task=task)
-    except Exception:  # noqa: BLE001 - its body cannot be read, so only its own state can be recorded
-        task.backend.mark_as_revoked(message.id, "revoked")
-        return
-    if kind != "cancelled" and _stored_success(request) is not None:
-        return
-    if kind == "failed":
-        request.on_failure(_info_of(RuntimeError(f"DIDA could not run the task: {description}")))
-        return
-    if kind == "interrupted":
-        request.on_failure(_info_of(Terminated(int(signal.SIGKILL))))
-    else:
-        request._announce_revoked("revoked", False, None, False)
-    _fail_successors(request, problem)
-
-
-def _fail_successors(request: Any, problem: Exception) -> None:
-    """Call the errbacks of a revoked task, and end the rest of its chain. Its own chord has been told."""
-    rest = RequestContext(vars(request._context), chord=None)
-    request.task.backend.mark_as_failure(
-        request.id, problem, request=rest, store_result=request.store_errors, state=states.REVOKED
-    )
-
-
-def _stored_success(request: Any) -> dict[str, Any] | None:
-    """Return what the backend has about a task that succeeded just before it was lost, and tell its chord."""
-    backend = request.task.backend
-    if request.ignore_result or isinstance(backend, DisabledBackend):
-        return None
-    meta: dict[str, Any] = backend.get_task_meta(request.id, cache=False)
-    if meta["status"] != states.SUCCESS:
-        return None
-    counts_each_part_once = str(backend.as_uri()).startswith(("dida", "redis", "sentinel"))
-    if request.chord and counts_each_part_once:
-        backend.on_chord_part_return(request._context, states.SUCCESS, meta["result"])
-    return meta
+def _loss(description: str) -> Outcome:
+    return Outcome("lost", {"description": description})
 
 
 def _shown(value: object) -> str:
@@ -276,30 +294,3 @@ def _shown(value: object) -> str:
         if len(text := json.dumps(value)) <= MAX_SHOWN:
             return str(text)
     return str(json.dumps(saferepr(value, 1024)))
-
-
-def _info_of(problem: BaseException) -> ExceptionInfo:
-    try:
-        raise problem
-    except type(problem):
-        return ExceptionInfo()
-
-
-@contextmanager
-def _soft_limit(request: Any, seconds: float) -> Iterator[None]:
-    """Raise Celery's exception in the main thread. Like Celery, this leaves SIGALRM to the task."""
-
-    def interrupt(number: int, frame: object) -> None:
-        if is_running:
-            request.on_timeout(True, seconds)
-            raise SoftTimeLimitExceeded
-
-    is_running = True
-    signal.signal(signal.SIGUSR1, interrupt)
-    timer = Timer(seconds, signal.pthread_kill, (get_ident(), signal.SIGUSR1))
-    timer.start()
-    try:
-        yield
-    finally:
-        is_running = False
-        timer.cancel()

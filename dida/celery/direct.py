@@ -6,9 +6,7 @@ first that fails, stores the outcome under that stamp. The original run waits fo
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
-from uuid import uuid4
 
 from celery.canvas import StampingVisitor
 from kombu.exceptions import KombuError
@@ -47,12 +45,10 @@ class _Visitor(StampingVisitor):  # type: ignore[misc]
         return {}
 
 
-def stamp_replacement(task: Any, on_replace: Callable[[Any], Any], replacement: Any) -> Any:
-    """Take the place of a task's `on_replace`."""
-    request = task.request
+def stamp_replacement(request: Any, replacement: Any, token: str) -> None:
+    """Stamp the signature that replaces a direct call or one of its replacements. `token` is the unique text."""
     stamp = stamp_of(request.stamps)
     if request.get(DIRECT):
-        stamp = request.properties[STAMP] = f"{request.id}/{uuid4().hex}"
+        stamp = request.properties[STAMP] = f"{request.id}/{token}"
     if stamp:
         replacement.stamp(_Visitor(), **{STAMP: stamp})
-    return on_replace(replacement)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from hashlib import sha256
 from typing import Any
 
@@ -23,6 +24,9 @@ TEXT, BYTES = "t", "b"
 """The first character of a stored value."""
 MAX_INLINE_IN_GROUP = 16 * 1024
 """Larger values of an open group go to the blob store, because the ledger cannot drop them to make room."""
+
+before_put: ContextVar[Callable[[PutResult], PutResult | None] | None] = ContextVar("before_put", default=None)
+"""Set while a task runs. It returns the request to send, or None if it will have the result stored in another way."""
 
 
 class GroupsFull(OperationalError):
@@ -55,7 +59,11 @@ class ResultStore:
     def _put(self, key: str, value: Value | None, ttl: float | None, max_inline: int, members: dict[str, Any]) -> int:
         with connected(self._destination, "store a result") as client:
             text = None if value is None else _encoded(client, value, max_inline)
-            request = PutResult(key, text, min(max(ttl or 0.0, 0.0), MAX_DELAY), **members)
+            wanted = PutResult(key, text, min(max(ttl or 0.0, 0.0), MAX_DELAY), **members)
+            intercept = before_put.get()
+            request = wanted if intercept is None else intercept(wanted)
+            if request is None:
+                return 0
             try:
                 return int(client._drive(client._talk.ask_leader(request)).object["weight"])
             except StorageFull as problem:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from importlib import import_module
-from itertools import count
 from typing import Any
 
 from celery import _state, signals
@@ -24,6 +23,7 @@ from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.client import SCHEME, connected, destination_of
 from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
 from dida.celery.message import EPILOGUE, TaskMessage, operator_name
+from dida.celery.sending import current_series
 from dida.client.shared import Destination, create_queue, submit, test_client
 from dida.errors import IdInUse, UserError
 from dida.functions.definition import on_direct_call
@@ -39,17 +39,6 @@ _replies: ContextVar[dict[str, Any]] = ContextVar("replies")
 
 holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("holds_back", default=None)
 """Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
-_keys: ContextVar[Iterator[str] | None] = ContextVar("keys", default=None)
-
-
-@contextmanager
-def sent_once(key: str) -> Iterator[None]:
-    """Drop the tasks that the block sends, as far as a block with the same key has sent them before."""
-    token = _keys.set(f"{key}/{number}" for number in count())
-    try:
-        yield
-    finally:
-        _keys.reset(token)
 
 
 class Channel(virtual.Channel):
@@ -159,14 +148,14 @@ class Channel(virtual.Channel):
 
     def _submit(self, task: TaskMessage, queue: str) -> None:
         input = task.encode()
-        keys = _keys.get()
+        series = current_series()
         with connected(self.destination, f"send {task.name}") as client:
             if client is test_client():
                 import_module("dida.celery.definition").offer_to_test(client, _applications(), task.name)
             if size_on_line(input) > MAX_ON_LINE:
                 input = client._drive(client._talk.stored(input))
             request = replace(
-                client._talk.request(input, [operator_name(task.name)], next(keys) if keys else None, ""),
+                client._talk.request(input, [operator_name(task.name)], series.next_key() if series else None, ""),
                 durable=True,
                 queue=queue,
                 priority=task.priority,
@@ -176,6 +165,8 @@ class Channel(virtual.Channel):
             )
             with suppress(IdInUse):  # the earlier message had another sender in its headers
                 submit(client, request)
+        if series:
+            series.sent += 1
 
 
 class Transport(virtual.Transport):

@@ -43,6 +43,8 @@ class Worker:
     def __init__(self, app: Any, id: str) -> None:
         self.app = app
         self.hostname = f"{id or 'w1'}@{socket.gethostname()}"
+        self.tracers: dict[str, Any] = {}
+        """Celery's tracer for each task that has run in this process."""
         self.has_started = False
         self.is_pooled = False
         """True in a process of a pool, whose tasks run in the main thread."""

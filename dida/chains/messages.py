@@ -21,6 +21,7 @@ from dida.wire.live import LIVE, Emit, Once
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.options import MAX_DELAY
+from dida.wire.results import PutResult
 from dida.wire.runs import (
     CallInfo,
     Cancel,
@@ -82,6 +83,8 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """After a wait in the ledger, the number of the epoch whose first attempt the queue's rate has already allowed."""
     runners_lost: Counter = 0
     """How often the step had lost its runner before that wait."""
+    decides: bool = False
+    """True if the step may record a decision (`dida.functions.decisions`), and send a result with its outcome."""
 
 
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -326,6 +329,8 @@ class Ended(Request, frozen=True, kw_only=True):
     """True if a child has ended its parent's chain early."""
     turned: dict[str, Any] | None = None
     """The reply to the turn in the step's `Parent`. It is unchecked, so that it cannot spoil the outcome."""
+    result: PutResult | None = None
+    """A framework's result, which is stored in the commit that records this outcome."""
     permission: ClassVar[Permission] = Permission.NODE
 
     @property

@@ -79,6 +79,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     if isinstance(it, Ended):
         on_printed(runs, it.run, len(it.chain) - 1, it.printed)
         runs[it.run].stopped, runs[it.run].flow_commands, runs[it.run].ended_in = it.stop, it.turned, it.epoch
+        runs[it.run].result = it.result
         return endings.on_ended(runs, it.run, it.chain, it.after, now, it.ago, epoch)
     on_printed(runs, it.run, it.position, it.printed, it.traceback)
     run = endings.on_failed(

@@ -12,6 +12,7 @@ from dida.chains.records import Assignment, KnownValue, Step, steps
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.messages import FIRST, Epoch
+from dida.wire.results import PutResult
 from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 
 FOREVER = float("inf")
@@ -143,6 +144,8 @@ class RunRecord:
     """True if its failed step is known to have changed no record."""
     flow_commands: dict[str, Any] | None = None
     """The next commands of its flow, if its worker has sent them with the result."""
+    result: PutResult | None = None
+    """A framework's result, if its worker has sent one with the outcome."""
     ended_in: Epoch = FIRST
     """The epoch of the execution that reported success. Verifying that report increases `epoch`."""
     awaited: dict[str, Version | None] = field(factory=dict)

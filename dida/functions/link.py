@@ -7,6 +7,7 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from dida.functions.warnings import add_warning, collector
+from dida.wire.results import AttemptId, PutResult
 
 LinkArguments = tuple[int, float, float, str, int, str, str, int]
 """The arguments of `StepLink`, as a worker sends them."""
@@ -72,6 +73,10 @@ class StepLink:
 
         It is that of an attempt on this worker which had called `on_begin`, or in an epilogue that of the run.
         """
+        self.identity: AttemptId | None = None
+        """How the ledger knows this attempt. It is None unless the step may record a decision."""
+        self.result: PutResult | None = None
+        """A framework's result, which is stored only if this attempt's success is. It needs an `identity`."""
 
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""

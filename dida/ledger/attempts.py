@@ -11,8 +11,9 @@ from collections.abc import Callable
 from dida.errors import BadRequest, Unavailable
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
-from dida.wire.live import BEGUN, OTHER_ARGUMENTS, Emit, FromAttempt, Items, Once
+from dida.wire.live import BEGUN, DECISION, DELIVERED, OTHER_ARGUMENTS, Emit, FromAttempt, Items, Once
 from dida.wire.messages import Epoch
+from dida.wire.results import AttemptId
 
 MAX_RECORDS, MAX_BYTES = 10_000, 2**26
 """The limits of one step's records."""
@@ -20,12 +21,17 @@ MAX_TOTAL_BYTES = 2**28
 """The most memory for the records of all runs. It is twice what ended runs can hold, so they never use it up."""
 ROW_BYTES = 200
 """What each record counts towards that limit, besides its value."""
+SMALL_DECISION = 8192
+"""The most characters of a decision that keeps its details when there is no room."""
 
 
 class Attempts:
     """The steps of one ledger that have emitted or used `once`, by the id of their run."""
 
-    def __init__(self, jobs: Lifecycle, cancel_if_revoked: Callable[[Job], bool]) -> None:
+    def __init__(
+        self, jobs: Lifecycle, cancel_if_revoked: Callable[[Job], bool], is_awaited: Callable[[Job], bool]
+    ) -> None:
+        self._is_awaited = is_awaited
         self._cancel_if_revoked = cancel_if_revoked
         self._jobs, self._table = jobs, jobs.table
         self._latest = jobs.table[LatestAttempt]
@@ -51,14 +57,21 @@ class Attempts:
         for name in inside:
             self._began_after.setdefault(run, {}).setdefault(name, after)
 
+    def is_current(self, attempt: AttemptId) -> bool:
+        """Return False if the attempt's step has ended, or a later attempt has begun."""
+        job = self._jobs.all.get(attempt.execution.partition("~")[0])
+        if job is None or job.phase != RUNNING or job.child != attempt.execution:
+            return False
+        return not self.is_overtaken(job, attempt.epoch, attempt.number)
+
     def _admit(self, request: FromAttempt) -> tuple[Job, LatestAttempt] | None:
         """Return the job of a request, unless its step has ended or a later attempt has begun."""
-        job = self._jobs.all.get(request.run.partition("~")[0])
-        if job is None or job.phase != RUNNING or job.child != request.run:
+        if not self.is_current(AttemptId(request.run, request.epoch, request.attempt)):
             return None
+        job = self._jobs.all[request.run.partition("~")[0]]
         rank, row = (job.generation, request.epoch, request.attempt), self._latest.get(job.id)
-        if row is not None and rank <= row.rank:
-            return (job, row) if rank == row.rank else None
+        if row is not None and rank == row.rank:
+            return job, row
         self._supersede(job)
         self._began_after.pop(job.id, None)
         last = self._jobs.streams.last(self._jobs.families.root(job))
@@ -100,6 +113,8 @@ class Attempts:
         """Return whether the request counts, and the first record under its name. Raises DidaError."""
         run = request.run.partition("~")[0]
         found, records = self._admit(request), self._records.get(run, {})
+        if request.name in (DECISION, DELIVERED):
+            return (False, None) if found is None else self._decide(found[0], request, has_room)
         if request.name in records:
             record = records[request.name]
             if found is not None and record.arguments and request.arguments not in ("", record.arguments):
@@ -119,6 +134,21 @@ class Attempts:
             limit = f"{MAX_TOTAL_BYTES >> 20} MiB"
             raise Unavailable(f"the results of ctx.once in all runs take {limit}: run fewer such steps at once")
         return True, request.value
+
+    def _decide(self, job: Job, request: Once, has_room: bool) -> tuple[bool, str | None]:
+        """A decision is never refused for lack of room. It loses to a cancellation that has interrupted its step."""
+        record = self._records.get(job.id, {}).get(request.name)
+        if record is not None or request.value is None:
+            return True, None if record is None else record.value
+        if job.cancelling and not self._is_awaited(job):
+            return False, None
+        value = request.value
+        if len(value) > SMALL_DECISION and not (has_room and self._total_bytes < MAX_TOTAL_BYTES):
+            value = value.partition("\n")[0]
+        record = OnceRecord(f"{job.id}/{request.name}", value)
+        self._table.put(record)
+        self._keep(record)
+        return True, value
 
     def _record(self, run: str, row: OnceRecord, has_room: bool) -> None:
         if not has_room:
@@ -149,6 +179,10 @@ class Attempts:
     def has_begun(self, job: Job) -> bool:
         """Return True if a run's step has recorded that it must not begin again."""
         return BEGUN in self._records.get(job.id, ())
+
+    def has_decided(self, job: Job) -> bool:
+        """Return True if a run's step has recorded how it ends."""
+        return DECISION in self._records.get(job.id, ())
 
     def bytes_of(self, run: str) -> int:
         """Return about the memory that the records of a run's step take."""

@@ -37,6 +37,8 @@ class Cancellation:
                 if not self._is_immune(child):
                     self.cancel(child)
             return job.phase not in ENDED
+        if job.settling == (CANCELLED, ""):  # a second cancellation does not wait for the settlement
+            job.cancelling = True
         (self._flows.force_cancellation if self._is_overdue(job) else self.request)(job)
         return True
 
@@ -68,6 +70,9 @@ class Cancellation:
             or (job.flow and (job.phase == PARKED or not flows.histories[job.id].commands))
         ):
             self._jobs.end(job, CANCELLED)
+        elif job.settling and not job.cancelling:
+            job.settling = CANCELLED, ""
+            self._jobs.table.put(job)
         elif not (job.flow and job.cancelling):
             job.cancelling = True
             self._jobs.table.put(job)
@@ -77,10 +82,13 @@ class Cancellation:
                 self.interrupt(job)
 
     def interrupt(self, job: Job) -> None:
-        """Stop a run's current step. If a compensation may follow, the step ends by itself so that they cannot race."""
+        """Stop a run's current step."""
+        self._jobs.table.effects.append(Interrupt(job.child, self.is_gentle(job)))
+
+    def is_gentle(self, job: Job) -> bool:
+        """Return True if a cancelled step ends by itself, so that it cannot race with a compensation."""
         near = chain(self._families.lineage(job), islice(self._families.children.get(job.parent, ()), 100))
-        gently = any(each.undo or each.id in self._compensations.pending for each in near)
-        self._jobs.table.effects.append(Interrupt(job.child, gently))
+        return any(each.undo or each.id in self._compensations.pending for each in near)
 
     def abandon(self, parent: Job, id: str) -> None:
         """Cancel a call whose result nobody wants, and undo it at once if it succeeds or has succeeded."""

@@ -24,8 +24,9 @@ from dida.ledger.rows import DONE, RUNNING, Failure, Job, Postponed
 from dida.ledger.step_times import StepTimes
 from dida.wire.flows import Turned
 from dida.wire.grammar import structure
-from dida.wire.live import NEEDS_UPGRADE
+from dida.wire.live import DECISIONS_FORMAT, NEEDS_UPGRADE
 from dida.wire.messages import DURABLE_TTL, FIRST, Epoch, Fenced
+from dida.wire.runs import CallInfo
 
 UNKNOWN_CALL = 3.0
 """Seconds after which a flow's call fails if no worker has ever listed its operator."""
@@ -45,7 +46,8 @@ class Children:
     def launch(self, launch: Launch, workers: Places) -> RunRecord:
         """Create a child. Unless it is `unassigned` for lack of a worker or of their reports, it must be sent now."""
         job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
-        left = FOREVER if job.deadline is None else job.began + job.deadline - ledger.environment.wall()
+        deadline = None if job.settling else job.deadline
+        left = FOREVER if deadline is None else job.began + deadline - ledger.environment.wall()
         label = ledger.jobs.labels.of_queue(job)
         workers = self._runs.catalog.with_label(label, workers)
         holder = self._worker_of_flow(job, workers) if job.parent and not launch.inherited else ""
@@ -55,14 +57,16 @@ class Children:
         if wait and wait.input is not None:
             input, previous = (input, wait.input) if job.steps else (wait.input, "")
             call = call and replace(call, form="")
+        if job.settling:
+            call = replace(call or CallInfo(), ending=job.settling)
         run = RunRecord(
             id=launch.child,
             input=input,
             chain=[Assignment(job.operator, 0, "", "", 0)],
             started=now,
             ends=now + left,
-            limit=job.deadline or 0.0,
-            flexible=job.deadline is None,
+            limit=deadline or 0.0,
+            flexible=deadline is None,
             since=dict(ledger.after),
             after={},
             traceparent=job.traceparent,
@@ -92,6 +96,7 @@ class Children:
                 caller=job.parent,
                 admitted=first_epoch if wait and not launch.inherited else None,
                 runners_lost=wait.runners_lost if wait else 0,
+                decides=ledger.environment.supports(DECISIONS_FORMAT) or ledger.jobs.attempts.has_decided(job),
             ),
         )
         self._runs.add_waiting(run)
@@ -222,6 +227,8 @@ class Children:
             (step,) = run.steps
             self._ledger.depend(run.after)
             self._ledger.jobs.attempts.on_success(job, run.ended_in, step.attempt)
+            if run.result is not None:
+                self._ledger.put_result(run.result)
             if job.parent:
                 self.times.add(step.operator, step.ms)
             if run.parent and run.parent.turn:

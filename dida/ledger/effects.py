@@ -114,4 +114,13 @@ class Answered(Struct, frozen=True):
     run: str
 
 
-LedgerEffect = Launch | Interrupt | Release | Acknowledge | Deployed | Changed | CommittedStep | Streamed | Answered
+class ResultStored(Struct, frozen=True):
+    """A framework's result is stored, and so are all results up to that revision."""
+
+    key: str
+    revision: int
+
+
+LedgerEffect = (
+    Launch | Interrupt | Release | Acknowledge | Deployed | Changed | CommittedStep | Streamed | Answered | ResultStored
+)

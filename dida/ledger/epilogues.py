@@ -13,7 +13,9 @@ from dida.wire.runs import CallInfo
 PRIORITY = 1_000_000
 
 
-def epilogue_of(job: Job, phase: str, wait: Postponed | None, number: int, was_interrupted: bool) -> Job | None:
+def epilogue_of(
+    job: Job, phase: str, wait: Postponed | None, number: int, was_interrupted: bool, has_decided: bool
+) -> Job | None:
     """Return the epilogue of a run that is cancelled or fails, if it needs one. `number` is that of the newest run."""
     if job.call is None or not job.call.epilogue:
         return None
@@ -23,6 +25,8 @@ def epilogue_of(job: Job, phase: str, wait: Postponed | None, number: int, was_i
         ending = "failed", job.failure.reason
     else:
         return None
+    if has_decided:
+        ending = "unsettled", ending[1] or "it was cancelled twice"
     return Job(
         computed(f"{job.id} epilogue {number}", "", (), ""),
         job.input if wait is None or wait.input is None else wait.input,

@@ -13,6 +13,7 @@ from dida.chains.run_ids import BY_CONTENT
 from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
 from dida.functions.warnings import MAX_WARNINGS
+from dida.ledger import settlement
 from dida.ledger.answers import Answers
 from dida.ledger.attempts import Attempts
 from dida.ledger.cancellation import Cancellation
@@ -96,13 +97,15 @@ class Jobs:
         self.families = Families(self.all)
         self.streams = Streams(table, self.families)
         self.answers = Answers(table)
-        self.attempts = Attempts(self, lambda job: self.tasks.cancel_if_revoked(job))
+        self.attempts = Attempts(
+            self, lambda job: self.tasks.cancel_if_revoked(job), lambda job: self.cancellation.is_gentle(job)
+        )
         self.unique = UniqueRuns(self)
         self.waiters = Waiters(self)
         self.postponed = PostponedSteps(self)
         self.compensations = Compensations(self)
         self.flows = Flows(self)
-        self.cancellation = Cancellation(self, self.flows, self.compensations)
+        self.cancellation: Cancellation = Cancellation(self, self.flows, self.compensations)
         self.tasks: Tasks = Tasks(self, self.cancellation.request, self.attempts.has_begun)
         self._postdated = PostdatedTimers(self, self.flows)
         self._load()
@@ -321,6 +324,7 @@ class Jobs:
         self.waiters.remove(job)
         self.postponed.forget(job)
         self.labels.on_end(job)
+        job.cancelling |= settlement.finish(job)
         if stop or len(job.steps) == len(job.operators):
             self.end(job, DONE)
         elif job.cancelling:
@@ -337,6 +341,13 @@ class Jobs:
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
         """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""
         self._keep_journal(job, epoch, updates)
+        interruption = settlement.interruption_of(job, failure)
+        if interruption and self.attempts.has_decided(job) and not job.settling:
+            settlement.begin(job, interruption)
+            self.table.put(job)
+            self.table.effects.append(Launch(job, job.child))
+            return
+        settlement.finish(job)
         job.failure = failure
         self.end(job, CANCELLED if job.cancelling else FAILED)
 
@@ -344,6 +355,7 @@ class Jobs:
         """Record that the job's current step gets another attempt later. The rest is as for `on_failure`."""
         self._keep_journal(job, epoch, updates)
         self.waiters.remove(job)
+        was_cancelled = settlement.finish(job)
         if self.environment.may_postpone:
             self.postponed.add(job, wait)
             self.tasks.cancel_if_revoked(job)
@@ -351,6 +363,8 @@ class Jobs:
             self.postponed.forget(job)
             self.table.put(job)
             self.launch(job)
+        if was_cancelled:
+            self.cancellation.request(job)
 
     def _keep_journal(self, job: Job, epoch: int, updates: int) -> None:
         job.epoch = epoch
@@ -375,7 +389,8 @@ class Jobs:
     def end(self, job: Job, phase: str) -> None:
         """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
         if phase != DONE:
-            epilogue = epilogue_of(job, phase, self.postponed.latest(job), self.number, self.tasks.was_interrupted(job))
+            wait, was_interrupted = self.postponed.latest(job), self.tasks.was_interrupted(job)
+            epilogue = epilogue_of(job, phase, wait, self.number, was_interrupted, self.attempts.has_decided(job))
             if epilogue is not None:
                 job.epilogue = epilogue.id
                 self.add(epilogue)

@@ -19,7 +19,7 @@ from dida.ledger.cancellation import MAX_PURGED
 from dida.ledger.commands import Commands
 from dida.ledger.conditions import etag, holds
 from dida.ledger.deployments import Deployments
-from dida.ledger.effects import LedgerEnvironment
+from dida.ledger.effects import LedgerEnvironment, ResultStored
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.results import Results
@@ -130,7 +130,7 @@ class Ledger:
             case Cancel():
                 return Ok() if self.jobs.cancellation.cancel(self.job(request.run)) else Ok(("ended",))
             case PutResult():
-                weight = self.results.put(request, self.environment.wall(), self.jobs.crowded)
+                weight = self.put_result(request)
                 return Ok((), {"weight": weight, "revision": self.results.revision})
             case Revoke():
                 return Ok((), self.jobs.tasks.revoke(request))
@@ -173,6 +173,14 @@ class Ledger:
             case ListSchedules():
                 return Ok((), {"schedules": self.schedules.listing(request.name)})
         raise AssertionError(request)
+
+    def put_result(self, request: PutResult) -> int:
+        """Store a framework's result, unless a superseded attempt has sent it. Return the weight of its group."""
+        if request.attempt is not None and not self.jobs.attempts.is_current(request.attempt):
+            return 0
+        weight = self.results.put(request, self.environment.wall(), self.jobs.crowded)
+        self.table.effects.append(ResultStored(request.key, self.results.revision))
+        return weight
 
     def _schedule(self, it: ChangeSchedule) -> Ok:
         self.schedules.change(it)

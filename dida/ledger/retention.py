@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from heapq import heappop, heappush
 
 from dida.chains.ended_runs import EndedRuns
-from dida.ledger.rows import DONE, Job, Key
+from dida.ledger.rows import DONE, ENDED, Job, Key
 from dida.ledger.table import Table
+from dida.wire.runs import SENT_BY
 
 MAX_BYTES = 2**27
 MAX_AGE = 7 * 86_400.0
@@ -89,7 +90,13 @@ class Retention:
         """Delete an ended job. Its idempotency key holds on."""
         self.remove(job)
         self._table.remove(job)
-        if job.keyed and now < job.ended + KEY_AGE:
+        if job.keyed and now < job.ended + KEY_AGE and self._may_be_sent_again(job.client_id):
             self.add_key(Key(job.client_id, job.id, job.ended + KEY_AGE))
         else:
             self.runs.pop(job.client_id, None)
+
+    def _may_be_sent_again(self, key: str) -> bool:
+        if not key.startswith(SENT_BY):
+            return True
+        sender = self._table[Job].get(key.split("/")[1])
+        return sender is not None and sender.phase not in ENDED

@@ -76,7 +76,7 @@ class Retries:
 
     def requeue(self, job: Job, fresh: bool) -> None:
         """Queue an ended run again. A flow's history is rewound to before its failure, or started over."""
-        if fresh or self._jobs.attempts.has_begun(job):
+        if fresh or self._jobs.attempts.has_begun(job) or self._jobs.attempts.has_decided(job):
             self._jobs.attempts.start_over(job)
         if self._is_undone(job):
             self._jobs.abandon_journal(job)

@@ -126,6 +126,8 @@ class Job(Row, eq=False):
     """The run options that are set and have no member of their own, by name."""
     epilogue: str = ""
     """The id of its latest epilogue."""
+    settling: tuple[str, str] | None = None
+    """The interruption that is put off while its step is settled (`dida.ledger.settlement`). It needs format 5."""
     id_scheme: int = 0
     """How the ids of its calls are made (`dida.chains.run_ids`). It is chosen on submission, and calls inherit it."""
 

@@ -76,6 +76,7 @@ class Attempt:
         self._link.on_progress = self._on_progress
         self._link.on_begin = lambda timeout, is_repeatable: channel.send(m.Begun(start.id, timeout, is_repeatable))
         self._link.ending = start.ending
+        self._link.identity = start.identity
         self._storage: StorageCalls | None = None
         self._interruption: m.Interruption | None = None
         self._is_done = False
@@ -295,7 +296,7 @@ class Attempt:
         self._link.emit = _refuse_item
         self._link.on_progress = _ignore_progress
         self._storage = self.programs.main_task = None
-        return m.Done(self.start.id, outcome, stop, self._link.warnings)
+        return m.Done(self.start.id, outcome, stop, self._link.warnings, self._link.result)
 
     # --- items and progress, which gather for a moment --------------------------------------------
 

@@ -19,6 +19,7 @@ from dida.runner.code.source import CodeSource
 from dida.runner.policy import ExecutionPolicy
 from dida.wire.deployments import Manifest
 from dida.wire.flows import Turn
+from dida.wire.results import AttemptId, PutResult
 from dida.wire.runs import Continuation
 
 TO_WORKER, FROM_WORKER, CRASH_DUMP = 3, 4, 5
@@ -100,6 +101,8 @@ class Start(Message):
     """How an earlier attempt has ended. If this is given, the abort hooks are called in place of the operator."""
     ending: tuple[str, str] | None = None
     """See `StepLink.ending`."""
+    identity: AttemptId | None = None
+    """See `StepLink.identity`."""
 
 
 class Result(Message):
@@ -145,10 +148,10 @@ class Abandon(Message):
 
 
 class Begun(Message):
-    """Says that the step's real work begins now. Only adapters send it (`dida.functions.beginning`)."""
+    """Says that the step's real work begins now. Only adapters send it (`dida.functions.decisions`)."""
 
     timeout: float | None
-    """The seconds after which its process is killed, if that belongs to a pool."""
+    """The seconds after which its process is killed, if that belongs to a pool. A later message replaces them."""
     is_repeatable: bool
 
 
@@ -204,6 +207,8 @@ class Done(Message):
     stop: bool = False
     """True if the step ends its chain early."""
     warnings: list[str] = []
+    result: PutResult | None = None
+    """See `StepLink.result`."""
 
 
 # --- between the worker and a runner as a whole ---------------------------------------------------

@@ -11,7 +11,7 @@ from dida.chains.reported import on_report
 from dida.chains.run_record import RunRecord
 from dida.chains.run_view import RunView
 from dida.errors import BadRequest, Unavailable
-from dida.ledger.effects import LedgerEffect, LedgerEnvironment
+from dida.ledger.effects import LedgerEffect, LedgerEnvironment, ResultStored
 from dida.ledger.ledger import check_plain_retry
 from dida.ledger.rows import Job
 from dida.ledger.views import Views
@@ -250,7 +250,11 @@ class SchedulerMachine:
     def on_commit(self, effects: list[LedgerEffect]) -> None:
         """Carry out the effects of a committed batch."""
         for effect in effects:
-            if self.term is not None:
+            if self.term is None:
+                return
+            if isinstance(effect, ResultStored):
+                self.results.on_stored(self.term.ledger.results, effect)
+            else:
                 self.term.on_commit(effect)
 
     def on_pause(self) -> None:

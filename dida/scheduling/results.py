@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dida.errors import Unavailable
+from dida.ledger.effects import ResultStored
+from dida.ledger.results import Results
 from dida.scheduling.context import Context
 from dida.scheduling.effects import Wait
 from dida.scheduling.election import Election
@@ -27,14 +29,16 @@ class ResultRequests:
         self._waiting = 0
 
     def put(self, request: PutResult) -> Work[Ok]:
-        """Store or delete a result, and wake those who wait for it."""
-        results = self._election.ledger().results
+        """Store or delete a result."""
+        self._election.ledger()
         self._election.check_format("storing a result", on_workers=False)
-        reply = yield from self._requests.change(request)
-        results.saved = max(results.saved, reply.object["revision"])
-        for reader in list(self._readers.get(request.key, ())):
+        return (yield from self._requests.change(request))
+
+    def on_stored(self, results: Results, stored: ResultStored) -> None:
+        """Wake those who wait for a result that is committed now."""
+        results.saved = max(results.saved, stored.revision)
+        for reader in list(self._readers.get(stored.key, ())):
             self._context.tasks.notify(reader)
-        return reply
 
     def get(self, request: GetResults) -> Work[Ok]:
         """Return the results that the client lacks, as soon as there is one."""

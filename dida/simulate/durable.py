@@ -8,6 +8,7 @@ from typing import Any
 from dida.chains.messages import Execute
 from dida.chains.run_record import RunRecord
 from dida.simulate.audit import FRESH, QUEUES, SCHEDULE, Audit
+from dida.simulate.decisions import DecidingClients
 from dida.simulate.flows import FLOWS, SIGNALS
 from dida.simulate.live import LiveClients
 from dida.simulate.node import Node
@@ -34,6 +35,7 @@ class DurableRuns(SimulatedRuns):
     def _new_schedulers(self) -> Sequence[Scheduler]:
         self.audit = Audit(self)
         self._live = LiveClients(self, self._submit, self.audit.has)
+        self._deciding = DecidingClients(self, self._submit)
         self.candidates = [Scheduler(name, self, failover=True) for name in ("sc1", "sc2")]
         return self.candidates
 
@@ -48,6 +50,7 @@ class DurableRuns(SimulatedRuns):
         self._submit(SCHEDULE, lambda reply: self._end_schedule())
         self.cluster.at(self.rng.uniform(1, 4), self._depose)
         self._live.begin()
+        self._deciding.begin()
         super().begin()
 
     def settle(self) -> None:
@@ -72,7 +75,8 @@ class DurableRuns(SimulatedRuns):
 
     def judge(self) -> list[str]:
         live = () if self.audit.open else self._live.judge(self.audit.table(), self.audit.jobs)
-        return [*self.audit.judge(), *live, *super().judge()]
+        endings = () if self.audit.open else self._deciding.judge(self.audit.jobs)
+        return [*self.audit.judge(), *live, *endings, *super().judge()]
 
     # --- clients --------------------------------------------------------------------------------
 

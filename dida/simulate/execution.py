@@ -21,7 +21,22 @@ from dida.chains.worker.step import StepMachine
 from dida.errors import DidaError
 from dida.records import Access
 from dida.simulate.channel import Channel
-from dida.simulate.operators import ATOMIC, CHANCE, EMIT, FLUSH, LIVE, ONCE, PROGRAMS, RETRIES, WAIT, Done, Raised, crc
+from dida.simulate.operators import (
+    ACT,
+    ATOMIC,
+    CHANCE,
+    EMIT,
+    ERRBACK,
+    FLUSH,
+    LIVE,
+    ONCE,
+    PROGRAMS,
+    RETRIES,
+    WAIT,
+    Done,
+    Raised,
+    crc,
+)
 from dida.simulate.process import Process
 from dida.simulate.runs import SimulatedRuns
 from dida.timestamps import merged
@@ -168,7 +183,7 @@ class Execution:
         if call[0] == CHANCE:
             self._send(str(self.runs.rng.randrange(1000)))
             return
-        if call[0] in (EMIT, FLUSH, ONCE, WAIT):
+        if call[0] in (ACT, EMIT, FLUSH, ONCE, WAIT):
             self._live(*call)
             return
         if self._asks_for_retry():
@@ -204,6 +219,9 @@ class Execution:
 
         if verb == EMIT:
             self.channel.emit(*words)
+            self._send(None)
+        elif verb == ACT:
+            self.runs.endings.setdefault(self.request.place[0], []).append(words[0])
             self._send(None)
         elif verb == FLUSH:
             self.channel.flush(partial(self._send, None))
@@ -336,6 +354,7 @@ class Execution:
 
     def _raised(self, what: str) -> None:
         failed = StepFailed(f"raised {what}")
+        failed.error = ("Raised", what) if what == ERRBACK else None
         if self.request.parent and crc(self.request.parent.run) % 2:
             failed.backoff = failed.max_backoff = LONG_BACKOFF
         self._fail(failed, RETRIES.get(self.request.assignment.operator, 0))

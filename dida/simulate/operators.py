@@ -14,6 +14,7 @@ from typing import Any
 from attrs import define
 
 from dida.versions import Version
+from dida.wire.live import BEGUN, DECISION
 
 Program = Callable[[str, str], Generator[tuple[str, ...], Any, str]]
 
@@ -186,9 +187,31 @@ def gated(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
     return "passed"
 
 
-LIVE: dict[str, Program] = {"speaks": speaks, "gated": gated}
+def late_task(run: str, previous: str, may_repeat: bool = True) -> Generator[tuple[str, ...], Any, str]:
+    """Decide between a callback and an errback, and only then act. Each read may take long."""
+    decision = yield ONCE, DECISION
+    if decision is None:
+        token = f"{(yield (CHANCE,))}.{(yield (CHANCE,))}"
+        may_begin = may_repeat or (yield ONCE, BEGUN, token) == token
+        yield "r", "a"
+        decision = yield ONCE, DECISION, f"{CALLBACK if may_begin and odd(token) else ERRBACK} {token}"
+    yield "r", "b"
+    yield ACT, decision
+    yield "r", "c"
+    if not decision.startswith(CALLBACK):
+        raise Raised(ERRBACK)
+    return str(decision)
+
+
+def early_task(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
+    """Do the same, but take a second beginning for a loss."""
+    return late_task(run, previous, may_repeat=False)
+
+
+LIVE: dict[str, Program] = {each.__name__: each for each in (speaks, gated, late_task, early_task)}
 """Only durable runs have these."""
 EMIT, FLUSH, ONCE, WAIT = "emit", "flush", "once", "wait"
+ACT, CALLBACK, ERRBACK = "act", "callback", "errback"
 GATE, OPEN = "gate", 3
 ATOMIC: dict[str, Program] = {"deposit": deposit, "move": move}
 """Only flows call these."""

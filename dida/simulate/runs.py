@@ -127,6 +127,8 @@ class SimulatedRuns:
         """The updates of a run that were there when its writes were on two nodes: both may be lost after that."""
         self._securing: dict[Any, str] = {}
         """The requests whose replies say so."""
+        self.endings: dict[str, list[str]] = {}
+        """By run, the decisions that its attempts have acted on."""
         self.made_again: set[tuple[str, int]] = set()
         """Runs and call numbers of lost writes that were made again, later than the calls that follow them."""
         self.started: dict[str, tuple[str, ...]] = {}

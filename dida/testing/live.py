@@ -8,11 +8,12 @@ from contextlib import contextmanager
 
 from dida.chains.messages import Execute
 from dida.chains.worker.outbox import Outbox
+from dida.errors import SUPERSEDED, DidaError
 from dida.functions.live import RecordOnce
 from dida.functions.warnings import warn
 from dida.runner.printing import Streams, current_printed
 from dida.wire.live import OTHER_ARGUMENTS, Emit, Once
-from dida.wire.messages import Reply
+from dida.wire.messages import No, Reply
 
 
 class MemoryLive:
@@ -50,7 +51,10 @@ class LeaderLive:
 
     def once(self, call: RecordOnce, seconds: float) -> str | None:
         """Return the first record under a name."""
-        value: str | None = self._ask(self._outbox.once(call)).object.get("value")
+        reply = self._ask(self._outbox.once(call))
+        if isinstance(reply, No):
+            raise DidaError(SUPERSEDED, "the run has ended, or another attempt has taken over this step")
+        value: str | None = reply.object.get("value")
         return value
 
 

@@ -21,6 +21,8 @@ MAX_ONCE = 256 * 1024
 """The most bytes of a result that `once` records."""
 BEGUN = "\nbegun"
 """The record which says that a step has begun that must not begin twice. No user can give that name to `once`."""
+DECISION, DELIVERED = "\ndecision", "\ndelivered"
+"""The records which say how a step ends, and that this ending has had its effects. They need format 5."""
 MAX_UNSTORED = 4 * 2**20
 """The most bytes that a step or a flow may have emitted and not stored yet. Older items then become a gap."""
 ITEM_BYTES = 32
@@ -31,6 +33,7 @@ LEDGER_FORMAT = 5
 """The newest format of the ledger that this release knows. From release 0.2 on, release 0.N has format N."""
 TASKS_FORMAT = 4
 """The format that postponed steps and a framework's tasks need."""
+DECISIONS_FORMAT = 5
 NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
 OTHER_ARGUMENTS = (
     "ctx.once({0!r}, …) got the result that an earlier attempt recorded for other arguments:"

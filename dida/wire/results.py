@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar, Literal
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from dida.permissions import Permission
-from dida.wire.messages import Request, Seconds
+from dida.wire.messages import Counter, Epoch, Name, Request, Seconds
 from dida.wire.options import Delay
 
 MAX_KEYS = 500
@@ -15,8 +15,18 @@ MAX_KEY = 500
 SMALL_VALUE = 256
 """A value of at most this length may use the reserve for open groups."""
 ResultKey = Annotated[str, Meta(max_length=MAX_KEY)]
+MAX_WITH_OUTCOME = 8192
+"""The most characters of a result that travels with its step's outcome."""
 Finality = Literal["interim", "finished", "sealed"]
 """Finished and sealed results are dropped first when there is no room. A sealed one is never replaced."""
+
+
+class AttemptId(Struct, frozen=True, gc=False):
+    """Identifies one attempt at a step of a durable run."""
+
+    execution: Name
+    epoch: Epoch
+    number: Counter
 
 
 class PutResult(Request, frozen=True):
@@ -30,6 +40,8 @@ class PutResult(Request, frozen=True):
     finality: Finality = "finished"
     group: ResultKey = ""
     weight: Annotated[int, Meta(ge=-(2**40), le=2**40)] = 0
+    attempt: AttemptId | None = None
+    """If this attempt is superseded, nothing is stored. It needs format 5."""
 
 
 class GetResults(Request, frozen=True):

@@ -36,6 +36,8 @@ _durable_options = attrgetter(*(option.member for option in sent(RunOptions).val
 
 
 MAX_SUMMARY = 200
+SENT_BY = "sent-by/"
+"""An idempotency key that goes on with a run's id and a slash need not hold beyond the end of that run."""
 TASK_ID = "task_id"
 """The tag with the id that a framework has given to a run. Several runs may share one."""
 
@@ -54,7 +56,7 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     epilogue: ClientId = ""
     """An operator that gets the input if the run ends behind its step's back (`dida.ledger.epilogues`)."""
     ending: tuple[str, str] | None = None
-    """In the run of an epilogue, the kind of ending and its description."""
+    """For an epilogue, and for a step that is being settled, the kind of ending and its description."""
 
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

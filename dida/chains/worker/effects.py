@@ -17,6 +17,7 @@ from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire.flows import Turn
 from dida.wire.messages import Epoch, Request
+from dida.wire.results import PutResult
 from dida.wire.runs import Continuation
 
 MAX_PAUSE = 3600.0
@@ -113,6 +114,8 @@ class Outcome(Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     printed: str = ""
     """What the step has printed, if it has run ahead."""
+    result: PutResult | None = None
+    """See `StepLink.result`."""
 
 
 class StepFailed(Exception):

@@ -16,6 +16,7 @@ from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire import grammar
 from dida.wire.messages import Request
+from dida.wire.results import PutResult
 
 SPARE = 500
 """Room on a line for its tag, and for another worker's id and host, in bytes."""
@@ -57,12 +58,18 @@ class Outcomes:
             printed=printed and self._fitting(printed, (step,), _most_carried(following)),
         )
 
-    def ended(self, request: Execute, printed: str, stop: bool = False) -> Ended:
+    def ended(self, request: Execute, printed: str, stop: bool = False, result: PutResult | None = None) -> Ended:
         """Return the report of the run's end; raise LineTooLong if no line can carry its outputs."""
         kept = self._fitting(printed, request.chain)
         run, after = request.meta.run, request.meta.after
         ended = Ended(
-            run=run, chain=request.chain[: request.next + 1], epoch=request.epoch, after=after, printed=kept, stop=stop
+            run=run,
+            chain=request.chain[: request.next + 1],
+            epoch=request.epoch,
+            after=after,
+            printed=kept,
+            stop=stop,
+            result=result,
         )
         self.check(ended, request.chain)
         return ended

@@ -20,6 +20,7 @@ from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import (
     Ask,
     NotDeterministic,
+    Outcome,
     Pause,
     Report,
     Secure,
@@ -138,7 +139,7 @@ class StepMachine:
             warnings=outcome.warnings,
         )
         if outcome.stop or request.next + 1 == request.size:
-            yield from self._end_run(replace(request, chain=chain, left=self._budget.left(now)), outcome.stop)
+            yield from self._end_run(replace(request, chain=chain, left=self._budget.left(now)), outcome)
             return None
         following = replace(
             request,
@@ -191,14 +192,14 @@ class StepMachine:
             return following.with_step(worker=worker, host=host, port=int(port))
         return following
 
-    def _end_run(self, done: Execute, stop: bool) -> Work[None]:
+    def _end_run(self, done: Execute, outcome: Outcome) -> Work[None]:
         steps = done.chain[: done.next + 1]
         written = {each.version.replica: each.key for step in steps for each in step.records if each.how == "written"}
         try:
             if written:
                 yield Secure(done, written, min(self._budget.granted, SECURE_SECONDS))
                 done = self._now(done)
-            ended = self._worker.outcomes.ended(done, self._printed(), stop)
+            ended = self._worker.outcomes.ended(done, self._printed(), outcome.stop, outcome.result)
             if done.parent and done.parent.turn and done.left > 4 * TURN_WAIT and not self._budget.stopping:
                 ended = yield from self._with_turn(ended, done.parent.turn)
             yield Report(ended, done)

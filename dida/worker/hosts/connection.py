@@ -25,6 +25,7 @@ from dida.runner.printing import Printed
 from dida.runner.storage import ENDED
 from dida.wire.flows import Turn
 from dida.wire.messages import Request
+from dida.wire.results import AttemptId
 from dida.worker.server.run_storage import RunStorage
 
 MAX_BOUNDED_LINE = 4 * 1024 * 1024
@@ -118,6 +119,7 @@ class Connection:
             meta = StepMeta(run, "", traceparent=request.meta.traceparent, position=position)
         else:
             meta = request.step_meta()
+        decides = request.parent is not None and request.parent.decides
         return m.Start(
             id,
             request.assignment.operator,
@@ -130,6 +132,7 @@ class Connection:
             transport,
             abort=self.abort,
             ending=self.budget.ending,
+            identity=AttemptId(request.meta.run, request.epoch, request.assignment.attempt) if decides else None,
         )
 
     def receive(self, message: m.Message) -> None:
@@ -245,7 +248,7 @@ class Connection:
         warnings: list[str] = []
         for text in done.warnings:
             add_warning(warnings, text)
-        return Outcome(output, storage.records, mark, storage.known, done.stop, tuple(warnings))
+        return Outcome(output, storage.records, mark, storage.known, done.stop, tuple(warnings), result=done.result)
 
     def _output(self, done: m.Done) -> str:
         outcome = done.outcome

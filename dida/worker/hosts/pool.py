@@ -62,6 +62,8 @@ class Pool(RunnerGroup):
                 process.kill()
 
         def set_timeout(seconds: float) -> None:
+            if timeouts:
+                self._deadlines.cancel(timeouts.pop())
             timeouts.append(self._deadlines.add(seconds, partial(kill, seconds)))
 
         connection.on_timeout_change = set_timeout

@@ -1,0 +1,227 @@
+"""Gives a task one ending, however many attempts are made at it: decide first, then act.
+
+Celery sends a task's callbacks before it stores the success, so a process that dies in between would otherwise get the
+errbacks called too. `Ending` records the outcome before Celery hears of it (`dida.functions.decisions`). An attempt
+that loses the race raises `Ignore`. One that finds a record gives Celery that outcome in place of calling the body.
+`dida.celery.interception` puts these methods into Celery's way.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+from celery import signals, states
+from celery.app.task import Task
+from celery.app.trace import task_has_custom
+from celery.backends.base import DisabledBackend
+from celery.exceptions import Ignore
+from celery.fixups.django import DjangoWorkerFixup
+from msgspec.structs import replace
+
+from dida.celery.backend import Backend
+from dida.celery.client import SCHEME
+from dida.celery.direct import DIRECT, stamp_of, stamp_replacement
+from dida.celery.message import TaskMessage
+from dida.celery.outcome import CANVAS, Outcome
+from dida.celery.sending import Series, sent_once
+from dida.celery.time_limits import TimeLimits
+from dida.errors import DidaError
+from dida.functions import decisions
+from dida.functions.context import Context, link_of_context
+from dida.wire.results import MAX_WITH_OUTCOME, PutResult
+from dida.wire.runs import SENT_BY
+
+SUPERSEDED = "another attempt, or a cancellation, has decided how the task ends"
+
+
+class Ending:
+    """The ending of one attempt. In a plain run, and beside nodes of release 0.4, it records nothing."""
+
+    def __init__(self, task: Any, message: TaskMessage, context: Context, limits: TimeLimits) -> None:
+        self.task = task
+        self.pid = os.getpid()
+        self.outcome: Outcome | None = None
+        self.is_inherited = False
+        """True if an earlier attempt has decided the outcome."""
+        self.refusal = ""
+        """Why this attempt may not end the task. It is empty unless the attempt has lost."""
+        self.has_entered = False
+        """True once the tracer has called the body. Later calls are the task's own."""
+        self._message = message
+        self._context = context
+        self._limits = limits
+        self._link = link_of_context(context)
+        self._is_in_body = False
+        self._is_marking = False
+        self._callbacks = ExitStack()
+        self._series: Series | None = None
+
+    def inherit(self) -> Outcome | None:
+        """Return the outcome that an earlier attempt has decided, which then is this one's. Raises DidaError."""
+        decision = decisions.earlier_decision(self._context)
+        if decision is not None:
+            self.outcome = Outcome.decode(self.task, decision)
+            self.is_inherited = True
+        return self.outcome
+
+    def decide(self, outcome: Outcome) -> bool:
+        """Record an outcome, unless this attempt has one already. Return False if the attempt has lost."""
+        if self.outcome is None and not self.refusal:
+            self.outcome = outcome
+            if self._link.identity is not None:
+                with self._asking_leader():
+                    if not decisions.decide(self._context, outcome.encode(self.task)):
+                        self.refusal = SUPERSEDED
+        return not self.refusal
+
+    def close(self) -> None:
+        """Leave the block of the callbacks, which the tracer has not done if it was interrupted."""
+        self._callbacks.close()
+
+    @contextmanager
+    def _asking_leader(self) -> Iterator[None]:
+        with self._limits.paused():
+            try:
+                yield
+            except DidaError as problem:
+                self.refusal = " ".join(problem.words) or SUPERSEDED
+
+    def _key(self, purpose: str) -> str:
+        assert self.outcome is not None
+        return f"{SENT_BY}{self._context.run}/{self.outcome.token}/{purpose}"
+
+    # --- the body ---------------------------------------------------------------------------------
+
+    def call_body(self, body: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call the task's body, or repeat its recorded outcome. Return or raise once that outcome is decided."""
+        self.has_entered = self._is_in_body = True
+        try:
+            result = self._repeat() if self.is_inherited else body(*args, **kwargs)
+        except Exception as problem:
+            self._is_in_body = False
+            is_ignored = isinstance(problem, Ignore)
+            self._decide_or_ignore(Outcome("ignored") if is_ignored else Outcome.of_exception(self.task, problem))
+            raise
+        finally:
+            self._is_in_body = False
+        if self.outcome is not None or self.refusal or self._success_has_effects():
+            self._decide_or_ignore(Outcome("returned", {"result": self.task.backend.prepare_value(result)}))
+            self._series = self._callbacks.enter_context(sent_once(self._key("callbacks")))
+        return result
+
+    def _decide_or_ignore(self, outcome: Outcome) -> None:
+        self._limits.stop_soft_limit()
+        outcome.save_request(self.task.request)
+        if os.getpid() != self.pid or not self.decide(outcome):  # a forked child does not speak for its task
+            raise Ignore(self.refusal)
+
+    def _repeat(self) -> Any:
+        task, outcome = self.task, self.outcome
+        assert outcome is not None
+        outcome.restore_request(task)
+        if outcome.kind == "raised":
+            raise outcome.exception(task)
+        if outcome.kind == "replaced":
+            return task.on_replace(task.app.signature(outcome.values["signature"]))
+        return outcome.result
+
+    def _success_has_effects(self) -> bool:
+        """Return False if a success does nothing but store a result, which the run's last commit can then take."""
+        task, request = self.task, self.task.request
+        if any(getattr(request, name) for name in CANVAS) or stamp_of(request.stamps) or _has_hooks(task):
+            return True
+        is_discarded = isinstance(task.backend, DisabledBackend) or self._message.headers.get("ignore_result")
+        return not (is_discarded or self._has_own_backend)
+
+    @property
+    def _has_own_backend(self) -> bool:
+        """True if the results are in the ledger that has this run. A direct call may have come from another system."""
+        backend = self.task.backend
+        if type(backend) is not Backend or self._message.headers.get(DIRECT):
+            return False
+        return backend.url in (None, SCHEME) or backend.url == self.task.app.conf.broker_write_url
+
+    def replace(self, send: Callable[[Any], Any], signature: Any) -> Any:
+        """Take the place of the task's `on_replace`."""
+        if not self.decide(Outcome("replaced", {"signature": signature})):
+            raise Ignore(self.refusal)
+        assert self.outcome is not None
+        stamp_replacement(self.task.request, signature, self.outcome.token)
+        with sent_once(self._key("replacement")):
+            return send(signature)
+
+    # --- the result backend -----------------------------------------------------------------------
+
+    def is_final_mark(self, task_id: str) -> bool:
+        """Return True if a call of the backend's `mark_as_done` or the like is the one that ends this task."""
+        return task_id == self._message.id and not (self._is_in_body or self._is_marking)
+
+    def mark(self, method: str, act: Callable[[], object], request: Any, problem: BaseException | None) -> None:
+        """Let the backend store the ending, tell the chord and call the errbacks, if this attempt has won."""
+        if self.outcome is None and problem is not None:  # it was raised outside the body
+            self.decide(Outcome.of_exception(self.task, problem))
+        if self.refusal:
+            return
+        if self.outcome is None:
+            act()
+            return
+        if self._series is not None and self._series.sent:
+            request.errbacks = None
+        if self.is_inherited and getattr(request, "chord", None) and self._would_count_twice():
+            request.chord = None
+        self._callbacks.close()
+        self._is_marking = True
+        try:
+            with sent_once(self._key(method)):
+                act()
+        finally:
+            self._is_marking = False
+        if self.is_inherited:  # the hooks come next, and may be what has killed the earlier process
+            with self._limits.paused(), suppress(DidaError):
+                decisions.mark_delivered(self._context)
+
+    def _would_count_twice(self) -> bool:
+        backend = self.task.backend
+        return not counts_each_part_once(backend) and backend.get_state(self._message.id) in states.READY_STATES
+
+    def may_update_state(self) -> bool:
+        """Return False if the attempt is superseded. DIDA's own backend checks that as it stores the state."""
+        if self._link.identity is not None and not (self.refusal or self._has_own_backend):
+            with self._asking_leader():
+                decisions.check_current(self._context)
+        return not self.refusal
+
+    def before_put(self, request: PutResult) -> PutResult | None:
+        """Return the request for DIDA's backend to send, or None if the run's last commit takes the result."""
+        identity = self._link.identity
+        if identity is None or self._link.ended or not self._has_own_backend:
+            return request
+        if request.key != self.task.backend.get_key_for_task(self._message.id):
+            return request
+        if self._is_marking:
+            return request  # whoever has the decided outcome may store it
+        is_success = self.has_entered and not self._is_in_body and request.finality == "sealed"
+        if is_success and self.outcome is None and len(request.value or "") <= MAX_WITH_OUTCOME:
+            self._link.result = request
+            return None
+        return replace(request, attempt=identity)
+
+
+def counts_each_part_once(backend: Any) -> bool:
+    """Return True if a backend's chord may be told twice that one of its tasks has ended."""
+    return str(backend.as_uri()).startswith(("dida", "redis", "sentinel"))
+
+
+def _has_hooks(task: Any) -> bool:
+    """Celery's own receiver for Django only closes connections, so it does not count."""
+    if task.Request != Task.Request or task_has_custom(task, "on_success") or task_has_custom(task, "after_return"):
+        return True
+    return any(
+        type(getattr(receiver, "__self__", None)) is not DjangoWorkerFixup
+        for signal in (signals.task_success, signals.task_postrun)
+        if signal.receivers
+        for receiver in signal._live_receivers(task)
+    )

@@ -1,0 +1,92 @@
+"""Tells Celery about a task that has ended without its body having a say: it was revoked, cancelled or lost."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import states
+from celery.app.task import Context as RequestContext
+from celery.backends.base import DisabledBackend
+from celery.exceptions import (
+    TaskRevokedError,
+    Terminated,
+    WorkerLostError,
+)
+from celery.utils.imports import symbol_by_name
+
+from dida.celery import replacements
+from dida.celery.ending import counts_each_part_once
+from dida.celery.interception import intercepting
+from dida.celery.message import TaskMessage
+from dida.celery.sending import sent_once
+from dida.celery.worker import worker_of
+from dida.functions.context import Context, link_of_context
+from dida.wire.runs import SENT_BY
+
+
+def record_ending(app: Any, message: TaskMessage, context: Context) -> None:
+    """Tell Celery about a task whose run has ended without it, so that nobody waits for its result for ever."""
+    with intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
+        _record(app, message, *link_of_context(context).ending or ("cancelled", ""))
+
+
+def _record(app: Any, message: TaskMessage, kind: str, description: str) -> None:
+    worker = worker_of(app)
+    task = app.tasks.get(message.name) or app.tasks["celery.accumulate"]  # any task has the application's backend
+    problem = WorkerLostError(description) if kind == "failed" else TaskRevokedError("revoked")
+    replacements.report_failure(app, message, type(problem).__name__, str(problem))
+    try:
+        received = message.as_received(worker.accept, False)
+        request = symbol_by_name(task.Request)(received, hostname=worker.hostname, app=app, task=task)
+    except Exception:  # noqa: BLE001 - its body cannot be read, so only its own state can be recorded
+        task.backend.mark_as_revoked(message.id, "revoked")
+        return
+    if kind != "cancelled" and stored_success(request) is not None:
+        return
+    if kind == "unsettled":  # its callbacks or errbacks may have been sent, so only its own state is recorded
+        if (
+            request.store_errors
+            and not isinstance(task.backend, DisabledBackend)
+            and not task.AsyncResult(message.id).ready()
+        ):
+            task.backend.mark_as_failure(message.id, RuntimeError(f"DIDA could not complete the task: {description}"))
+        return
+    if kind == "failed":
+        request.on_failure(info_of(RuntimeError(f"DIDA could not run the task: {description}")))
+        return
+    if kind == "interrupted":
+        request.on_failure(info_of(Terminated(int(signal.SIGKILL))))
+    else:
+        request._announce_revoked("revoked", False, None, False)
+    fail_successors(request, problem)
+
+
+def fail_successors(request: Any, problem: Exception) -> None:
+    """Call the errbacks of a revoked task, and end the rest of its chain. Its own chord has been told."""
+    rest = RequestContext(vars(request._context), chord=None)
+    request.task.backend.mark_as_failure(
+        request.id, problem, request=rest, store_result=request.store_errors, state=states.REVOKED
+    )
+
+
+def stored_success(request: Any) -> dict[str, Any] | None:
+    """Return what the backend has about a task that succeeded just before it was lost, and tell its chord."""
+    backend = request.task.backend
+    if request.ignore_result or isinstance(backend, DisabledBackend):
+        return None
+    meta: dict[str, Any] = backend.get_task_meta(request.id, cache=False)
+    if meta["status"] != states.SUCCESS:
+        return None
+    if request.chord and counts_each_part_once(backend):
+        backend.on_chord_part_return(request._context, states.SUCCESS, meta["result"])
+    return meta
+
+
+def info_of(problem: BaseException) -> ExceptionInfo:
+    """Return what a pool would report for an exception."""
+    try:
+        raise problem
+    except type(problem):
+        return ExceptionInfo()

@@ -1,0 +1,147 @@
+"""Puts the current `Ending` between Celery's tracer, a task and its result backend.
+
+Celery has no hook between a task's body and its callbacks, so this wraps the few methods involved. Each wrapper only
+passes its call on unless a delivery of that very task is under way, so direct and eager calls work as before.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import wraps
+from threading import Lock
+from typing import Any
+
+from celery.app import trace
+
+from dida.celery.ending import Ending
+from dida.celery.store import before_put
+
+Function = Callable[..., Any]
+MARKER = "_dida_intercepts"
+
+_current: ContextVar[Ending | None] = ContextVar("ending", default=None)
+_building = Lock()
+
+
+@contextmanager
+def intercepting(ending: Ending | None) -> Iterator[None]:
+    """Let an ending, or none at all, take part in what Celery does for its task within the block."""
+    if ending is not None:
+        _intercept_backend(ending.task.backend)  # each thread has its own
+    token = _current.set(ending)
+    put_token = before_put.set(ending.before_put if ending else None)
+    try:
+        yield
+    finally:
+        before_put.reset(put_token)
+        _current.reset(token)
+
+
+def _intercept_backend(backend: Any) -> None:
+    if MARKER not in vars(backend):
+        for name in ("mark_as_done", "mark_as_failure", "mark_as_revoked"):
+            setattr(backend, name, _around_mark(_method(backend, name), name))
+        setattr(backend, MARKER, True)
+
+
+def intercept_methods(task: Any) -> None:
+    """Wrap the methods by which a task's body replaces the task, and reports its progress."""
+    task.on_replace = _around_replace(task, _method(task, "on_replace"))
+    task.update_state = _around_update_state(task, _method(task, "update_state"))
+
+
+def build_tracer(task: Any, hostname: str) -> Any:
+    """Return Celery's tracer for a task. It calls the body through the current ending."""
+    kind = type(task)
+    with _building, _replaced(task, "before_start", _around_before_start(task, task.before_start)):
+        if trace.task_has_custom(task, "__call__") and not hasattr(kind.__call__, MARKER):
+            kind.__call__ = _around_body(None, kind.__call__)
+        with _replaced(task, "run", _around_body(task, task.run)):
+            # Sentry and others replace this function, so it must be looked up now.
+            return trace.build_tracer(task.name, task, task.app.loader, hostname, app=task.app)
+
+
+@contextmanager
+def _replaced(task: Any, name: str, wrapper: Function) -> Iterator[None]:
+    """Give the tracer a wrapper, and the application its own method again, unless another library has wrapped ours."""
+    members = vars(task)
+    original = members.get(name)
+    members[name] = wrapper
+    try:
+        yield
+    finally:
+        if members[name] is wrapper:
+            del members[name]
+            if original is not None:
+                members[name] = original
+
+
+def _method(owner: Any, name: str) -> Function:
+    """Return a method that is about to be wrapped. A test may still patch it in the class afterwards."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        found = next(vars(base)[name] for base in type(owner).__mro__ if name in vars(base))
+        return (found.__get__(owner) if hasattr(type(found), "__get__") else found)(*args, **kwargs)
+
+    own: Function = vars(owner).get(name, call)
+    return own
+
+
+def _ending_of(task: Any) -> Ending | None:
+    ending = _current.get()
+    is_own = ending is not None and ending.task is task and ending.pid == os.getpid()
+    return ending if is_own and not task.request.is_eager else None
+
+
+def _around_body(task: Any, body: Function) -> Function:
+    """Without a task, the body is a method of the task's class."""
+
+    @wraps(body)
+    def call_body(*args: Any, **kwargs: Any) -> Any:
+        ending = _ending_of(args[0] if task is None else task)
+        if ending is None or ending.has_entered:
+            return body(*args, **kwargs)
+        return ending.call_body(body, args, kwargs)
+
+    setattr(call_body, MARKER, True)
+    return call_body
+
+
+def _around_before_start(task: Any, original: Function) -> Function:
+    def before_start(*args: Any) -> None:
+        ending = _ending_of(task)
+        if ending is None or not ending.is_inherited:
+            original(*args)
+
+    return before_start
+
+
+def _around_replace(task: Any, original: Function) -> Function:
+    def on_replace(sig: Any) -> Any:
+        ending = _ending_of(task)
+        return original(sig) if ending is None else ending.replace(original, sig)
+
+    return on_replace
+
+
+def _around_update_state(task: Any, original: Function) -> Function:
+    def update_state(*args: Any, **kwargs: Any) -> Any:
+        ending = _ending_of(task)
+        return original(*args, **kwargs) if ending is None or ending.may_update_state() else None
+
+    return update_state
+
+
+def _around_mark(original: Function, name: str) -> Function:
+    def mark(task_id: str, *args: Any, **kwargs: Any) -> Any:
+        ending = _current.get()
+        if ending is None or not (args and ending.is_final_mark(task_id)):
+            return original(task_id, *args, **kwargs)
+        request = kwargs.get("request") or ending.task.request
+        problem = args[0] if name == "mark_as_failure" else None
+        return ending.mark(name, lambda: original(task_id, *args, **kwargs), request, problem)
+
+    return mark

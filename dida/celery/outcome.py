@@ -1,0 +1,128 @@
+"""How a task has ended, in the form that lets another process complete that ending."""
+
+from __future__ import annotations
+
+import json
+import os
+import traceback
+from base64 import b64decode, b64encode
+from contextlib import suppress
+from typing import Any, Literal, NoReturn
+
+from attrs import Factory, define
+from billiard.einfo import RemoteTraceback
+from celery.result import result_from_tuple
+from celery.utils.saferepr import saferepr
+from kombu.serialization import dumps, loads
+
+from dida.celery.worker import worker_of
+from dida.chains.texts import MAX_TRACE, bounded
+from dida.functions.decisions import Decision
+
+Kind = Literal["returned", "raised", "ignored", "retried", "replaced", "lost", "timeout", "expired"]
+CANVAS = ("callbacks", "errbacks", "chain", "chord")
+"""The members of a request that say what follows its task. A task may change them while it runs."""
+PICKLE = "application/x-python-serialize"
+
+
+class UnrecordedResult:
+    """Stands for a result that was lost with its process. No serializer accepts it, so no task gets it as an input."""
+
+    def __repr__(self) -> str:
+        return "<a result that could not be recorded>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("the task has succeeded, but its result could not be recorded before its process was lost")
+
+    __json__ = __reduce__
+
+
+@define
+class Outcome:
+    """The ending of one delivery. `values` has what belongs to its kind, as far as that could be recorded."""
+
+    kind: Kind
+    values: dict[str, Any] = Factory(dict)
+    token: str = Factory(lambda: os.urandom(12).hex())
+    """The keys and ids of the messages that the ending sends follow from this."""
+    is_complete: bool = True
+    """False if there was no room for the values."""
+
+    @classmethod
+    def of_exception(cls, task: Any, problem: BaseException) -> Outcome:
+        """Return the outcome of a task that has raised."""
+        values = {"trace": bounded("".join(traceback.format_exception(problem)), MAX_TRACE), "text": saferepr(problem)}
+        with suppress(Exception):  # encoding may run the application's code
+            values["exception"] = task.backend.prepare_exception(problem)
+        return cls("raised", values)
+
+    def exception(self, task: Any) -> BaseException:
+        """Return a copy of what the task has raised, with the original traceback as its cause."""
+        problem: BaseException = Exception(self.values.get("text", "the task's exception could not be recorded"))
+        with suppress(Exception):
+            problem = task.backend.exception_to_python(self.values["exception"])
+        if "trace" in self.values:
+            problem.__cause__ = RemoteTraceback(self.values["trace"])
+        return problem
+
+    @property
+    def result(self) -> Any:
+        """What the task has returned."""
+        return self.values.get("result", UnrecordedResult())
+
+    def save_request(self, request: Any) -> None:
+        """Add what the task's body may have changed in its request."""
+        self.values |= {name: getattr(request, name) for name in CANVAS}
+        with suppress(Exception):  # the task may have put anything there
+            if request.children:
+                self.values["children"] = [child.as_tuple() for child in request.children]
+
+    def restore_request(self, task: Any) -> None:
+        """Reverse `save_request`, for the task's current request."""
+        request = task.request
+        for name in self.values.keys() & CANVAS:
+            setattr(request, name, self.values[name])
+        request.children.extend(result_from_tuple(child, task.app) for child in self.values.get("children", ()))
+        if self.kind == "returned" and not self.is_complete:
+            request.errbacks = None  # the callbacks may have been sent
+
+    def encode(self, task: Any) -> Decision:
+        """Return the decision to record. It leaves out the values that no serializer of the task accepts."""
+        empty = [name for name in CANVAS if not self.values.get(name, True)]
+        details = {name: _dumps(task, value) for name, value in self.values.items() if name not in empty}
+        summary = " ".join([self.kind, self.token, *empty])
+        return Decision(summary, json.dumps({name: each for name, each in details.items() if each}))
+
+    @classmethod
+    def decode(cls, task: Any, decision: Decision) -> Outcome:
+        """Reverse `encode`."""
+        kind: Any
+        kind, token, *empty = decision.summary.split()
+        outcome = cls(kind, dict.fromkeys(empty), token, bool(decision.details))
+        for name, encoded in json.loads(decision.details or "{}").items():
+            try:
+                outcome.values[name] = _loads(task, *encoded)
+            except Exception:  # noqa: BLE001 - deserializing may run the application's code
+                outcome.is_complete = False
+        return outcome
+
+
+def _accepted(task: Any) -> set[str]:
+    return {"application/json", *(worker_of(task.app).accept or ()), *(task.backend.accept or ())}
+
+
+def _dumps(task: Any, value: object) -> tuple[str, str, bool, str] | None:
+    """The application's own serializers come before JSON, since they may encrypt. Pickle keeps the most types."""
+    accepted = _accepted(task)
+    preferred = ["pickle"] if PICKLE in accepted else []
+    for serializer in dict.fromkeys([*preferred, task.serializer, task.backend.serializer, "json"]):
+        with suppress(Exception):
+            content_type, encoding, data = dumps([value], serializer)
+            if content_type in accepted:
+                is_text = isinstance(data, str)
+                return content_type, encoding, is_text, data if is_text else b64encode(data).decode()
+    return None
+
+
+def _loads(task: Any, content_type: str, encoding: str, is_text: bool, data: str) -> Any:
+    return loads(data if is_text else b64decode(data), content_type, encoding, accept=_accepted(task))[0]

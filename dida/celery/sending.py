@@ -1,0 +1,71 @@
+"""Lets a second process repeat a piece of a canvas without sending any of its tasks twice."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from hashlib import sha256
+from itertools import count
+from uuid import UUID
+
+import celery.app.base
+import celery.canvas
+from celery._state import get_current_task
+from kombu.utils.uuid import uuid as random_uuid
+
+from dida.functions.warnings import collector
+
+
+class Series:
+    """The idempotency keys, task ids and group ids of one `sent_once` block, which all follow from its key."""
+
+    def __init__(self, key: str) -> None:
+        self.sent = 0
+        """The number of messages that the block has stored."""
+        self.sender = _sender()
+        self._key = key
+        self._keys = count()
+        self._ids = count()
+
+    def next_key(self) -> str:
+        """Return the idempotency key of the next message."""
+        return f"{self._key}/{next(self._keys)}"
+
+    def next_id(self) -> str:
+        """Return the id of the next task or group that needs one."""
+        digest = sha256(f"{self._key} {next(self._ids)}".encode()).digest()
+        return str(UUID(bytes=digest[:16], version=4))
+
+
+_series: ContextVar[Series | None] = ContextVar("series", default=None)
+
+
+def current_series() -> Series | None:
+    """Return the series of the enclosing block. An inline errback is outside it, since it may differ each time."""
+    series = _series.get()
+    return series if series is not None and series.sender == _sender() else None
+
+
+@contextmanager
+def sent_once(key: str) -> Iterator[Series]:
+    """Drop the tasks that the block sends, as far as a block with the same key has sent them before."""
+    for module in (celery.app.base, celery.canvas):  # Celery has no setting for the source of its ids
+        if module.uuid is random_uuid:
+            module.uuid = _uuid
+    series = Series(key)
+    token = _series.set(series)
+    try:
+        yield series
+    finally:
+        _series.reset(token)
+
+
+def _sender() -> tuple[object, object]:
+    """Identify the running task and its attempt. In a test, a task's attempt runs inside that of its sender."""
+    return get_current_task(), collector.get(None)
+
+
+def _uuid() -> str:
+    series = current_series()
+    return series.next_id() if series else str(random_uuid())

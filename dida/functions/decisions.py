@@ -1,0 +1,98 @@
+"""Lets an adapter's step begin at most once, and end in exactly one way.
+
+Both are first-wins records, like those of `once`. A step whose ending has effects elsewhere, such as a callback, first
+records that ending as its decision, and only then acts on it. An attempt that finds a decision completes it in place of
+the step's work. A retry of the run, or a `Continuation`, clears both records.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import NamedTuple
+
+from dida.blobs.references import MAX_ON_LINE, expanded, size_on_line
+from dida.errors import BadRequest, DidaError, TimedOut, Unavailable
+from dida.functions.context import Context, link_of_context
+from dida.functions.large import loaded, stored
+from dida.functions.link import Durability
+from dida.functions.live import RecordOnce
+from dida.wire.live import BEGUN, DECISION, DELIVERED
+from dida.wire.messages import FIRST
+
+MAX_TRIES = 360
+"""How many storage deadlines a step waits for a leader. Giving up fails it if its record was stored after all."""
+
+
+class Decision(NamedTuple):
+    """How a step ends."""
+
+    summary: str
+    """One short line, which is always stored. It must differ between attempts."""
+    details: str = ""
+    """They come back empty if there was no room for them."""
+
+
+def begin(context: Context, timeout: float | None, is_repeatable: bool) -> bool:
+    """Call this just before the step's real work. Return False if that has begun before, and is not repeatable.
+
+    From here on, a worker tells the next attempt how this one was lost (`StepLink.ending`). Raises DidaError.
+    """
+    link = link_of_context(context)
+    if not is_repeatable and link.durability == Durability.LIVE:
+        token = os.urandom(8).hex()
+        if _record(context, BEGUN, token) != token:
+            return False
+    link.on_begin(timeout, is_repeatable)
+    return True
+
+
+def earlier_decision(context: Context) -> Decision | None:
+    """Return what an earlier attempt has decided. If it has not, it no longer can. Raises DidaError."""
+    link = link_of_context(context)
+    identity = link.identity
+    if identity is None or (identity.epoch == FIRST and identity.number == 1 and link.ending is None):
+        return None
+    record = _record(context, DECISION)
+    if record is None:
+        return None
+    summary, _, details = record.partition("\n")
+    return Decision(summary, expanded(loaded(link.blobs, details)))
+
+
+def decide(context: Context, decision: Decision) -> bool:
+    """Record a decision, and return True if it was the first. Raises DidaError if the attempt is superseded."""
+    details = ""
+    with suppress(DidaError):  # the blob store may be full or unreachable
+        details = stored(link_of_context(context), decision.details)
+    record = None
+    if size_on_line(details) <= MAX_ON_LINE:
+        with suppress(BadRequest):  # the nodes may have a lower limit for lines
+            record = _record(context, DECISION, f"{decision.summary}\n{details}")
+    record = record or _record(context, DECISION, decision.summary) or ""
+    return record.partition("\n")[0] == decision.summary
+
+
+def check_current(context: Context) -> None:
+    """Raise DidaError if another attempt has taken over, or if the run has ended."""
+    _record(context, DELIVERED)
+
+
+def mark_delivered(context: Context) -> None:
+    """Record that the decided ending has had all the effects that must not be lost. Raises DidaError."""
+    _record(context, DELIVERED, "yes")
+
+
+def is_delivered(context: Context) -> bool:
+    """Return True if an attempt has called `mark_delivered`. Raises DidaError."""
+    return _record(context, DELIVERED) is not None
+
+
+def _record(context: Context, name: str, value: str | None = None) -> str | None:
+    for _ in range(MAX_TRIES):
+        with suppress(Unavailable, TimedOut):
+            record: str | None = context.storage.call(RecordOnce(name, value))
+            return record
+        if context.cancelled:
+            break
+    raise Unavailable("no scheduler was there to record how the step begins or ends")

@@ -1,0 +1,286 @@
+"""A task ends once, wherever its worker is killed or paused, and whenever it is cancelled."""
+
+from contextlib import contextmanager
+from contextvars import Context
+from itertools import count
+from threading import Lock
+
+import pytest
+from celery import Celery, Task, chord, group, signals
+from celery.backends.cache import CacheBackend
+from celery.fixups.django import DjangoWorkerFixup
+
+from dida.celery import transport
+from dida.celery.store import ResultStore
+from dida.functions import decisions
+from dida.functions.warnings import collector
+from dida.ledger.rows import Key, OnceRecord
+from dida.testing import local_client
+from dida.testing.worker import _Died
+from dida.wire.live import BEGUN, DECISION
+
+FOREIGN = "cache+memory://"
+
+
+class Shop:
+    """An application whose task `subject` meets a fault at one of the points where it talks to another process."""
+
+    def __init__(self, client, app, patches):
+        self.d = client
+        self.app = app
+        self.heard = []
+        self.bodies = 0
+        self.records = []
+        self.fault = None
+        self.left = 0
+        self._attempt = None
+        self.ship = self.task(lambda value: self.heard.append("ship") or value, "ship")
+        self.refund = self.task(lambda id: self.heard.append("refund"), "refund")
+        for owner, name in [(decisions, "_record"), (transport, "submit"), (ResultStore, "put"), (CacheBackend, "set")]:
+            patches.setattr(owner, name, self._watched(getattr(owner, name)))
+
+    def task(self, function, name, **options):
+        function.__name__ = name
+        return self.app.task(function, name=name, shared=False, lazy=False, **options)
+
+    def subject(self, body, **options):
+        def subject(task):
+            self.bodies += 1
+            self._attempt = self._attempt or collector.get()
+            return body(task)
+
+        return self.task(subject, "subject", bind=True, **options).s()
+
+    def send(self, signature):
+        result = signature.apply_async(link=self.ship.s(), link_error=self.refund.s())
+        self.d.advance(10)
+        return result
+
+    def _watched(self, function):
+        def watched(*args, **kwargs):
+            if function.__name__ == "_record":
+                self.records.append(args[1])
+            self._boundary()
+            result = function(*args, **kwargs)
+            self._boundary()
+            return result
+
+        return watched
+
+    def _boundary(self):
+        if self._attempt is not None and collector.get(None) is self._attempt:
+            self.left -= 1
+            if self.left == 0:
+                self.fault(self)
+
+    @property
+    def job(self):
+        return next(job for job in self.d.system.durable.ledger.jobs.all.values() if job.operator == "subject")
+
+    def meanwhile(self, work):
+        Context().run(work)
+
+    def kill(self):
+        raise _Died
+
+    def pause(self):
+        """Stand still while a new leader gives the task to another worker."""
+        self.meanwhile(self.d.system.durable.crash)
+        self.meanwhile(self.d.system.durable.settle)
+
+    def cancel(self):
+        self.meanwhile(self.d.find(self.job.id).cancel)
+
+
+@contextmanager
+def open_shop(backend="dida://"):
+    app = Celery("shop", broker="dida://", backend=backend, set_as_current=False, fixups=[])
+    app.conf.broker_transport = "dida.celery:Transport"
+    with local_client() as client, app, pytest.MonkeyPatch.context() as patches:
+        yield Shop(client, app, patches)
+
+
+@pytest.fixture
+def shop():
+    with open_shop() as opened:
+        yield opened
+
+
+def at_each_boundary(fault, check, backend="dida://"):
+    for number in count(1):
+        with open_shop(backend) as shop:
+            shop.fault, shop.left = fault, number
+            check(shop, is_decided=number > 1)
+            if shop.left > 0:
+                assert number > 2
+                return
+
+
+def kill_after_the_decision(shop):
+    shop.fault, shop.left = Shop.kill, 2
+
+
+@pytest.mark.parametrize("fault", [Shop.kill, Shop.pause, Shop.cancel])
+@pytest.mark.parametrize("backend", ["dida://", FOREIGN])
+@pytest.mark.parametrize("option", ["trail", "acks_late", "ignore_result"])
+@pytest.mark.parametrize("divisor", [1, 0])
+def test_exactly_one_of_the_callback_and_the_errback_runs(fault, backend, option, divisor):
+    def check(shop, is_decided):
+        result = shop.send(shop.subject(lambda task: 7 // divisor, **{option: True}))
+        runs_again = not is_decided and option == "acks_late" and fault is not Shop.cancel
+        succeeds = divisor and (is_decided or runs_again)
+        assert shop.heard == ["ship" if succeeds else "refund"]
+        assert shop.bodies == 1 + runs_again
+        assert (shop.job.phase == "done") == bool(succeeds)
+        if option != "ignore_result" and succeeds:
+            assert (result.result, [child.result for child in result.children]) == (7, [7])
+        elif option != "ignore_result" and is_decided:
+            assert isinstance(result.result, ZeroDivisionError)
+            assert "7 // divisor" in result.traceback
+
+    at_each_boundary(fault, check, backend)
+
+
+@pytest.mark.parametrize("fault", [Shop.kill, Shop.pause])
+@pytest.mark.parametrize("way", ["chain", "link", "replace", "member"])
+def test_a_chord_that_was_half_sent_is_completed_once(fault, way):
+    def check(shop, is_decided):
+        total = shop.task(lambda numbers: shop.heard.append(sum(numbers)), "total")
+
+        def rest():
+            return chord([shop.ship.si(1), shop.ship.si(2)], total.s(), app=shop.app)
+
+        subject = shop.subject(lambda task: task.replace(rest()) if way == "replace" else 0, acks_late=True)
+        if way == "link":
+            subject.link(rest())
+        canvases = {"chain": lambda: subject | rest(), "member": lambda: group(*rest().tasks, subject) | total.s()}
+        canvases.get(way, lambda: subject)().delay()
+        assert shop.heard == ["ship", "ship", 3]
+        assert shop.bodies == 2 - is_decided
+
+    at_each_boundary(fault, check)
+
+
+@pytest.mark.parametrize("fault", [Shop.kill, Shop.pause])
+def test_a_retry_survives_from_the_moment_it_is_published(fault):
+    def check(shop, is_decided):
+        result = shop.send(shop.subject(lambda task: task.request.retries or task.retry(countdown=0)))
+        assert (shop.heard, result.state) == ((["ship"], "SUCCESS") if is_decided else (["refund"], "FAILURE"))
+
+    at_each_boundary(fault, check)
+
+
+def test_a_cancellation_that_has_lost_to_a_retry_cancels_the_retry(shop):
+    shop.fault, shop.left = Shop.cancel, 2
+    result = shop.send(shop.subject(lambda task: task.request.retries or task.retry(countdown=1)))
+    assert (shop.heard, shop.bodies, result.state, shop.job.phase) == (["refund"], 1, "REVOKED", "cancelled")
+
+
+@pytest.mark.parametrize("backend", ["dida://", FOREIGN])
+def test_a_superseded_attempt_changes_no_state(backend):
+    def body(task):
+        task.update_state(state="EARLY")
+        shop.heard.append(task.AsyncResult(task.request.id).state)
+        shop.pause()
+        task.update_state(state="LATE")
+
+    with open_shop(backend) as shop:
+        assert shop.subject(body).delay().state == "FAILURE"
+        assert shop.heard == ["EARLY"]
+
+
+def test_a_successor_respects_a_chain_that_the_body_has_cut(shop):
+    kill_after_the_decision(shop)
+    first = shop.subject(lambda task: task.request.chain.clear()).on_error(shop.refund.s())
+    (first | shop.ship.s()).delay()
+    assert (shop.heard, shop.job.phase) == ([], "done")
+
+
+def test_a_successor_skips_before_start_and_a_custom_call(shop):
+    class Base(Task):
+        def before_start(self, *args):
+            shop.heard.append("before")
+
+        def __call__(self):
+            shop.heard.append("call")
+            return super().__call__() + 1
+
+    kill_after_the_decision(shop)
+    assert shop.send(shop.subject(lambda task: 1, base=Base)).result == 2
+    assert shop.heard == ["before", "call", "ship"]
+
+
+def test_a_hook_that_always_kills_its_process_does_not_repeat_for_ever(shop):
+    def on_success(*args):
+        shop.heard.append("hook")
+        raise SystemExit
+
+    assert shop.send(shop.subject(lambda task: 1, on_success=on_success)).result == 1
+    assert (shop.heard, shop.job.phase) == (["ship", "hook", "hook"], "done")
+
+
+def test_retrying_the_run_clears_its_decision(shop):
+    shop.send(shop.subject(lambda task: 1 // (shop.bodies - 1), acks_late=True))
+    shop.d.find(shop.job.id).retry()
+    assert shop.heard == ["refund", "ship"]
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_result_that_cannot_be_recorded_fails_nothing(shop, is_killed):
+    if is_killed:
+        kill_after_the_decision(shop)
+    shop.subject(lambda task: Lock(), ignore_result=True).apply_async(link=shop.ship.si(1), link_error=shop.refund.s())
+    assert (shop.heard, shop.job.phase) == (["ship"], "done")
+
+
+def test_a_large_result_reaches_the_callback_after_a_kill(shop):
+    kill_after_the_decision(shop)
+    assert shop.send(shop.subject(lambda task: "é" * 600_000)).children[0].result == "é" * 600_000
+
+
+def test_a_crowded_storage_takes_a_decision_without_its_details(shop):
+    def on_success(*args):
+        shop.heard += [len(row.value) < 100 for row in shop.d.system.durable.ledger.table[OnceRecord].values()]
+
+    result = shop.subject(lambda task: "x" * 20_000, on_success=on_success, acks_late=True).apply_async(countdown=1)
+    shop.d.system.durable.storage_state["crowded"] = True
+    shop.d.advance(2)
+    assert (len(result.result), shop.heard) == (20_000, [True])
+
+
+def test_a_plain_tasks_result_is_stored_with_the_end_of_its_run(shop, monkeypatch):
+    monkeypatch.setattr(DjangoWorkerFixup, "on_task_postrun", lambda self, **details: None)
+    fixup = object.__new__(DjangoWorkerFixup)
+    signals.task_postrun.connect(fixup.on_task_postrun)
+    scheduler, report = shop.d.system.durable, shop.d.system.durable.report
+
+    def watch(message):
+        shop.heard.append(any(key.startswith("Result/") for key in scheduler.records))
+        report(message)
+
+    monkeypatch.setattr(scheduler, "report", watch)
+    try:
+        assert shop.subject(lambda task: 5).delay().get() == 5
+    finally:
+        signals.task_postrun.disconnect(fixup.on_task_postrun)
+    assert (shop.records, shop.heard) == ([BEGUN], [False])
+
+
+def test_a_hook_finds_the_result_stored(shop):
+    hook = lambda task, result, id, *rest: shop.heard.append(task.AsyncResult(id).state)  # noqa: E731
+    shop.subject(lambda task: 5, on_success=hook).delay()
+    assert (shop.records, shop.heard) == ([BEGUN, DECISION], ["SUCCESS"])
+
+
+def test_nothing_is_decided_beside_a_worker_of_the_last_release(shop):
+    shop.d.system.catalog.set_format("w2", 4)
+    assert shop.send(shop.subject(lambda task: 5)).result == 5
+    assert (shop.heard, set(shop.records)) == (["ship"], {BEGUN})
+
+
+def test_the_key_of_a_callback_does_not_outlive_its_runs(shop):
+    shop.send(shop.subject(lambda task: 5))
+    ledger = shop.d.system.durable.ledger
+    for job in reversed(list(ledger.jobs.all.values())):
+        ledger.jobs.erase(job)
+    assert not ledger.table[Key]
