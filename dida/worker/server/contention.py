@@ -20,6 +20,8 @@ from dida.wire.messages import Commit
 
 TURN_MARGIN = 1.0
 """A turn expires after twice the duration of the transaction's last try, plus this many seconds."""
+MAX_WAIT = 300.0
+"""The most seconds for which an attempt gives way, however long its timeout is."""
 
 
 class Contention:
@@ -77,7 +79,7 @@ class Contender:
         if self._try_began is None:
             self._try_began = now = self._reactor.seconds()
             if self._gives_way_until is None:
-                self._gives_way_until = now + self._timeout / 2
+                self._gives_way_until = now + min(self._timeout / 2, MAX_WAIT)
 
     def overtaken_keys(self, commit: Commit) -> list[str]:
         """Return the keys that a commit would write out of turn. One without checks has no conflicts to wait for."""
@@ -102,7 +104,7 @@ class Contender:
             return deferLater(self._reactor, backoff)
         paused: Deferred[None] = Deferred(lambda _: self.leave())
         seconds = max(backoff, min(longest, self._time_to_wait()))
-        self._wakeup = self._reactor.callLater(seconds, lambda: paused.called or paused.callback(None))
+        self._wakeup = self._reactor.callLater(seconds, lambda: None if paused.called else paused.callback(None))
         self._exchange(Ticket(*self._age, self._wanted))
         return paused
 
