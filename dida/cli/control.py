@@ -42,7 +42,7 @@ class Control:
         self._say = say
         self._warned: set[str] = set()
         self.awaited: dict[int, list[str]] = {}
-        """The steps that cannot run again, by the pid of each worker whose stop is waiting for some."""
+        """The steps that cannot run again, by the pid of each worker whose stop is waiting for any steps."""
 
     def ask(self, request: Request) -> dict[str, Any]:
         """Return the object of the PCS's reply."""
@@ -139,6 +139,7 @@ class Control:
             self.ask(Stop(id=entry.id, within=within, forget=forget))
             return
         give_up = monotonic() + STOP_DEADLINE
+        is_hurried = within is not None
         try:
             while monotonic() < give_up:
                 with suppress(TimedOut):
@@ -146,26 +147,31 @@ class Control:
                     expect_ok(self._connections.ask(self._pcs, request, LOOK_INTERVAL))
                     return
                 within = None
-                if self.name_unrepeatable(entry):
+                if self.is_finishing(entry, is_hurried):
                     give_up = monotonic() + STOP_DEADLINE
         finally:
             self.awaited.pop(entry.pid, None)
         raise TimedOut(f"it is still running after {STOP_DEADLINE:g} s")
 
-    def name_unrepeatable(self, worker: NodeEntry) -> bool:
-        """Return True if a stopping worker has steps that cannot run again, and say each of them once."""
+    def is_finishing(self, worker: NodeEntry, is_hurried: bool) -> bool:
+        """Return True while a stopping worker waits for steps, and say so once. A hurried stop ignores its `drain`."""
         try:
-            names = self.ask(Tell(worker.id, "status", deadline=GRACE)).get("unrepeatable", [])
+            status = self.ask(Tell(worker.id, "status", deadline=GRACE))
         except DidaError:
             return False
+        names = status.get("unrepeatable", [])
+        seconds = 0 if is_hurried else status.get("drain_left", 0)
+        if seconds and worker.pid not in self.awaited:
+            advice = "to allow more time, raise drain under [worker] in dida.toml"
+            self._say(f"waiting  {worker.id} interrupts the steps that can run again in {seconds} s; {advice}")
         known = self.awaited.get(worker.pid, [])
-        if names:
+        if names or seconds:
             self.awaited[worker.pid] = names
         for name in names:
             if name not in known:
                 advice = f"a second signal forces it: kill {worker.pid}"
                 self._say(f"waiting  {worker.id} is finishing {name}, which cannot run again; {advice}")
-        return bool(names)
+        return bool(names or seconds)
 
     def stop_all(self, hurry: float | None) -> list[str]:
         """Stop all nodes in order, and return the errors. Workers get `hurry` seconds, or else their `--drain`."""

@@ -171,23 +171,31 @@ def _control_of(folder: Path) -> Control | None:
     return None
 
 
-def _must_finish(control: Control) -> bool:
-    """Return True while the system waits for steps that cannot run again, and name them."""
+def _is_cluster_member(folder: Path) -> bool:
+    with suppress(DidaError, UserError, OSError):
+        state = read_state(folder)
+        return state is not None and bool(state.fixed.get("[cluster]"))
+    return False
+
+
+def _must_finish(control: Control, is_hurried: bool) -> bool:
+    """Return True while the system waits for its workers' steps, and say so."""
     with suppress(DidaError):
         workers = [each for each in control.table().nodes if each.role == "worker" and each.state == "ready"]
-        return sum(map(control.name_unrepeatable, workers)) > 0
+        return sum(control.is_finishing(each, is_hurried) for each in workers) > 0
     return False
 
 
 def stop_system(folder: Path) -> None:
     """End the `dida up` that holds a directory, and wait for that."""
     control = _control_of(folder)
+    is_hurried = not _is_cluster_member(folder)
     signalled = False
     give_up = monotonic() + STOP_TIMEOUT
     next_look = monotonic() + 1
     while (pid := running_pid(folder)) is not None:
         if control is not None and monotonic() > next_look:
-            if _must_finish(control):
+            if _must_finish(control, is_hurried):
                 give_up = monotonic() + STOP_TIMEOUT
             next_look = monotonic() + 1
         if monotonic() > give_up:

@@ -1,8 +1,13 @@
 """When a draining worker ends."""
 
+from types import SimpleNamespace
+
 import pytest
 from twisted.internet.task import Clock
+from twisted.logger import capturedLogs, formatEvent
 
+from dida.addresses import Address
+from dida.cli.control import Control
 from dida.wire.runs import Drain
 from dida.worker.server.departure import Draining
 
@@ -22,3 +27,23 @@ def test_only_steps_that_cannot_run_again_outlast_the_limit(was_drained):
     assert not left.called, "the outcome must still be reported"
     clock.advance(5)
     assert left.called
+
+
+def test_a_stop_names_drain_once_and_waits_for_as_long_as_it_lasts(monkeypatch):
+    clock = Clock()
+    draining = Draining(clock, "w1", None, lambda: False, lambda: 1, lambda: None)
+    said = []
+    control = Control(Address.parse("127.0.0.1:1"), "", said.append)
+    monkeypatch.setattr(control, "ask", lambda request: draining.obstacles)
+    worker = SimpleNamespace(id="w1", pid=7)
+    draining.begin(Drain(within=600), ends=True)
+    assert not control.is_finishing(worker, is_hurried=True)
+    for _ in range(2):
+        assert control.is_finishing(worker, is_hurried=False)
+        with capturedLogs() as events:
+            clock.advance(300)
+    assert not control.is_finishing(worker, is_hurried=False)
+    (line,) = said
+    assert "in 600 s" in line
+    assert "drain under [worker]" in line
+    assert "--drain" in formatEvent(events[-1])

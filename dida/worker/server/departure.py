@@ -58,10 +58,14 @@ class Draining:
         self._waiting: list[Deferred[Reply]] = []
 
     @property
-    def obstacles(self) -> dict[str, list[str]]:
-        """The member of a reply that names the steps which cannot run again, if there are any."""
-        names = self._unrepeatable()
-        return {"unrepeatable": names} if names else {}
+    def obstacles(self) -> dict[str, Any]:
+        """The members of a reply that say what a shutdown waits for, and for how long."""
+        members: dict[str, Any] = {}
+        if names := self._unrepeatable():
+            members["unrepeatable"] = names
+        if self._late is not None and self._in_hand() > len(names):
+            members["drain_left"] = max(0, round(self._late.getTime() - self._reactor.seconds()))
+        return members
 
     def know(self, scheduler: Address) -> None:
         """Remember a scheduler that gives operators."""
@@ -140,6 +144,9 @@ class Draining:
         elif has_waited:
             self._late = self._reactor.callLater(REPORT_TIME, self._on_late)
         else:
+            if count := self._in_hand():
+                advice = "after SIGTERM, the time limit is --drain, or drain under [worker] in dida.toml"
+                _log.warn("time is up, interrupting {count} active steps: {advice}", count=count, advice=advice)
             self._end()
 
     def _end(self) -> None:
