@@ -110,9 +110,10 @@ def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, appli
         raise Unsupported(f"DIDA cannot send {signal} to a task: leave out the signal, or use soft_time_limit")
     ids = tuple(str(id)[:MAX_TAG] for id in maybe_list(arguments.get("task_id")) or () if id)
     senders = [app for app in applications if len(applications) == 1 or app is current_app._get_current_object()]
+    kill = terminate and platforms.signals.signum(signal) == SIGKILL
     terminated = []
     for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
-        request = Revoke(ids[start : start + MAX_REVOKED_AT_ONCE], terminate, spare_native=True)
+        request = Revoke(ids[start : start + MAX_REVOKED_AT_ONCE], terminate, spare_native=True, kill=kill)
         reply = client._drive(client._talk.ask_leader(request)).object
         terminated += reply["terminated"]
         if VERSION >= (5, 6) and senders:

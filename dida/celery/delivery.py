@@ -114,6 +114,7 @@ class Delivery:
             return Outcome("timeout")
         if kind:
             return _loss(description.replace("the step", "the task", 1))
+        self._worker.log_received(request)
         if request.expires and (self._message.expires_before_eta or request.maybe_expire()):
             state.revoked.discard(request.id)
             return Outcome("expired")
@@ -159,6 +160,8 @@ class Delivery:
         except BaseException as fatal:
             if not (self._worker.has_started or isinstance(fatal, SystemExit)):
                 raise  # it is meant for the test
+            if self._context.cancelled:
+                raise  # it was terminated, and the epilogue or the next attempt reports that
             if self._ending.outcome is not None and link_of_context(self._context).identity is not None:
                 raise  # the next attempt completes what this one has decided
             loss = _loss(f"the task raised {fatal!r}")
@@ -171,7 +174,10 @@ class Delivery:
         """Call the task. Return its result, or else Celery's `ExceptionInfo` and the exception."""
         task, worker = self._task, self._worker
         if task.name not in worker.tracers or not worker.has_started:  # a test may have patched the task
-            task.__trace__ = worker.tracers[task.name] = build_tracer(task, worker.hostname)
+            # Sentry instruments a task with its tracer, and also reports those that are only called, like errbacks.
+            everything = list(task.app.tasks.values()) if worker.has_started and not worker.tracers else []
+            for each in everything or [task]:
+                each.__trace__ = worker.tracers[each.name] = build_tracer(each, worker.hostname)
         args, kwargs, embedded = request.message.payload
         members = {**request.request_dict, "is_eager": False, **(embedded or {})}
         soft_limit = request.time_limits[1] or task.soft_time_limit or task.app.conf.task_soft_time_limit

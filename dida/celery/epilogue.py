@@ -57,7 +57,7 @@ def _record(app: Any, message: TaskMessage, kind: str, description: str) -> None
         request.on_failure(info_of(RuntimeError(f"DIDA could not run the task: {description}")))
         return
     if kind == "interrupted":
-        request.on_failure(info_of(Terminated(int(signal.SIGKILL))))
+        request.on_failure(info_of(Terminated(int(signal.SIGTERM))))
     else:
         request._announce_revoked("revoked", False, None, False)
     fail_successors(request, problem)

@@ -497,6 +497,8 @@ class CancelStep(Request, frozen=True):
     run: Name
     gently: bool = False
     """True: a running attempt sees `ctx.cancelled` and is not retried, but its outcome still counts."""
+    kill: bool = False
+    """True: a step in a pool gets no time to unwind."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

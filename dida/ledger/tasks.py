@@ -47,6 +47,8 @@ class Tasks:
         self._open: dict[str, list[Job]] = {}
         self._ids: dict[Job, str] = {}
         """The id under which each is listed there, since a flow can change its tags."""
+        self._killed: set[Job] = set()
+        """This is not stored: under the next leader, they are merely terminated."""
         rows = sorted(jobs.table[Revocation].values(), key=lambda row: row.until)
         self._revoked = OrderedDict((row.id, row) for row in rows)
 
@@ -59,6 +61,7 @@ class Tasks:
 
     def remove(self, job: Job) -> None:
         """Note that a run has ended."""
+        self._killed.discard(job)
         id = self._ids.pop(job, "")
         if id:
             self._open[id].remove(job)
@@ -82,6 +85,8 @@ class Tasks:
                 elif request.terminate:
                     self._revoked[id].terminated = True
                     terminated.append(id)
+                    if request.kill:
+                        self._killed.add(job)
                     self._cancel(job)
         return {"terminated": terminated, "unknown": unknown}
 
@@ -120,6 +125,10 @@ class Tasks:
             return False
         self._cancel(job)
         return True
+
+    def is_killed(self, job: Job) -> bool:
+        """Return True if a revoked run's step gets no time to unwind."""
+        return job in self._killed
 
     def was_interrupted(self, job: Job) -> bool:
         """Return True if a run's code may have been running when the run was cancelled."""

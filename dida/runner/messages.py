@@ -122,6 +122,10 @@ class StopSoon(Message):
     """Asks the step to return early. Its storage stays open, and its outcome still counts."""
 
 
+class Terminate(Message):
+    """Tells a process of a pool to raise SystemExit in the step, and to end once the step has unwound."""
+
+
 class End(Message):
     """Says that the attempt's outcome no longer counts."""
 
@@ -282,5 +286,5 @@ class Beat(Message):
 
 ToAttempt = Result | Settle | StopSoon | End
 FromAttempt = Begun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
-ToRunner = Start | ToAttempt | Find | Describe | TakeTurn | StartCall
+ToRunner = Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall
 ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat

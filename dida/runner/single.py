@@ -11,7 +11,8 @@ import gc
 import os
 import signal
 from queue import SimpleQueue
-from threading import Thread
+from threading import Thread, main_thread
+from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
 from dida.chains.worker.effects import StepFailed
@@ -45,6 +46,8 @@ class SingleRunner:
     """`printed` takes the output of every attempt. Without it, their output is sent in messages."""
 
     def __init__(self, channel: m.Channel, launch: m.Launch, printed: Printed | None = None) -> None:
+        self.is_terminated = False
+        """True once the worker has sent `Terminate`."""
         self._channel = channel
         self._launch = launch
         self._printed = printed
@@ -65,6 +68,13 @@ class SingleRunner:
             self._attempt = Attempt(message, self._channel, printed, imports.copy())
             self._wake(self._attempt)
         elif message is None:
+            self._wake(None)
+        elif isinstance(message, m.Terminate):
+            self.is_terminated = True
+            if (attempt := self._attempt) is not None:
+                attempt.receive(m.StopSoon(message.id))
+                # It is a real signal, because the step may have a handler of its own.
+                signal.pthread_kill(main_thread().ident or 0, signal.SIGTERM)
             self._wake(None)
         elif (attempt := self._attempt) is not None and attempt.start.id == message.id:
             attempt.receive(message)
@@ -182,6 +192,7 @@ def main() -> None:
     ignore_requests_to_stop()
     os.register_at_fork(after_in_child=_heed_requests_to_stop)
     runner, code = _start("pool", None, m.CRASH_DUMP)
+    _exit_when_terminated(runner)
     gc.freeze()
     has_own_timer = any(signal.getitimer(signal.ITIMER_REAL))
     while (done := runner.execute_next(code)) is not None:
@@ -190,6 +201,20 @@ def main() -> None:
         runner.finish(done)
         del done  # an idle process must not hold a large output
     _leave(runner)
+
+
+def _exit_when_terminated(runner: SingleRunner) -> None:
+    """Raise SystemExit at the SIGTERM that follows `Terminate`. The present handler still gets every SIGTERM."""
+    previous = signal.getsignal(signal.SIGTERM)
+    if not callable(previous):
+        return  # the application has chosen the signal's default action, or ignores it
+
+    def on_sigterm(number: int, frame: FrameType | None) -> None:
+        previous(number, frame)
+        if runner.is_terminated and runner.is_busy:
+            raise SystemExit(128 + number)
+
+    signal.signal(signal.SIGTERM, on_sigterm)
 
 
 def _heed_requests_to_stop() -> None:

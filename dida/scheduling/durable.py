@@ -140,7 +140,9 @@ class Term:
                 self._election.wake()
         else:
             if run.postponement is None:  # a late cancellation could reach the next attempt
-                self._perform(TellWorkers(CancelStep(run.id)))
+                job = self.children.job_of(run)
+                kill = job is not None and self.ledger.jobs.tasks.is_killed(job)
+                self._perform(TellWorkers(CancelStep(run.id, kill=kill)))
             self._context.tasks.start(self._fence(run))
 
     def _fence(self, run: RunRecord) -> Work[None]:

@@ -154,6 +154,8 @@ class Revoke(Request, frozen=True):
         tuple[Annotated[str, Meta(min_length=1, max_length=200)], ...], Meta(max_length=MAX_REVOKED_AT_ONCE)
     ] = ()
     terminate: bool = False
+    kill: bool = False
+    """True: those that are terminated get no time to unwind."""
     spare_native: bool = False
     """Cancel only the runs that a framework has sent, which have an epilogue. Any other run may have the same tag."""
 

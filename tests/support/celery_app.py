@@ -42,6 +42,16 @@ def sleep(file):
         return "interrupted"
 
 
+@app.task(name="jobs.stubborn")
+def stubborn(file):
+    try:
+        note(file, os.getpid())
+        time.sleep(600)
+    finally:
+        note(file, "finally")
+        time.sleep(600)
+
+
 @app.task(name="jobs.total", acks_late=True, reject_on_worker_lost=True)
 def total(numbers):
     return sum(numbers)

@@ -82,6 +82,15 @@ def test_a_cancellation_kills_the_task(system, app, tmp_path):
     until("its process has ended", lambda: not is_alive(lines(file)[0].split()[0]))
 
 
+@pytest.mark.parametrize(("name", "unwound"), [("SIGTERM", ["finally"]), ("SIGKILL", [])])
+def test_a_terminated_task_may_unwind_but_not_for_ever(app, tmp_path, name, unwound):
+    result = begun(app, "jobs.stubborn", file := tmp_path / "log")
+    result.revoke(terminate=True, signal=name)
+    until("its process has ended", lambda: not is_alive(lines(file)[0]), 60)
+    until("the errback has run", lambda: "TaskRevokedError" in lines(file), 60)
+    assert sorted(lines(file)[1:]) == ["TaskRevokedError", *unwound]
+
+
 @pytest.mark.parametrize(("victim", "repeated"), [("process", {"safe"}), ("worker", {"safe", "late"})])
 def test_what_runs_again_after_a_loss(system, app, tmp_path, victim, repeated):
     results = {kind: begun(app, f"jobs.{kind}.hang_once", tmp_path / kind) for kind in ("early", "late", "safe")}

@@ -113,6 +113,9 @@ class RunnerGroup:
         for runner in self._all:
             runner.close()
 
+    def kill_steps(self, run: str) -> None:
+        """Kill the processes that a run's steps have to themselves."""
+
     def stop(self, ends: float) -> None:
         """End the runners, which were closed, as the worker ends. Blocks at most until the time `ends`."""
         if self._ticks.running:

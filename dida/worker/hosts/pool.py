@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import cast
 
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import StepFailed
@@ -15,12 +16,32 @@ from dida.worker.hosts.connection import Connection
 from dida.worker.hosts.group import RunnerGroup, RunnerLimits, RunnerSettings
 from dida.worker.hosts.process import RunnerProcess
 
+TIMEOUT_GRACE = 0.5
+"""The seconds in which an adapter's step may unwind after its own time limit."""
+
 
 class PoolProcess(RunnerProcess):
     """It has only one step, so its end is that step's own failure."""
 
     module = "dida.runner.single"
     loss = StepFailed
+    _unwinding_step = 0
+    """The id of the last step that has sent `Begun`. An adapter's users expect their `finally` blocks to run."""
+
+    def on_message(self, message: m.ToWorker) -> None:
+        if isinstance(message, m.Begun):
+            self._unwinding_step = message.id
+        if not (self.was_closed and isinstance(message, m.Done)):  # a terminated step ends with its process
+            super().on_message(message)
+
+    def terminate(self) -> None:
+        """End the process. An adapter's step may unwind first, for as long as any closed runner has to end."""
+        if self._unwinding_step not in self.steps or self.retired:
+            self.kill()
+            return
+        self.send(m.Terminate(self._unwinding_step))
+        self.retired = True
+        self._closed = self._reactor.seconds()
 
     def kill(self) -> None:
         if self.steps and not self.has_exited:
@@ -37,6 +58,8 @@ class Pool(RunnerGroup):
         super().__init__(settings, source, directory)
         self._wanted = 0
         """The number of steps that have a slot, and are waiting for a process to import the code."""
+        self._unwinding: set[RunnerProcess] = set()
+        """The terminated processes, which keep their slots until they have ended."""
 
     async def execute(self, connection: Connection) -> m.Done:
         """See `dida.worker.hosts.connection.Host`."""
@@ -44,27 +67,44 @@ class Pool(RunnerGroup):
         left = connection.budget.granted
         if not await slots.take(connection.budget):
             raise connection.found_none_free("process", left, slots.size, "--processes")
+        process = None
         try:
             process = self._idle() or await self._wait_for_process(connection.budget)
             if connection.seconds <= 0:
                 raise connection.found_none_free("process", left, slots.size, "--processes")
-            return await self._execute_in(process, connection)
+            return await self._execute_in(cast(PoolProcess, process), connection)
         finally:
-            self._announce_change()
-            slots.release()
+            if process is not None and connection.is_open and process.was_closed and not process.ended:
+                self._unwinding.add(process)
+            else:
+                self._announce_change()
+                slots.release()
 
-    async def _execute_in(self, process: RunnerProcess, connection: Connection) -> m.Done:
+    def kill_steps(self, run: str) -> None:
+        for process in self._all:
+            if any(each.request.meta.run == run for each in process.steps.values()):
+                process.kill()
+
+    def _on_change(self, runner: RunnerProcess) -> None:
+        super()._on_change(runner)
+        if runner.ended and runner in self._unwinding:
+            self._unwinding.remove(runner)
+            self._settings.processes.release()
+
+    async def _execute_in(self, process: PoolProcess, connection: Connection) -> m.Done:
         timeouts: list[Deadline] = []
 
-        def kill(seconds: float) -> None:
+        def on_timeout(seconds: float) -> None:
             if connection.is_open:
+                connection.on_timeout_change = None
+                process.terminate()
                 connection.give_up("timeout", f"the step did not return within {seconds:g} s")
-                process.kill()
+                timeouts.append(self._deadlines.add(TIMEOUT_GRACE, process.kill))
 
         def set_timeout(seconds: float) -> None:
             if timeouts:
                 self._deadlines.cancel(timeouts.pop())
-            timeouts.append(self._deadlines.add(seconds, partial(kill, seconds)))
+            timeouts.append(self._deadlines.add(seconds, partial(on_timeout, seconds)))
 
         connection.on_timeout_change = set_timeout
         try:
@@ -77,7 +117,7 @@ class Pool(RunnerGroup):
             for each in timeouts:
                 self._deadlines.cancel(each)
             if connection.is_open:
-                process.kill()
+                process.terminate()
             else:
                 self._review(process)
 

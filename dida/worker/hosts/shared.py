@@ -372,6 +372,9 @@ class Runners(RunnerGroup):
             runner.retired = True
             self._shared = None if runner is self._shared else self._shared
 
+    def kill_steps(self, run: str) -> None:
+        self.pool.kill_steps(run)
+
     def close(self) -> None:
         self._shared = self._for_turns = None
         super().close()

@@ -280,6 +280,9 @@ class WorkerNode(NodeCommands):
             self.state.ask_to_stop(request.run)
             self.operators.ask_to_stop(request.run)
         else:
+            if request.kill:
+                for runners in self.versions.all_runners:
+                    runners.kill_steps(request.run)
             self.steps.cancel(request.run)
             self._driver.cancel(request.run)
         return Ok()
