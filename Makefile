@@ -26,7 +26,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
-.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery
+.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -269,6 +269,15 @@ build/celery/.ready: pyproject.toml requirements/dev.lock
 	@build/celery/bin/python -m pip install -qq --disable-pip-version-check --no-compile -e . \
 	    $$(grep -o '^celery==[^ ]*' requirements/dev.lock) 'celery[auth,redis,sqlalchemy]' django pydantic 'pytest>=9' pytest-rerunfailures pytest-timeout
 	@touch $@
+
+# The differential test, on the oldest Celery that is supported and on the newest.
+parity: parity-5.5 parity-newest
+
+parity-%: $(READY)
+	@$(BIN)/uv venv -q --clear --python $(BIN)/python build/$@
+	@$(BIN)/uv pip install -q --python build/$@ -e '.[otel]' 'celery[redis]$(if $(filter newest,$*),,==$*.*)' \
+	    opentelemetry-instrumentation-celery 'sentry-sdk>=3' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
+	@PYTHONDONTWRITEBYTECODE= build/$@/bin/pytest -q --fail-on-skip tests/system/test_celery_parity.py
 
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host

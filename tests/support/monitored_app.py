@@ -1,0 +1,222 @@
+"""A Celery application with Sentry and OpenTelemetry, and a task for each way that a task can end.
+
+It notes its signals, hooks and log records in a file. `main` sends the tasks and notes their states.
+The id of a task begins with `case-` and the name of its ending, so that every observation can be attributed.
+"""
+
+import json
+import logging
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import sentry_sdk
+from celery import Celery, Task, current_task, signals
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.utils.log import get_task_logger
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.instrumentation.celery import CeleryInstrumentor
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from sentry_sdk.integrations.celery import CeleryIntegration
+
+SETTINGS = json.loads(Path("settings.json").read_text())
+NOTES = Path("notes.jsonl").absolute()
+TIMEOUT = 120
+TASK_SIGNALS = ("received", "prerun", "postrun", "success", "failure", "retry", "revoked", "rejected", "internal_error")
+WORKER_SIGNALS = (
+    *("celeryd_init", "celeryd_after_setup", "worker_init", "worker_process_init", "worker_ready", "heartbeat_sent"),
+    *("worker_shutting_down", "worker_process_shutdown", "worker_shutdown"),
+)
+
+app = Celery("monitored", task_soft_time_limit=2, task_time_limit=4, worker_concurrency=2, **SETTINGS["celery"])
+
+
+def note(id, text):
+    with NOTES.open("a") as file:
+        file.write(json.dumps([id, text]) + "\n")
+
+
+def start_sentry(**_):
+    sentry_sdk.init(
+        f"http://key@{SETTINGS['collector']}/1",
+        integrations=[CeleryIntegration()],
+        auto_enabling_integrations=False,
+        traces_sample_rate=1.0,
+        release="1",
+    )
+
+
+def start_opentelemetry(**_):
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter(f"http://{SETTINGS['collector']}/v1/traces")))
+    CeleryInstrumentor().instrument(tracer_provider=provider)
+
+
+class NotingHandler(logging.Handler):
+    def emit(self, record):
+        about = current_task.request.id if current_task else record.getMessage()
+        note(about, f"log {record.levelname} {record.name} {record.getMessage()}")
+
+
+def add_handler(logger, **_):
+    logger.addHandler(NotingHandler())
+
+
+def note_task_signal(signal, sender, task_id=None, request=None, exception=None, **arguments):
+    details = [f"{key}={arguments[key]}" for key in ("state", "terminated", "signum", "expired") if key in arguments]
+    if exception is not None:
+        details.append(name_of(exception))
+    note(task_id or (request or sender.request).id, " ".join(["signal", signal.name, *details]))
+
+
+def note_worker_signal(signal, **_):
+    note("worker", signal.name)
+
+
+def name_of(exception):
+    return type(exception).__name__
+
+
+signals.celeryd_init.connect(start_sentry)
+signals.worker_process_init.connect(start_opentelemetry)
+signals.after_setup_logger.connect(add_handler)
+signals.after_setup_task_logger.connect(add_handler)
+for name in TASK_SIGNALS:
+    getattr(signals, f"task_{name}").connect(note_task_signal)
+for name in WORKER_SIGNALS:
+    getattr(signals, name).connect(note_worker_signal)
+
+
+class NotingTask(Task):
+    def on_success(self, result, id, *_):
+        note(id, "hook on_success")
+
+    def on_failure(self, exception, id, *_):
+        note(id, f"hook on_failure {name_of(exception)}")
+
+    def on_retry(self, exception, id, *_):
+        note(id, f"hook on_retry {name_of(exception)}")
+
+    def after_return(self, state, result, id, *_):
+        note(id, f"hook after_return {state}")
+
+
+task = partial(app.task, base=NotingTask, bind=True, time_limit=TIMEOUT, soft_time_limit=TIMEOUT)
+
+
+@task
+def callback(self, result):
+    return result
+
+
+@app.task
+def errback(request, exception, traceback):
+    note(request.id, f"errback {name_of(exception)}")
+
+
+def hang(id):
+    try:
+        note(id, "body began")
+        time.sleep(TIMEOUT / 12)
+    finally:
+        note(id, "body finally")
+
+
+@task
+def end(self, how):
+    match how:
+        case "success":
+            get_task_logger("shop").info("working")
+            sys.stdout.write("printed\n")
+        case "failure":
+            raise ValueError("broken")
+        case "retry" if not self.request.retries:
+            raise self.retry(exc=ValueError("once"), countdown=0)
+        case "last_retry":
+            raise self.retry(exc=ValueError("always"), countdown=0, max_retries=1)
+        case "ignore":
+            raise Ignore
+        case "reject":
+            raise Reject("unwanted")
+        case "replace":
+            return self.replace(callback.s("replaced"))
+        case "bad_result":
+            return object()
+        case "exit":
+            sys.exit(1)
+        case "crash":
+            sentry_sdk.flush()  # what this process has buffered for other tasks would be lost
+            os.kill(os.getpid(), signal.SIGKILL)
+        case "terminate" | "kill":
+            sentry_sdk.flush()
+            hang(self.request.id)
+    return how
+
+
+@task(throws=(KeyError,))
+def expected_failure(self, how):
+    raise KeyError("expected")
+
+
+@task(acks_late=True)
+def requeue(self, how):
+    if not self.request.delivery_info["redelivered"]:
+        raise Reject("later", requeue=True)
+
+
+@task(soft_time_limit=None)
+def soft_limit(self, how):
+    hang(self.request.id)
+
+
+@task(soft_time_limit=None, time_limit=None)
+def hard_limit(self, how):
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # how far it would unwind before SIGKILL depends on the timing
+    with suppress(SoftTimeLimitExceeded):
+        sentry_sdk.flush()
+        time.sleep(TIMEOUT / 8)
+    hang(self.request.id)
+
+
+def wait_for(id, *beginnings):
+    give_up = time.monotonic() + TIMEOUT
+    while not any(json.dumps([id, each])[:-2] in NOTES.read_text() for each in beginnings):
+        assert time.monotonic() < give_up, f"{id} has none of {beginnings}"
+        time.sleep(0.05)
+
+
+def send(how):
+    id = f"case-{how}"
+    options = {"expires": -1} if how == "expired" else {}
+    links = {"link": callback.s().set(task_id=f"{id}-callback"), "link_error": errback.s()}
+    if how == "revoked":
+        app.control.revoke(id, reply=True, limit=1, timeout=TIMEOUT)
+    sentry_sdk.traces.new_trace()
+    with sentry_sdk.start_span(name=id):
+        result = app.tasks.get(f"{__name__}.{how}", end).apply_async((how,), task_id=id, **links, **options)
+    if how in ("terminate", "kill"):
+        wait_for(id, "body began")
+        result.revoke(terminate=True, signal="SIGKILL" if how == "kill" else None)
+    return result
+
+
+def main():
+    start_sentry()
+    start_opentelemetry()
+    wait_for("worker", "worker_ready")
+    results = {how: send(how) for how in sys.argv[1:]}
+    for how, result in results.items():
+        if how in ("ignore", "reject"):
+            wait_for(result.id, "signal task_postrun")
+        else:
+            wait_for(result.id, "signal task_success", "errback", "signal task_failure", "signal task_revoked")
+        if result.successful():
+            wait_for(f"{result.id}-callback", "signal task_postrun")
+    for result in results.values():
+        meta = app.backend.get_task_meta(result.id, cache=False)
+        note(result.id, f"state {meta['status']} {name_of(meta['result'])}")
