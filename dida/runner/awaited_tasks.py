@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextvars import Context
-from typing import Any
+from typing import Any, cast
 from weakref import WeakSet
 
 Future = asyncio.Future[Any]
@@ -134,7 +134,7 @@ def _cancel_alone(task: Any) -> None:
             if isinstance(awaited, _Gathering):  # asyncio would log that nobody has retrieved its exception
                 awaited.add_done_callback(lambda future: future.cancelled() or future.exception(), context=Context())
             cancelled = asyncio.get_running_loop().create_future()
-            cancelled.add_done_callback(wake_up, context=context)
+            cancelled.add_done_callback(cast(Any, wake_up), context=context)
             cancelled.cancel()
             return
     task.cancel()
