@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from contextvars import Context
 from itertools import count
 from threading import Lock
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery, Task, chord, group, signals
@@ -15,6 +16,7 @@ from dida.celery.store import ResultStore
 from dida.functions import decisions
 from dida.functions.warnings import collector
 from dida.ledger.rows import Key, OnceRecord
+from dida.scheduling.results import ResultRequests
 from dida.testing import local_client
 from dida.testing.worker import _Died
 from dida.wire.live import BEGUN, DECISION
@@ -284,3 +286,36 @@ def test_the_key_of_a_callback_does_not_outlive_its_runs(shop):
     for job in reversed(list(ledger.jobs.all.values())):
         ledger.jobs.erase(job)
     assert not ledger.table[Key]
+
+
+@pytest.mark.parametrize(("cancellations", "phase"), [(1, "done"), (2, "cancelled")])
+def test_only_a_second_cancellation_interrupts_a_settlement(shop, cancellations, phase):
+    left = [shop.cancel] * cancellations
+    result = shop.send(shop.subject(lambda task: 5, on_success=lambda *args: left and left.pop()()))
+    assert (shop.heard, result.result, shop.job.phase) == (["ship"], 5, phase)
+
+
+def test_a_settlement_has_no_deadline(shop):
+    def interrupt(shop):
+        shop.job.deadline = 1
+        shop.job.began -= 5
+        shop.cancel()
+
+    shop.fault, shop.left = interrupt, 2
+    assert shop.send(shop.subject(lambda task: 5)).result == 5
+    assert (shop.heard, shop.job.phase) == (["ship"], "done")
+
+
+def test_a_result_that_is_stored_with_the_end_of_its_run_wakes_its_readers(shop, monkeypatch):
+    result = shop.subject(lambda task: 5).apply_async(countdown=1)
+    on_stored = ResultRequests.on_stored
+
+    def watch(self, results, stored):
+        context = SimpleNamespace(tasks=SimpleNamespace(notify=shop.heard.append))
+        requests = ResultRequests(context, None, None)
+        requests._readers[shop.app.backend.get_key_for_task(result.id)] = {"reader": None}
+        on_stored(requests, results, stored)
+
+    monkeypatch.setattr(ResultRequests, "on_stored", watch)
+    shop.d.advance(2)
+    assert shop.heard == ["reader"]
