@@ -12,6 +12,7 @@ from typing import Any
 
 from dida.addresses import Address, StorageAddress
 from dida.cli.config import ROLES, node_options
+from dida.cli.output import warn
 from dida.client.locate import FOLDER, MEMBERSHIP
 from dida.client.project import CLUSTER_DATA, Project
 from dida.errors import UserError
@@ -21,9 +22,15 @@ from dida.protocols import tls
 from dida.services.security import TLS
 from dida.wire.servers import MAX_SERVERS
 
+CONTRADICTIONS = ("give all of", "give only one of", "must be at least twice", "by --replication-factor")
+"""How nodes word a refusal of options that contradict each other, wherever the system runs."""
+
 
 def check_nodes(project: Project, file: Path) -> None:
-    """Raise UserError if a node would refuse its options after a plain `dida up`."""
+    """Raise UserError if a node's options are invalid or contradict each other.
+
+    Any other refusal is a warning, because a flag such as `--tls`, or another machine, may supply what is missing.
+    """
     options = [node_option(each) for each in node_options(project, str(file), standby=project.cluster is not None)]
     in_cluster = project.cluster is not None or (file.parent / FOLDER / MEMBERSHIP).is_dir()
     for table, role in ROLES.items():
@@ -34,7 +41,10 @@ def check_nodes(project: Project, file: Path) -> None:
                 with chdir(file.parent):
                     _check_node(role, words)
             except UserError as problem:
-                raise UserError(f"{file} [{table}]: {problem}") from None
+                text = f"{file} [{table}]: {problem}"
+                if any(phrase in str(problem) for phrase in CONTRADICTIONS):
+                    raise UserError(text) from None
+                warn(f"warning: a plain dida up would fail on this machine: {text}")
 
 
 def _managed_options(role: str, project: Project, file: Path, in_cluster: bool) -> list[str]:

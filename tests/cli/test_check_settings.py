@@ -44,13 +44,8 @@ def check(tmp_path, monkeypatch):
     ("config", "error"),
     [
         ('[gateway]\npublic-name = "shop.example"', "[gateway]: give all of --public-name"),
-        (PUBLIC, "needs TLS"),
-        ("tls = true\n" + PUBLIC, "a.pem"),
-        ('[gateway]\ntokens = "tokens"', "needs TLS"),
-        ('[gateway]\nlisten = "0.0.0.0"', "insecure-network"),
-        ("[storage]\nwrite-concern = 4", "a key is held by 3"),
+        ("[storage]\nwrite-concern = 3\nreplication-factor = 2", "a key is held by 2"),
         ("[storage]\nping-interval = 900\nping-timeout = 900", "at least twice"),
-        ('[worker]\noperators = "nowhere"', "no such folder"),
         (APP + '[worker]\nmodules = "shop"', "give only one"),
         (APP + 'include = ["../locale"]', "line 3: [app] include: '../locale' leaves the project"),
         ("[worker]\nimport-timeout = 300", "move it to [app]"),
@@ -74,3 +69,21 @@ def test_mutable_values_in_the_applications_context_variables_get_a_warning(chec
     first, second = done.stderr.splitlines()
     assert "'connection'" in first
     assert "'events'" in second
+
+
+@pytest.mark.parametrize(
+    ("config", "warning"),
+    [
+        ("[storage]\nwrite-concern = 4", "a key is held by 3"),
+        ("[storage]\nolder-deadline = 5", "with --data"),
+        (PUBLIC, "needs TLS"),
+        ("tls = true\n" + PUBLIC, "a.pem"),
+        ('[gateway]\ntokens = "tokens"', "needs TLS"),
+        ('[gateway]\nlisten = "0.0.0.0"', "insecure-network"),
+        ('[worker]\noperators = "nowhere"', "no such folder"),
+    ],
+)
+def test_what_works_with_a_flag_or_on_another_machine_is_a_warning(check, config, warning):
+    done = check(config)
+    assert done.exit_code == 0
+    assert warning in done.stderr
