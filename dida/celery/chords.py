@@ -30,6 +30,8 @@ COMPLETE = 2**32
 SIZE = "~size"
 """That part sorts last, so a reader that has it has read all others before the group was closed."""
 CLOSED = "closed"
+HAS_FAILED = "dida_has_failed"
+"""The header of a retry that a hook has sent after a member's failure. Only `dida retry` revives a failed chord."""
 MAX_GROUP_KEY = 445
 """This leaves room for the name of a part, whose index must survive `short_key`."""
 
@@ -84,7 +86,7 @@ class Chord:
         parts = self._store.parts(self._group) if weight else {}
         if SIZE in parts:
             self._complete(request, parts)
-        elif state == states.SUCCESS:
+        elif state == states.SUCCESS and not getattr(request, HAS_FAILED, False):
             self._on_late_success(request, outcome)
 
     def _put(self, name: str, value: Value, weight: int, **members: Any) -> int:

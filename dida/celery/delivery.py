@@ -30,6 +30,7 @@ from celery.worker import state
 from kombu.utils import json
 
 from dida.celery import replacements
+from dida.celery.chords import HAS_FAILED
 from dida.celery.direct import DIRECT, STAMP
 from dida.celery.ending import Ending
 from dida.celery.epilogue import fail_successors, info_of, stored_success
@@ -227,6 +228,9 @@ class Delivery:
         is_later = (message.headers.get("retries") or 0) > (own.headers.get("retries") or 0)
         if self._retry is not None or not is_later or (message.id, message.name) != (own.id, own.name):
             return False
+        outcome = self._ending.outcome
+        if own.headers.get("group") and outcome is not None and outcome.kind in ("raised", "lost", "timeout"):
+            message = evolve(message, headers={**message.headers, HAS_FAILED: True})
         self._retry = message, queue
         self._ending.decide(Outcome("retried", {"message": message.encode(), "queue": queue}))
         return True

@@ -319,3 +319,14 @@ def test_a_result_that_is_stored_with_the_end_of_its_run_wakes_its_readers(shop,
     monkeypatch.setattr(ResultRequests, "on_stored", watch)
     shop.d.advance(2)
     assert shop.heard == ["reader"]
+
+
+def test_a_retry_from_on_failure_does_not_run_the_body_of_a_failed_chord(shop):
+    def body(task):
+        return task.retry(countdown=1) if task.request.retries == 1 else 1 / task.request.retries
+
+    member = shop.subject(body, on_failure=lambda task, *details: task.retry(countdown=1, throw=False))
+    other = shop.task(lambda: 1, "other")
+    result = chord([other.s(), member], shop.ship.s().on_error(shop.refund.s()), app=shop.app).delay()
+    shop.d.advance(10)
+    assert (shop.heard, shop.bodies, result.state) == (["refund"], 3, "FAILURE")
