@@ -47,7 +47,10 @@ class Dispatcher:
     def send(self, run: RunRecord) -> None:
         """Send the current step of a run, unless it is on its way."""
         step = run.current
-        if step is None or run in self._sending:
+        if step is None:
+            return
+        if run in self._sending:  # that offer may be of an earlier execution, so the next tick must look again
+            run.redispatch_reason = run.redispatch_reason or "an earlier offer was not answered yet"
             return
         if self._runs.catalog.has_pools:
             step = placement.find_process(self._runs, run, step, self._workers.reachable, self._context.now())

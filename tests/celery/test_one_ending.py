@@ -13,6 +13,8 @@ from celery.fixups.django import DjangoWorkerFixup
 
 from dida.celery import transport
 from dida.celery.store import ResultStore
+from dida.chains import placement
+from dida.errors import Unreachable
 from dida.functions import decisions
 from dida.functions.warnings import collector
 from dida.ledger.rows import Key, OnceRecord
@@ -330,3 +332,16 @@ def test_a_retry_from_on_failure_does_not_run_the_body_of_a_failed_chord(shop):
     result = chord([other.s(), member], shop.ship.s().on_error(shop.refund.s()), app=shop.app).delay()
     shop.d.advance(10)
     assert (shop.heard, shop.bodies, result.state) == (["refund"], 3, "FAILURE")
+
+
+def test_a_task_is_sent_to_a_new_worker_although_its_offer_to_the_lost_one_was_still_open(shop, monkeypatch):
+    scheduler = shop.d.system.durable
+    with monkeypatch.context() as patches:
+        patches.setattr(scheduler, "settle", scheduler._commit)
+        result = shop.subject(lambda task: 5).delay()
+    offer, request = scheduler._steps.pop()
+    placement.withdraw(scheduler.runs, scheduler.runs[request.meta.run])  # for a moment no worker has the task
+    scheduler.machine.tick()
+    scheduler.machine.tasks.resume(offer, Unreachable())
+    scheduler.settle()
+    assert result.result == 5
