@@ -63,18 +63,19 @@ class Pools:
 
     def next_to_start(self, workers: Places) -> RunRecord | None:
         """Return the run that has waited longest among those for which a process is free."""
-        if not (self.waiting and self._has_free(workers)):
+        if not (self.waiting and self.has_free(workers)):
             return None
         blocked = set()
         for run, step in self.waiting.items():
             if (run.code, run.label, step.operator) not in blocked:
                 able = self._catalog.of(run.code).able(step.operator, self._catalog.with_label(run.label, workers))
-                if len(able) == len(workers) or self._has_free(able):
+                if len(able) == len(workers) or self.has_free(able):
                     return run
                 blocked.add((run.code, run.label, step.operator))
         return None
 
-    def _has_free(self, workers: Places) -> bool:
+    def has_free(self, workers: Places) -> bool:
+        """Return True if one of the workers has a free process."""
         return max(self.free(workers).values(), default=0) > 0
 
     def _release(self, run: RunRecord) -> None:

@@ -44,6 +44,8 @@ class LedgerEnvironment:
     """Writes a warning to the scheduler's log."""
     workers: Callable[[], Places] = dict
     """Returns the workers that can be reached."""
+    is_urgent: Callable[[], bool] = lambda: True
+    """Tells whether somebody is waiting for the next commit (`dida.scheduling.urgency`)."""
     clock_jumps: ClockJumps = field(init=False)
     """It lasts as long as the scheduler, so that a standby knows of a jump when it takes over."""
 

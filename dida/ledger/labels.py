@@ -19,8 +19,6 @@ LOOKAHEAD = 0.1
 """The seconds of quick pool steps that are committed in advance, so that no process has to wait for a commit."""
 MAX_AHEAD = 1000
 """The most steps that this can be."""
-PLENTY = 6
-"""The number of committed steps for each process from which a pool counts as far ahead."""
 
 
 class Need(NamedTuple):
@@ -33,9 +31,6 @@ class Need(NamedTuple):
     """An operator that no worker has yet (`CallInfo.awaits_operator`)."""
     code: str = ""
     """The version of the code that lacks it."""
-
-
-_ANY_POOL = Need("", True)
 
 
 class LabelledSteps:
@@ -111,12 +106,6 @@ class LabelledSteps:
             ends.popleft()
         quick = min(len(ends), threads - 1)  # other steps of the queue must still get a slot
         return max(self._environment.processes(need.label), quick) - self._counts[need]
-
-    @property
-    def is_far_ahead(self) -> bool:
-        """True if the pools have so many committed steps that the next commit need not hurry."""
-        count = self._counts.get(_ANY_POOL, 0)
-        return count > PLENTY and count > PLENTY * self._environment.processes("")
 
     def lacking(self, job: Job) -> Need | None:
         """Return what a run's current step needs, if there is no room for it."""

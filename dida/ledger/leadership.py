@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from dida import decoding, errors
 from dida.errors import DidaError
 from dida.ledger.atomic import Proposal, Proposals
-from dida.ledger.effects import Acknowledge, Changed, LedgerEffect, LedgerEnvironment
+from dida.ledger.effects import Changed, LedgerEffect, LedgerEnvironment
 from dida.ledger.ledger import Ledger
 from dida.ledger.table import LEADER, STAGED, Table, Writes, parts
 from dida.timestamps import Timestamp, merge_into
@@ -38,15 +38,14 @@ SLOW_DEADLINE = 60.0
 """The seconds for a request to a storage that has been too slow for the usual deadline."""
 MAX_BUSY = 60.0
 """The most seconds by which slow commits extend the time that standbys wait."""
-POOL_LINGER = 0.008
-"""The seconds for which outcomes gather while the pools have plenty of committed steps, and no request is waiting."""
+COMMIT_DELAY = 0.005
+"""The most seconds for which changes gather while nobody is waiting for them."""
 POLL = 0.2
 """Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
+RESOLUTION = 0.001
+"""The shortest sleep, in seconds."""
 LINGER = 0.003
 """Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
-REQUEST_LINGER = 0.001
-"""Seconds that a small batch waits for the next request of a client that has just got its reply."""
-SMALL_BATCH = 4
 SLOW_COMMIT = 0.05
 """Seconds of a commit beyond which rate-limited queues wait, since its starts would run into the next ones."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
@@ -202,12 +201,14 @@ class Leadership:
         self.ledger, ledger.storage = ledger, self._storage
         yield RoleChanged()
         while True:
-            effects = ledger.table.effects
-            if ledger.jobs.labels.is_far_ahead and effects and not any(type(each) is Acknowledge for each in effects):
-                yield Sleep(POOL_LINGER)
             began = self._environment.now()
             idle = min(ledger.tick(), self._confirmed + HEARTBEAT - self._environment.now())
             if ledger.table.effects or self._environment.now() >= self._confirmed + HEARTBEAT:
+                due = began + COMMIT_DELAY
+                while ledger.table.effects and due - began > RESOLUTION and not self._environment.is_urgent():
+                    yield Sleep(due - began, light=True)
+                    began = self._environment.now()
+                    ledger.tick()
                 if ledger.jobs.flows.runnable:
                     yield Sleep(LINGER, light=True)
                     began = self._allow_for_stall(ledger, began, LINGER)
@@ -222,10 +223,8 @@ class Leadership:
                     if isinstance(effect, Changed):
                         ledger.jobs.on_saved(effect)
                 yield effects
-                if _expects_request(effects, ledger.table.effects):
-                    yield Sleep(REQUEST_LINGER, light=True)
             else:
-                yield Sleep(max(0.001, idle), light=True)
+                yield Sleep(max(RESOLUTION, idle), light=True)
 
     def _allow_for_stall(self, ledger: Ledger, since: float, usual: float) -> float:
         """Keep rate-limited starts apart if their batch is later than `usual`. Return the time."""
@@ -333,12 +332,6 @@ class Leadership:
                 self.problem = ""
                 merge_into(self._after, reply.object.get("after", {}))
                 return reply
-
-
-def _expects_request(committed: list[LedgerEffect], pending: list[LedgerEffect]) -> bool:
-    """Return True if a client that submits in a loop would otherwise wait behind a commit of a few outcomes."""
-    is_small = 0 < len(pending) <= SMALL_BATCH
-    return is_small and Acknowledge in map(type, committed) and Acknowledge not in map(type, pending)
 
 
 def _request(row: Leader, version: Version | None, writes: Writes, steps: Sequence[Proposal]) -> LedgerCommit:

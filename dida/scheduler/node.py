@@ -126,7 +126,8 @@ class SchedulerNode(ClientVerbs):
         self.machine.plain.debug = debug
         self.election = self.machine.election
         deadlines = Deadlines(reactor)
-        self.results = Results(deadlines, runs.shown, self._now)
+        self.results = Results(deadlines, runs.shown, self._now, self.machine.on_waiter)
+        self.machine.urgency.has_waiter = self.results.__contains__
         self._watching = Watching(deadlines, runs)
         self._router = Router(reactor, deadlines, self.election, self.workers, self.driver.schedulers)
         self._admission = Admission(reactor, deadlines, self.machine, self.workers, max_line, self._submit)

@@ -18,11 +18,18 @@ MAX_WAITING = 1_000_000
 class Results(WaitingRoom[RunView]):
     """The clients that wait for results, by run. Call a run's id with its view when it has ended."""
 
-    def __init__(self, deadlines: Deadlines, find: Callable[[str], RunView | None], now: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        deadlines: Deadlines,
+        find: Callable[[str], RunView | None],
+        now: Callable[[], float],
+        on_waiter: Callable[[], None],
+    ) -> None:
         """`find` returns a run as it is now."""
         super().__init__(deadlines, MAX_WAITING, "too many requests are waiting for results: try again")
         self._find = find
         self._now = now
+        self._on_waiter = on_waiter
 
     def of(self, run: RunView, seconds: float, detail: bool = False) -> Answer:
         """Return the run's result, or a Deferred of it. After `seconds` it fails with timed-out; with `detail` that has
@@ -37,4 +44,6 @@ class Results(WaitingRoom[RunView]):
                 raise still_running(self._find(run.id) or run, detail, self._now())
             return result(ended, detail)
 
-        return self.wait(run.id, seconds).addCallback(reply)
+        waiting = self.wait(run.id, seconds).addCallback(reply)
+        self._on_waiter()
+        return waiting

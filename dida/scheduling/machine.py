@@ -28,6 +28,7 @@ from dida.scheduling.results import ResultRequests
 from dida.scheduling.tasks import Work
 from dida.scheduling.turns import TurnSender
 from dida.scheduling.upgrades import Upgrades, outdated
+from dida.scheduling.urgency import Urgency
 from dida.scheduling.verification import Verifier
 from dida.wire.durable import Retry, Retryable, Signal, Tree
 from dida.wire.live import NEEDS_DURABLE, AboutLiveRun, AskFlow, Emit, ListOutdated, Once, ReadPublished, ReadStream
@@ -57,6 +58,7 @@ class SchedulerMachine:
             processes=context.processes,
             workers=lambda: context.workers.reachable,
             warn=lambda text: context.tasks.perform(Log("warn", text)),
+            is_urgent=lambda: self.term is None or self.urgency.is_urgent(self.term.ledger),
         )
         self.election = Election(context, environment, failover, self)
         self.dispatcher = Dispatcher(context, self._on_run_ended)
@@ -64,6 +66,7 @@ class SchedulerMachine:
         self.requests = LedgerRequests(context, self.election, self.plain)
         self.live = LiveRequests(context, self.election, self.requests)
         self.results = ResultRequests(context, self.election, self.requests)
+        self.urgency: Urgency = Urgency(context, self.results.has_reader)
         self._upgrades = Upgrades(context, self.election, self.requests)
         self.term: Term | None = None
         """Only while this scheduler leads."""
@@ -95,6 +98,11 @@ class SchedulerMachine:
         if obstacle:
             raise Unavailable(obstacle)
         return self.plain.start(request)
+
+    def on_waiter(self) -> None:
+        """Note that a client has begun to wait for a run, whose end may be among the changes that are gathering."""
+        if self.term is not None and self.term.ledger.jobs.unsaved:
+            self.election.wake()
 
     def on_request(
         self, view: RunView, request: Cancel | Retry | Tree | Signal | AboutLiveRun, seconds: float

@@ -40,6 +40,10 @@ class ResultRequests:
         for reader in list(self._readers.get(stored.key, ())):
             self._context.tasks.notify(reader)
 
+    def has_reader(self, key: str) -> bool:
+        """Return True if a client is waiting for a result."""
+        return key in self._readers
+
     def get(self, request: GetResults) -> Work[Ok]:
         """Return the results that the client lacks, as soon as there is one."""
         page = self._election.ledger().results.page(request)

@@ -162,6 +162,7 @@ class LocalScheduler:
             me, self.runs, _OneWorker(), FixedStorage([ADDRESS]), self._tasks, self.now, self.wall, ids.__next__
         )
         self.machine = SchedulerMachine(context, failover=True)
+        self.machine.election.environment.is_urgent = lambda: True  # no time passes by itself
         self._lead()
 
     def now(self) -> float:

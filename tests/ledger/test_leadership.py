@@ -167,3 +167,17 @@ def test_a_stall_does_not_bunch_the_starts_of_a_rate_limited_queue(stall):
     assert len(leader.ledger.jobs.backlogs["slow"].started) == 1
     storage.run(1.2, leader)
     assert len(leader.ledger.jobs.backlogs["slow"].started) == 2
+
+
+@pytest.mark.parametrize(("is_urgent", "delay"), [(True, 0.0), (False, leadership.COMMIT_DELAY)])
+def test_changes_gather_only_while_nobody_waits_for_them(is_urgent, delay):
+    storage = Store()
+    leader = Scheduler(storage, "a")
+    storage.run(0.5, leader)
+    leader._environment.is_urgent = lambda: is_urgent
+    leader.submit("x")
+    commits, leader.wakes = storage.commits, storage.now
+    while storage.commits == commits:
+        storage.now = leader.wakes
+        leader.step()
+    assert storage.now == pytest.approx(0.5 + delay)

@@ -40,6 +40,7 @@ from dida.worker.hosts.shared import Runners
 from dida.worker.hosts.slots import Slots
 from dida.worker.server.buffered_storage import BufferedStorage
 from dida.worker.server.contention import Contention
+from dida.worker.server.holding import SHORT_DEADLINE
 from dida.worker.server.listing import OperatorNames, names_in_folder
 from dida.worker.server.run_storage import LiveCalls, RunStorage
 from dida.worker.server.step_log import LogOfSteps
@@ -208,7 +209,10 @@ class Operators:
         allowance = min(limit, MAX_TIMEOUT)  # each report of the step renews it
         if allowance > max(budget.granted, budget.allowance) and self.announce is not None:
             budget.allowance = allowance
-            await self.announce(request, allowance)
+            # A step in a runner cannot hold this process's GIL, so the next snapshot is soon enough for it.
+            is_in_runner = runners is not None or policy.isolation != "thread"
+            if not is_in_runner or budget.granted < SHORT_DEADLINE:
+                await self.announce(request, allowance)
         deadline = min(storage_client.deadline, limit)
         keep = partial(self.keep_defaults, request, budget)
         storage = (RunStorage if buffer is None else BufferedStorage)(

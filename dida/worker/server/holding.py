@@ -24,6 +24,8 @@ from dida.wire.messages import Ok, Reply, expect_ok
 
 INTERVAL = 0.25
 """Seconds between two snapshots."""
+SHORT_DEADLINE = 5.0
+"""The seconds left to a run below which its deadline is extended at once, since a snapshot may come too late."""
 STALL = 3.0
 """Seconds by which a snapshot must be late for a hint in the log."""
 LEADER_TIMEOUT = 60.0
