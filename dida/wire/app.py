@@ -41,6 +41,10 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """Seconds for one import. Workers of release 0.3.0 ignore it."""
     celery: str = ""
     """A Celery application, as `celery -A` takes it: `MODULE:NAME`, or a module that has one."""
+    fork: bool = False
+    """If True, one process imports the application and forks the pool. Workers of release 0.4.0 ignore it."""
+    reload: bool = True
+    """If False, a saved file does not make the workers import the application again."""
 
     def problem(self) -> tuple[str, str] | None:
         """Return a setting that is invalid, and what to do about it."""
