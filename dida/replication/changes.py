@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from itertools import islice
+from math import inf
 from typing import Any, NamedTuple
 
 from attrs import Factory, define
@@ -218,6 +219,10 @@ class Watches:
                 self.context.answer(watch.token, Ok((), {"changes": [], "after": watch.after}), 0, watch.deadline)
             else:
                 self._answer(watch, synced, {"changes": []}, mark=0)
+
+    def next_due(self) -> float:
+        """Return the earliest deadline of a waiting client."""
+        return min((watch.deadline for watch in self._waiting.values()), default=inf)
 
     def give_up(self, tokens: Set[Any]) -> None:
         """Forget the clients under these tokens: they are gone."""

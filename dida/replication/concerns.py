@@ -33,6 +33,11 @@ class Concerns:
     state: ReplicaState
     _waiting: list[_Waiting] = Factory(list)
 
+    @property
+    def is_busy(self) -> bool:
+        """True while a write waits."""
+        return bool(self._waiting)
+
     def wait(self, record: Record, concern: Concern, token: Any, deadline: float) -> None:
         """Answer the write under `token` when enough members have it and what it depends on."""
         self._waiting.append(_Waiting(record, concern, token, deadline))

@@ -744,6 +744,11 @@ class Coordinator:
             for txn in list(self._blocked.values()):
                 self._advance(txn, now)
 
+    @property
+    def is_busy(self) -> bool:
+        """True while a transaction is open, or a member may not know how one has ended."""
+        return bool(self._open or self._releases or self._outcomes)
+
     def tick(self, now: float) -> None:
         """Start what was delayed, send again what did not get through, give up what is late."""
         for txn in list(self._running.values()):

@@ -315,6 +315,16 @@ class Detection:
             if member is not None and now - self._beat.get(incarnation, -FOREVER) >= self.context.config.ping_interval:
                 self._heartbeat(member, now)
 
+    def next_due(self, now: float) -> float:
+        """Return when a heartbeat is next due, a silent member becomes a suspect, or the lease ends."""
+        if self.gone:
+            return now
+        times = [self.lease_until()]
+        for peer in self._listens:
+            times.append(self._beat.get(peer, -FOREVER) + self.context.config.ping_interval)
+            times.append(now + self._doubt_after - self._silence(peer, now))
+        return min(times)
+
     def _look_for_hub(self, now: float) -> None:
         """Without its hub, listen to all from now on. The first heartbeats wait: a new view may be near."""
         assert self._hub is not None

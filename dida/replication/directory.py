@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Set
+from math import inf
 from typing import Any
 
 from dida.addresses import Address, StorageAddress
@@ -43,6 +44,10 @@ class Directory:
         for token, (_, deadline) in list(self.watching.items()):
             if now >= deadline:
                 self._answer(token)
+
+    def next_due(self) -> float:
+        """Return the earliest deadline of a waiting client."""
+        return min((deadline for _, deadline in self.watching.values()), default=inf)
 
     def answer_changed(self) -> None:
         """Answer the clients that know another view than the one in force."""

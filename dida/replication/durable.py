@@ -76,6 +76,11 @@ class Durable:
     _keys: dict[str, int] = Factory(dict)
     """Keys with unsynced versions to the numbers of their newest entries."""
 
+    @property
+    def is_busy(self) -> bool:
+        """True while an output is held back."""
+        return bool(self._waiting)
+
     def put(self, entry: Entry, keys: Iterable[str] = ()) -> int:
         """Add an entry; return its number. `keys` have versions that are not on this disk in any form yet."""
         self.last += 1

@@ -318,15 +318,19 @@ class ReplicaState:
         settled = takewhile(lambda key: self.store.versions(key)[0].ts is None, self.store.ledger_tombstones)
         self.collect(tuple(islice(settled, COLLECTED)))
 
+    def _retention(self, now: float) -> float:
+        """Return the seconds for which a deleted record is kept."""
+        if now < self.memory_short_until:
+            return min(self.executed.ttl, SHORT_RETENTION + self.context.config.gossip_delay)
+        return self.executed.ttl
+
     def _collect_deleted(self, now: float) -> None:
         """Forget deleted records for good, when nobody can have an older version that would come back.
 
         That is, when every member has had the tombstone for the ttl, on its disk if it has one, and what those wrote
         before they had it is applied here. While memory is short, a much shorter time replaces the ttl.
         """
-        retention = self.executed.ttl
-        if now < self.memory_short_until:
-            retention = min(retention, SHORT_RETENTION + self.context.config.gossip_delay)
+        retention = self._retention(now)
         if self.store.deleted_lately:
             self._deleted.extend((now, key) for key in self.store.deleted_lately)
             self.store.deleted_lately.clear()
@@ -589,6 +593,14 @@ class ReplicaState:
             self._collect_deleted(now)
         if self.store.ledger_tombstones:
             self._collect_rows()
+
+    def is_busy(self, now: float) -> bool:
+        """Return True while there are updates to send or tombstones to collect."""
+        if self._hurried or self.store.ledger_tombstones:
+            return True
+        if self.store.deleted and self._deleted and now >= self._deleted[0][0] + self._retention(now):
+            return True
+        return any(self._lacks(member.component) for member in self.context.others())
 
     def _lacks(self, peer: str) -> bool:
         known, have = self.table[peer], self.log.have

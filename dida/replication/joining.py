@@ -186,6 +186,12 @@ class Joining:
                     message = Heartbeat(**self.context.stamp())
                     self.context.out.append(Send(url, "", message, self.context.config.call_timeout))
 
+    def next_due(self, now: float) -> float:
+        """In a view: return when the next probe is due, or `now` while a node is joining."""
+        if self.joiners:
+            return now
+        return self._probed + PROBE_AGAIN if self.knows_others else FOREVER
+
     def remember(self, member: Member) -> None:
         self._urls[member.url] = None
         if len(self._urls) > 1000:

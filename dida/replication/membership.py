@@ -131,6 +131,13 @@ class Membership:
             self.joining.load_joiners(now)
         self._lead(now)
 
+    def next_due(self, now: float) -> float:
+        """In a view: return when a tick next has something to do, or `now` if the view may be about to change."""
+        context = self.context
+        if self.leads or self.halted or context.leaves or context.stops or context.speeds.wants_trial:
+            return now
+        return min(self.detection.next_due(now), self.joining.next_due(now))
+
     def _review_disk(self, now: float) -> None:
         context, speeds = self.context, self.context.speeds
         was_slow = speeds.is_slow

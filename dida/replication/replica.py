@@ -361,7 +361,7 @@ class Replica:
         return self._end_turn(now)
 
     def tick(self, now: float) -> list[Output]:
-        """Let time pass; call it often (some tens of milliseconds)."""
+        """Let time pass. `dida.replication.ticks` says when to call this."""
         self.context.oldest = self.commit.oldest
         self.membership.leaving.busy = bool(self.requests.in_hand or self.commit.open)
         if self._is_silent:
@@ -390,6 +390,19 @@ class Replica:
             self.requests.give_up_late(now)
             self.requests.run_waiting(now)
         return self._end_turn(now)
+
+    def next_due(self, now: float) -> float:
+        """Return when a tick next has urgent work, unless an input comes first. Call this after a tick.
+
+        Housekeeping, such as expiring sessions, does not count: the ticks of an idle replica are enough for it.
+        """
+        disk = self.context.disk
+        has_requests = self.requests.in_hand or self.locks.keys or self.requests.concerns.is_busy
+        if has_requests or not self.context.serving or (disk is not None and disk.is_busy):
+            return now
+        if self.commit.is_busy or self.state.is_busy(now):
+            return now
+        return min(self.membership.next_due(now), self.watches.next_due(), self.directory.next_due())
 
     def _take_back(self, now: float) -> None:
         """Answer those whose deadline is over while the disk is slow; or all, when the state is forgotten."""

@@ -33,13 +33,12 @@ from dida.replication.messages import PEER, Member, PeerMessage, View
 from dida.replication.outputs import Answer, FlushRequested, Left, LogMessage, Output, Persist, Send
 from dida.replication.recovery import replay
 from dida.replication.replica import Replica
+from dida.replication.ticks import TICK
 from dida.simulate.events import Events
 from dida.simulate.node import FIRST_PORT, Node, incarnation_name, name_of
 from dida.wire import grammar
 from dida.wire.messages import Fence, Ok, Read, Reply, Request, Write, verb_of, vocabulary
 
-TICK = 0.02
-"""Time between two ticks of a replica, in seconds of virtual time."""
 MEAN_TURN = 0.001
 """Mean time that a node spends on arriving messages before it sends what it has gathered, in seconds of virtual
 time."""
@@ -151,7 +150,7 @@ class Cluster(Events):
         node.replica = Replica(config, member, self.named, self.time(node), ghost=ghost)
         self.on_start(node)
         self.say(f"{node.name} STARTS as {member.component}")
-        self._tick(node, node.epoch)
+        self._tick(node, node.timer)
 
     def crash(self, node: Node) -> None:
         """Kill the process (SIGKILL): the state is gone, the connections break, the port refuses connections."""
@@ -230,16 +229,24 @@ class Cluster(Events):
             return
         self._act(node, event(node.replica))
 
-    def _tick(self, node: Node, epoch: int) -> None:
-        if node.epoch != epoch or node.replica is None:
+    def _set_timer(self, node: Node, delay: float) -> None:
+        """Schedule a node's next tick, in place of the one that was scheduled."""
+        node.timer += 1
+        self.at(delay, partial(self._tick, node, node.timer))
+
+    def _tick(self, node: Node, timer: int) -> None:
+        if node.timer != timer or node.replica is None:
             return
-        if not node.paused:
-            if self.disks:
-                node.replica.context.speeds.on_sync(node.slowness)
-            self._act(node, node.replica.tick(self.time(node)))
-            if node.replica is not None:
-                self.check(node)
-        self.at(TICK, lambda: self._tick(node, epoch))
+        if node.paused:
+            self._set_timer(node, TICK)
+            return
+        now = self.time(node)
+        if self.disks:
+            node.replica.context.speeds.on_sync(node.slowness)
+        self._act(node, node.replica.tick(now))
+        if node.replica is not None:
+            self.check(node)
+            self._set_timer(node, node.ticks.after_tick(node.replica.next_due(now), now))
 
     # --- messages -------------------------------------------------------------------------------
 
@@ -285,6 +292,8 @@ class Cluster(Events):
         replica = node.replica
         if replica is None:
             return
+        if (delay := node.ticks.after_input(self.time(node))) is not None:
+            self._set_timer(node, delay)
         if (view := replica.context.view) is not None:
             self.views[view.name] = view.previous
         if replica.context.incarnation != node.incarnation:  # it has found out that it was removed

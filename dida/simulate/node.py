@@ -11,6 +11,7 @@ from attrs import Factory, define
 from dida.addresses import Address
 from dida.replication.entries import Entered, Entry, Promised
 from dida.replication.replica import Replica
+from dida.replication.ticks import TickSchedule
 from dida.timestamps import Timestamp
 from dida.versions import Version
 
@@ -30,6 +31,9 @@ class Node:
     epoch: int = 0
     """How many processes have been started here."""
     incarnation: str = ""
+    ticks: TickSchedule = Factory(TickSchedule)
+    timer: int = 0
+    """The number of the timer for its next tick. Timers with lower numbers are cancelled."""
     paused: bool = False
     pauses: int = 0
     backlog: deque[Callable[[], None]] = Factory(deque)

@@ -14,7 +14,7 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred
-from twisted.internet.task import LoopingCall
+from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from dida.addresses import Address, StorageAddress
@@ -32,6 +32,7 @@ from dida.replication.messages import INTRODUCTIONS, PEER, PROTOCOL, Join, Membe
 from dida.replication.outputs import Answer, FlushRequested, GivenUp, LogMessage, Output, Persist, Send
 from dida.replication.recovery import Ghost
 from dida.replication.replica import Replica
+from dida.replication.ticks import TickSchedule
 from dida.storage.fast_path import FastPath, Token
 from dida.storage.rescue import rescue
 from dida.storage.served import ServedMark
@@ -58,9 +59,6 @@ from dida.wire.whole import Schedulers, whole
 
 if TYPE_CHECKING:
     from dida.storage.disk_log import DiskLog
-
-TICK = 0.02
-"""Time between two ticks of the replica, in seconds."""
 
 _SIGNALS = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP}
 
@@ -120,8 +118,8 @@ class StorageNode(NodeCommands):
         self._views = 0
         self._view = ""
         self._fast_path = FastPath(self.replica, self._turn, reactor.seconds)
-        self._ticks = LoopingCall(self._tick)
-        self._ticks.clock = reactor
+        self._ticks = TickSchedule()
+        self._timer: IDelayedCall | None = None
 
     def _on_synced(self, mark: int, for_certain: bool) -> None:
         self._turn(lambda: self.replica.on_synced(mark, self._reactor.seconds(), for_certain))
@@ -179,7 +177,7 @@ class StorageNode(NodeCommands):
     def start(self) -> None:
         if self._disk is not None:
             self._disk.start()
-        self._ticks.start(TICK, now=True)
+        self._tick()
 
     def follow_servers(self, settings: ClusterSettings) -> None:
         """Give the replica its machine's list of servers, and stop connecting to former servers."""
@@ -198,8 +196,8 @@ class StorageNode(NodeCommands):
         return self._leaving
 
     def stop(self) -> Deferred[None] | None:
-        if self._ticks.running:
-            self._ticks.stop()
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
         self._asked.stop()
         for link in self._links.values():
             link.stop()
@@ -211,7 +209,11 @@ class StorageNode(NodeCommands):
         def ask(token: Token) -> list[Output]:
             return self.replica.on_request(token, request, self._reactor.seconds())
 
-        return self._answered(ask, self._gone.add)
+        return self._answered(ask, self._on_gone)
+
+    def _on_gone(self, token: Token) -> None:
+        self._gone.add(token)
+        self._tick_soon()
 
     def fast_reply(self, line: bytes) -> bytes | LateReply | None:
         return self._fast_path.answer(line)
@@ -251,10 +253,16 @@ class StorageNode(NodeCommands):
         self._turn(lambda: turn(token))
         return token.reply if token.reply is not None else token
 
+    def _tick_soon(self) -> None:
+        delay = self._ticks.after_input(self._reactor.seconds())
+        if delay is not None and self._timer is not None and self._timer.active():
+            self._timer.reset(delay)
+
     def _tick(self) -> None:
-        if self._disk is not None and self.replica.context.speeds.wants_trial:
-            self._disk.try_sync()
+        due = self._reactor.seconds()
         try:
+            if self._disk is not None and self.replica.context.speeds.wants_trial:
+                self._disk.try_sync()
             if self._gone:
                 gone, self._gone = self._gone, set()
                 self._turn(lambda: self.replica.give_up(gone, self._reactor.seconds()))
@@ -270,14 +278,17 @@ class StorageNode(NodeCommands):
             if self.replica.context.view_name != self._view:
                 self._view = self.replica.context.view_name
                 self._views += self._view != ""
-        except Exception:  # noqa: BLE001 - a LoopingCall that raised once never runs again
+            due = self.replica.next_due(now)
+        except Exception:  # noqa: BLE001 - the ticks must go on
             _log.failure("a bug in a tick")
+        self._timer = self._reactor.callLater(self._ticks.after_tick(due, self._reactor.seconds()), self._tick)
 
     def _turn(self, turn: Callable[[], list[Output]]) -> None:
         """Give the replica one input, and act on its outputs.
 
         A broken invariant ends the process: a crash, which the others survive, is better than a wrong reply.
         """
+        self._tick_soon()
         try:
             outputs = turn()
         except AssertionError:
