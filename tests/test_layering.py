@@ -207,7 +207,8 @@ def test_the_time_of_day_is_read_in_one_function() -> None:
         for function in functions
     }
     steady = {"steady": {"clock_gettime"}, "monotonic": {"clock_gettime"}, "sleep": {"sleep"}}
-    assert found == {**steady, "time_of_day": {"time"}, "unix_time": set(), "utc": set()}
+    others = {"cpu_time": {"process_time"}, "until_multiple": set()}
+    assert found == {**steady, **others, "time_of_day": {"time"}, "unix_time": set(), "utc": set()}
 
 
 @pytest.mark.parametrize("folder", ["twisted", "twisted/plugins"])

@@ -66,14 +66,24 @@ def plan_of(table: Backup, in_cluster: bool, file: str = CONFIG) -> Plan:
 
 def current_plan(folder: Path) -> Plan | None:
     """Return the plan of the project with that `.dida`. A server without `[cluster]` has the one it joined with."""
+    return _project_plan(folder, load(folder.parent / CONFIG, Project))
+
+
+def _project_plan(folder: Path, project: Project) -> Plan | None:
     machine = MachineFolder(folder / MEMBERSHIP).read()
-    project = load(folder.parent / CONFIG, Project)
     table = project.backup
     if table is None and project.cluster is None and machine and "backup" in machine.settings.defaults:
         table = Backup(**machine.settings.defaults["backup"])
     if table is None or table.to in generation_of(folder).paused_backups:
         return None
     return plan_of(table, machine is not None)
+
+
+def _content(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
 
 
 class Schedule:
@@ -84,6 +94,8 @@ class Schedule:
         self._system = system
         self._passphrase = passphrase
         self._report = report
+        self._parsed: tuple[bytes, Project] | None = None
+        """The content of `dida.toml` when it was last parsed, and the result."""
         self._plan: Plan | None = None
         self._done: tuple[Plan, float] | None = None
         self._retry: tuple[Plan | None, float] = None, 0.0
@@ -92,10 +104,21 @@ class Schedule:
         """Follow `dida.toml` until the process ends."""
         while True:
             with suppress(DidaError, OSError):  # the file is being edited, so the last plan holds
-                self._plan = current_plan(self._folder)
+                self._plan = _project_plan(self._folder, self._project())
             with suppress(DidaError, OSError):  # the state cannot be saved, so the backup will become overdue
                 self.tick(self._plan, time_of_day())
             sleep(1)
+
+    def _project(self) -> Project:
+        """Return the settings in `dida.toml`, which is parsed only if it has changed."""
+        path = self._folder.parent / CONFIG
+        content = _content(path)
+        if self._parsed is not None and self._parsed[0] == content:
+            return self._parsed[1]
+        project = load(path, Project)
+        if _content(path) == content:  # otherwise it was being saved meanwhile
+            self._parsed = content, project
+        return project
 
     def tick(self, plan: Plan | None, now: float) -> None:
         """Make the backup of the current nominal time, if that is missing and is this machine's task."""

@@ -215,11 +215,12 @@ class OutputFile:
         self._take(data)
         return True
 
-    def poll(self) -> None:
-        """Read new output, a bounded part of it."""
-        for _ in range(READS):
+    def poll(self) -> bool:
+        """Read a bounded part of the new output, and return True if there was any."""
+        for reads in range(READS):
             if not self.read():
-                return
+                return reads > 0
+        return True
 
     def _follow(self, file: BinaryIO) -> bool:
         """Look for output elsewhere at the end of the file: in a newer file, or at the start of an emptied one."""

@@ -10,7 +10,6 @@ from urllib.parse import quote
 
 from attrs import evolve, frozen
 from twisted.internet.defer import Deferred, DeferredList, succeed
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from dida.addresses import Address, StorageAddress
@@ -22,6 +21,7 @@ from dida.pcs.launch import command_line, data_folder, node_arguments, number_of
 from dida.pcs.log_folder import LogFolder
 from dida.pcs.messages import Elsewhere, NodeEntry, Start
 from dida.pcs.node_process import NodeProcess
+from dida.pcs.output_polling import OutputPolling
 from dida.pcs.owners import Owners
 from dida.pcs.processes import LineWriter
 from dida.pcs.restarts import FIRST_DELAY, Restarts
@@ -35,8 +35,6 @@ MAX_WATCHERS = 100
 """Open `watch` requests."""
 NO_LIMIT = 2**50
 """Memory of all storage nodes together when no limit is set, in bytes."""
-READ_INTERVAL = 0.05
-"""Time between two reads of the nodes' output, in seconds."""
 SHOWN_LAST = 1.0
 """Time-out for the console to show the last lines, in seconds."""
 
@@ -111,8 +109,7 @@ class Processes:
         self.data_loss = DataLoss()
         self._number = 1
         self._watchers: list[Deferred[int]] = []
-        self._reading = LoopingCall(self._read)
-        self._reading.clock = reactor
+        self._reading = OutputPolling(reactor, self._read, has_console=console is not None)
         self._restarts = Restarts(reactor, self._restart, self.show, timing.restart_delay)
         self._owners = Owners(reactor, self._owner_gone, timing.orphaned)
 
@@ -127,7 +124,7 @@ class Processes:
             self.logs = self.folder.path
         _log.info("the nodes' output goes to {logs}", logs=self.logs)
         self._take_over()
-        self._reading.start(READ_INTERVAL, now=False)
+        self._reading.start()
 
     def end(self) -> Deferred[Any]:
         """End the nodes, or leave them to the next PCS; the result fires when that is done."""
@@ -146,8 +143,7 @@ class Processes:
 
     def _after_nodes(self, result: Any) -> None:
         self._keep_table()
-        if self._reading.running:
-            self._reading.stop()
+        self._reading.stop()
         if self.folder is not None:
             self.folder.release()
         if self.console is not None:
@@ -224,6 +220,7 @@ class Processes:
 
     def _enter(self, node: NodeProcess) -> None:
         self._nodes[node.entry.id] = node
+        self._reading.expect_output()
         self._owners.watch(node.entry.owner)
 
     def _check(self, request: Start) -> None:
@@ -316,7 +313,10 @@ class Processes:
 
     def output(self, id: str, lines: int) -> list[str]:
         """Return the newest lines of a node's output."""
-        return list(self._node(id).output.lines)[-lines:]
+        output = self._node(id).output
+        if output.poll():
+            self._reading.expect_output()
+        return list(output.lines)[-lines:]
 
     def ask(self, id: str, request: Request) -> Deferred[Reply]:
         """Send a request to a node; return its reply."""
@@ -422,10 +422,11 @@ class Processes:
 
     # --- output ---------------------------------------------------------------------------------
 
-    def _read(self) -> None:
-        for node in list(self._nodes.values()):
-            if node.alive:
-                node.output.poll()
+    def _read(self) -> bool:
+        """Read the nodes' output. Return True if there was any, or if a node is starting."""
+        living = [node for node in self._nodes.values() if node.alive]
+        printed = [node.output.poll() for node in living]
+        return any(printed) or any(node.entry.state == "starting" for node in living)
 
     def show(self, id: str, line: bytes) -> None:
         if self.console is not None:

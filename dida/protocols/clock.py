@@ -42,6 +42,16 @@ def monotonic() -> float:
     return time.clock_gettime(_BOOT)
 
 
+def cpu_time() -> float:
+    """Return the CPU seconds that this process has used."""
+    return time.process_time()
+
+
+def until_multiple(interval: float, now: float) -> float:
+    """Return the seconds until the next multiple of `interval`. Timers that are set this way share their wake-ups."""
+    return interval - now % interval
+
+
 def sleep(seconds: float) -> None:
     """Block the process, which has no reactor yet, for so many seconds."""
     time.sleep(seconds)

@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from twisted.internet.task import LoopingCall
+from twisted.internet.interfaces import IDelayedCall
 
 from dida import __version__
 from dida.metrics import Durations, Metric, gauge
 from dida.protocols import tls
+from dida.protocols.clock import cpu_time, until_multiple
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
 LOOK = 0.1
 """Seconds between two looks at how late the reactor is."""
+IDLE_LOOK = 1.0
+"""The same while the process is idle."""
+IDLE_CPU_SHARE = 0.03
+"""The share of one core below which a process counts as idle."""
 
 
 def _families(metrics: Iterable[Metric]) -> Iterator[Family]:
@@ -86,25 +91,31 @@ class Exposition:
         self._read = read
         self._late = Durations()
         self._due = 0.0
-        self._calls = LoopingCall(self._look)
-        self._calls.clock = reactor
+        self._looked = 0.0
+        self._cpu_time = 0.0
+        self._timer: IDelayedCall | None = None
 
     def start(self) -> None:
         """Begin to measure, if it has not begun."""
-        if self._calls.running:
-            return
-        self._due = self._reactor.seconds()
-        self._calls.start(LOOK)
+        if self._timer is None:
+            self._due = self._looked = self._reactor.seconds()
+            self._look()
 
     def stop(self) -> None:
         """Measure no more."""
-        if self._calls.running:
-            self._calls.stop()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _look(self) -> None:
-        now = self._reactor.seconds()
-        self._late.add(max(0.0, now - self._due))
-        self._due = now + LOOK
+        now, used = self._reactor.seconds(), cpu_time()
+        lag = max(0.0, now - self._due)
+        self._late.add(lag)
+        is_busy = lag > LOOK or used - self._cpu_time > IDLE_CPU_SHARE * (now - self._looked)
+        delay = LOOK if is_busy else until_multiple(IDLE_LOOK, now)
+        self._looked, self._cpu_time = now, used
+        self._due = now + delay
+        self._timer = self._reactor.callLater(delay, self._look)
 
     def text(self) -> bytes:
         """Return the metrics in Prometheus' text format."""

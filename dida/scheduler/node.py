@@ -154,6 +154,7 @@ class SchedulerNode(ClientVerbs):
         self.workers.start()
         self._presence.tick(self._now())
         self._ticking.start(TICK, now=False)
+        self._ticking.starttime = 0.0  # in step with whole seconds, to share a wake-up with the other timers
 
     def stop(self) -> Deferred[None] | None:
         """Close the connections, fail the requests that wait, and save what is not on disk yet."""

@@ -126,6 +126,7 @@ class OwnProcess:
             looking = LoopingCall(self._log.look)
             looking.clock = reactor
             looking.start(LOOK_INTERVAL, now=False)
+            looking.starttime = 0.0  # on whole seconds, to share a wake-up with the other timers
 
     def _kept_open(self) -> Iterable[int]:
         held = [] if self.pid_file is None else [self.pid_file.fileno()]
