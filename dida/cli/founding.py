@@ -7,7 +7,6 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from msgspec import structs
@@ -15,7 +14,7 @@ from msgspec import structs
 from dida.addresses import Address, is_loopback
 from dida.cli.layout import Layout, is_free
 from dida.cli.output import report, warn
-from dida.cli.state import LAST_DATA, STATE, STOP_ERRORS
+from dida.cli.state import LAST_DATA, stopped_cleanly
 from dida.client.project import CONFIG, Project
 from dida.errors import BadRequest, UserError, shown
 from dida.protocols.clock import utc
@@ -124,7 +123,7 @@ def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path
     if (data / MARKER).exists():
         instead = f"to found a new cluster with these records instead, remove {data / MARKER}"
         raise UserError(f"{data} belongs to a cluster that this machine is no member of: {JOIN}; {instead}")
-    if storage_folders(data) and any((folder / each).exists() for each in (STATE, STOP_ERRORS)):
+    if len(storage_folders(data)) > 1 and not stopped_cleanly(folder):
         how = "remove [cluster], run dida up and dida down, and add it again"
         raise UserError(f"the last system here did not stop cleanly, so its nodes' records may differ: {how}")
     for each in others:
@@ -164,30 +163,11 @@ def mark(data: Path, machine: MachineFolder) -> None:
 
 def found(machine: MachineFolder, name: str, settings: ClusterSettings, project: Project) -> None:
     """Make this machine a cluster of its own, with the records of any system that has run here before."""
+    from dida.disk.shrinking import prepare_founding
     from dida.security import registrar
 
     assert project.data is not None
-    _prepare_storage(Path(project.data), str(project.storage.get("cluster", "dida")))
+    cluster = str(project.storage.get("cluster", "dida"))
+    prepare_founding(Path(project.data), cluster, lambda text: report(f"data     {text}"))
     registrar.found(machine, name, settings, project.worker_nodes, utc())
     report(f"cluster  founded on {name}")
-
-
-def _prepare_storage(data: Path, cluster: str) -> None:
-    """Leave `s1` as the only storage node, able to serve alone. An interruption at any point loses nothing."""
-    from dida.disk import archive
-    from dida.disk.folder import put_aside, storage_folders
-
-    if not (folders := storage_folders(data)):
-        archive.create(data / "s1", "s1", 1, cluster)
-        return
-    newest = max(folders, key=archive.freshness)
-    if newest != data / "s1":
-        with TemporaryDirectory(dir=data, prefix="s1.") as between:
-            archive.backup(newest, Path(between, "backup"))
-            archive.restore(Path(between, "backup"), Path(between, "new"), "s1", 1)
-            if (data / "s1").exists():
-                put_aside(data / "s1", "old")
-            Path(between, "new").rename(data / "s1")
-    saved, aside = archive.force(data / "s1")
-    set_aside = [aside, *(put_aside(each, "old") for each in folders if each != data / "s1")]
-    report(f"data     {saved.records:,} records are kept; set aside in {data}: {' '.join(it.name for it in set_aside)}")

@@ -12,10 +12,11 @@ import click
 
 from dida.cli.inputs import read_input
 from dida.cli.layout import FreePorts, on_one_machine
+from dida.cli.output import report
 from dida.cli.review import check_blob_store, review, warn_of_missing_config
 from dida.cli.scripted import PUPPETMASTER, check_after_nodes
-from dida.cli.settings import given_flags, options_of, settings
-from dida.cli.state import claim, refuse_second_system
+from dida.cli.settings import given_flags, options_of, replication_factor, settings
+from dida.cli.state import claim, refuse_second_system, stopped_cleanly
 from dida.cli.unfinished_join import refuse_unfinished_join
 from dida.client.locate import FOLDER, MEMBERSHIP
 from dida.client.project import CONFIG, Project, app_config, load
@@ -62,6 +63,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     from dida.cli.generations import check_startable
     from dida.cli.running import Running
     from dida.cli.supervisor import end_leftovers, refuse_copy
+    from dida.disk import shrinking
     from dida.pcs.data_root import check_data_root
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
@@ -88,6 +90,11 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     running = Running(
         folder, project, flags, options_of(project, folder.parent, in_cluster, member.listen if member else "")
     )
+    own_data = Path(project.data) if project.data and not in_cluster else None
+    factor = replication_factor(project)
+    is_clean = stopped_cleanly(folder)
+    if own_data and not is_clean:  # a refusal must leave the evidence for the next attempt
+        shrinking.check(own_data, project.storage_nodes, factor, is_clean)
     lock = claim(folder)
     end_leftovers(folder / "logs")
     if machine is not None:
@@ -99,6 +106,8 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     layout = member.with_free_ports() if member else on_one_machine(project, free)
     if script is not None:
         check_after_nodes(script, layout)
+    if own_data:
+        shrinking.shrink(own_data, project.storage_nodes, factor, is_clean, lambda text: report(f"data     {text}"))
     if detach:
         go_on_in_background(folder)
     print(os.getpid(), file=lock, flush=True)  # for dida down

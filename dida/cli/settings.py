@@ -64,6 +64,13 @@ def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:
     return {key.replace("_", "-"): value for key, value in table.items()}
 
 
+def replication_factor(project: Project) -> int | None:
+    """Return the number of storage nodes that hold each key, or None if all do. The node options must be valid."""
+    given = _kebab(project.storage).get("replication-factor", [])
+    values = given if isinstance(given, list) else [given]
+    return int(values[-1]) if values else None
+
+
 def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) -> Project:
     """Return the settings with what every cluster has. Raises UserError if they contradict it."""
     for name in (*OF_ONE_MACHINE, "memory"):

@@ -19,6 +19,7 @@ __all__ = [
     "read_state",
     "refuse_second_system",
     "running_pid",
+    "stopped_cleanly",
 ]
 
 LAST_DATA = "last-data"
@@ -52,6 +53,11 @@ def refuse_second_system(folder: Path) -> None:
     """Raise UserError if a `dida up` holds the directory."""
     if running_pid(folder) is not None:
         raise UserError(RUNNING)
+
+
+def stopped_cleanly(folder: Path) -> bool:
+    """Return False if the last system here was killed, or failed while stopping. `claim` erases the evidence."""
+    return not any((folder / each).exists() for each in (STATE, STOP_ERRORS))
 
 
 def claim(folder: Path) -> IO[str]:

@@ -42,6 +42,7 @@ from dida.replication.config import Config
 from dida.replication.gossip import ReplicaState, with_found
 from dida.replication.messages import Member, View
 from dida.replication.recovery import Ghost, Recovery
+from dida.replication.shrinking import UNSHARDED, Copy
 from dida.replication.snapshot import Snapshot, parts_of
 from dida.replication.store import Store
 
@@ -112,8 +113,12 @@ def _identity(folder: Path) -> dict[str, Any]:
     raise UserError(f"{folder} is not the data folder of a storage node{hint}")
 
 
-def backup(folder: Path, file: Path) -> Saved:
-    """Save the state of a node in a new file; the node may run."""
+def backup(folder: Path, file: Path, is_final: bool = False) -> Saved:
+    """Save the state of a node in a new file; the node may run.
+
+    `is_final` says that its group has stopped for good and it has every update. The backup then keeps the counts of
+    those updates, so that open runs do not take what they have seen for lost.
+    """
     owner = _identity(folder)
     if file.exists():
         raise UserError(f"{file} exists: choose another name")
@@ -122,7 +127,7 @@ def backup(folder: Path, file: Path) -> Saved:
     with explained(folder):
         ghost, _ = recover(folder, Config(), NOBODY, 0.0)
     older = _older(ghost)
-    save(ghost, owner, file)
+    save(ghost, owner, file, is_final)
     return Saved(owner["id"], owner["replica"], len(ghost.state.store), older, ledger_of(ghost.state.store))
 
 
@@ -137,7 +142,7 @@ def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: fl
     save(ghost, owner, file)
 
 
-def save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
+def save(ghost: Ghost, owner: dict[str, Any], file: Path, is_final: bool = False) -> None:
     """Write a state as the backup of the node that `owner` describes."""
     if ghost.state.transactions:  # `restore` copies this into the identity; so do older releases, which then refuse it
         owner = owner | {"format": TRANSACTIONS_FORMAT}
@@ -145,7 +150,7 @@ def save(ghost: Ghost, owner: dict[str, Any], file: Path) -> None:
     with explained(file):
         new.unlink(missing_ok=True)
         new.touch(PRIVATE_FILE)
-        _settle(ghost)
+        _settle(ghost, is_final)
         checkpoint = Checkpoint(new.parent, Config(), NOBODY, 0.0, new.name)
         checkpoint.replace(ghost, owner)
         checkpoint.close()
@@ -175,12 +180,13 @@ def _older(ghost: Ghost) -> str:
     return "it has not been a member of a group yet" if ghost.view is None else ""
 
 
-def _settle(ghost: Ghost) -> None:
+def _settle(ghost: Ghost, is_final: bool = False) -> None:
     """Commit what is prepared, and end all streams, as if the others had died."""
     state = ghost.state
     found = sorted(each.name for each in state.prepared.values())
     state.settle(with_found(state.log.have, found), found, (), (), 0.0)
-    state.final_counts.clear()
+    if not is_final:
+        state.final_counts.clear()
     ghost.component, ghost.view, ghost.base, ghost.noted, ghost.promised = "", None, {}, None, (0, "")
 
 
@@ -265,13 +271,16 @@ def show(folder: Path) -> dict[str, Any]:
     return found
 
 
-def freshness(folder: Path) -> tuple[bool, tuple[int, int]]:
-    """Return a key by which the stopped node of a group that has the newest records sorts last."""
-    if _identity(folder).get("shard", "1 of 1") != "1 of 1":
-        raise UserError(f"{folder} has only a part of the records (replication-factor), and each server needs them all")
-    with explained(folder):
-        ghost, _ = recover(folder, Config(), NOBODY, 0.0)
-    return not _older(ghost), ghost.view.rank[:2] if ghost.view is not None else (0, 0)
+def describe_copy(folder: Path) -> Copy:
+    """Return the facts by which a stopped node's records are compared with those of others."""
+    try:
+        shard = _identity(folder).get("shard", UNSHARDED)
+        with explained(folder):
+            ghost, _ = recover(folder, Config(), NOBODY, 0.0)
+    except (Damaged, UserError):
+        return Copy(folder.name, is_readable=False)
+    state = ghost.state
+    return Copy(folder.name, ghost.view, state.log.have, state.final_counts, ghost.noted is not None, shard)
 
 
 def force(folder: Path) -> tuple[Saved, Path]:
