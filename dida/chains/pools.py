@@ -4,7 +4,8 @@ A worker has few processes, so a step that waited there could be stuck behind a 
 A worker that gets too many steps, as by a hand-off within a plain chain, queues them.
 
 The workers of one `dida up` form a group that shares the application's concurrency. Each rounds its pool size up, so
-that any of them can take over, and the scheduler keeps the group within the total.
+that any of them can take over, and the scheduler keeps the group within the total. A worker that stands in for
+another during a restart gives that worker's id as its group, and the steps of either count against the pools of both.
 """
 
 from __future__ import annotations
@@ -59,6 +60,11 @@ class Pools:
             free[id] = share - taken.get(id, 0)
             if limit := catalog.group_limit(id):
                 free[id] = min(free[id], limit - in_group[catalog.pool_groups[id]])
+        for stand_in, worker in catalog.pool_groups.items():
+            if worker in catalog.processes:  # the group is named after a worker
+                pair = catalog.processes.keys() & {stand_in, worker}
+                left = min(catalog.processes[id] for id in pair) - sum(taken.get(id, 0) for id in pair)
+                free.update({id: min(free[id], left) for id in pair if id in free})
         return free
 
     def next_to_start(self, workers: Places) -> RunRecord | None:

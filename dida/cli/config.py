@@ -14,7 +14,21 @@ from dida.wire.app import APP, App
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}
 """The tables of node options, and the role each applies to."""
-MANAGED = {"id", "url", "replica", "storage", "worker", "pcs", "project", "wait", "data", "tls", "app", "blobs"}
+MANAGED = {
+    "id",
+    "url",
+    "replica",
+    "storage",
+    "worker",
+    "pcs",
+    "project",
+    "wait",
+    "data",
+    "tls",
+    "app",
+    "blobs",
+    "stands-in-for",
+}
 """Node options that `dida up` sets itself."""
 
 

@@ -24,6 +24,8 @@ START = 60.0
 """Seconds for a node to become ready. A worker also gets its application's `import-timeout`."""
 LOOK_INTERVAL = 0.5
 """Seconds between two looks at a worker that is stopping."""
+LONG_DRAIN = 1.0
+"""Seconds after which a stopping worker counts as held up by its steps."""
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
 
@@ -121,11 +123,20 @@ class Control:
         self._warned.update(new)
         return new
 
-    def stop(self, entry: NodeEntry, within: float | None = None, forget: bool = False) -> str:
-        """Stop a node, at once after `within` seconds. Return what went wrong if it keeps data; otherwise nothing."""
+    def stop(
+        self,
+        entry: NodeEntry,
+        within: float | None = None,
+        forget: bool = False,
+        on_long_drain: Callable[[], None] | None = None,
+    ) -> str:
+        """Stop a node, at once after `within` seconds. Return what went wrong if it keeps data; otherwise nothing.
+
+        `on_long_drain` is called once if the node is a worker whose steps hold it up.
+        """
         if entry.state != "ended" or entry.restarting or forget:
             try:
-                self._await_stop(entry, within, forget)
+                self._await_stop(entry, within, forget, on_long_drain)
             except DidaError as problem:
                 if any(it.id == entry.id and it.state != "ended" for it in self.table().nodes):
                     return f"{entry.role} {entry.id} did not stop: {plain(problem)}"
@@ -134,11 +145,14 @@ class Control:
         ended = next(each for each in self.table().nodes if each.id == entry.id)
         return stop_error(ended, self.ask(Output(entry.id))["lines"])
 
-    def _await_stop(self, entry: NodeEntry, within: float | None, forget: bool) -> None:
+    def _await_stop(
+        self, entry: NodeEntry, within: float | None, forget: bool, on_long_drain: Callable[[], None] | None
+    ) -> None:
         if entry.role != "worker" or entry.state != "ready":
             self.ask(Stop(id=entry.id, within=within, forget=forget))
             return
-        give_up = monotonic() + STOP_DEADLINE
+        began = monotonic()
+        give_up = began + STOP_DEADLINE
         is_hurried = within is not None
         try:
             while monotonic() < give_up:
@@ -148,6 +162,9 @@ class Control:
                     return
                 within = None
                 if self.is_finishing(entry, is_hurried):
+                    if on_long_drain is not None and monotonic() - began >= LONG_DRAIN:
+                        on_long_drain()
+                        on_long_drain = None
                     give_up = monotonic() + STOP_DEADLINE
         finally:
             self.awaited.pop(entry.pid, None)

@@ -15,7 +15,7 @@ from dida.addresses import Address
 from dida.cli.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
 from dida.cli.output import report, say, warn
 from dida.cli.review import review
-from dida.cli.settings import fixed_part, options_of, settings
+from dida.cli.settings import fixed_part, options_of, replication_factor, settings
 from dida.cli.state import no_system_error, running_pid
 from dida.client.declared import Declared
 from dida.client.locate import FOLDER, MEMBERSHIP, SystemState, read_state
@@ -29,6 +29,7 @@ from dida.wire.app import App
 
 if TYPE_CHECKING:
     from dida.cli.control import Control
+    from dida.cli.stand_in import StandIn
 
 ORDER = ("storage", "scheduler", "worker", "http")
 ANEW = "run dida down and dida up"
@@ -43,6 +44,7 @@ def restart(what: str) -> None:
     """
     from dida.cli.control import Control
     from dida.cli.running import declare
+    from dida.cli.stand_in import StandIn
 
     folder = Path(FOLDER).absolute()
     if running_pid(folder) is None or (state := read_state(folder)) is None:
@@ -78,9 +80,9 @@ def restart(what: str) -> None:
         elif project.tls:
             issue_certificates(folder / "tls", chosen)
         for node in chosen:
-            _replace(control, layout, node, options, in_cluster, project.app)
+            _replace(control, layout, node, options, in_cluster, project.app, StandIn(control, folder, project, say))
         if what in ("all", "workers"):
-            _retire(control, layout, entries, what)
+            _retire(control, layout, what)
     if what == "all" and not declared.is_empty:
         declare(declared, state)
 
@@ -97,12 +99,12 @@ def _chosen(
     storage = {node.id for node in layout.storage}
     if what == "all" and any(it.role == "storage" and it.id not in storage and not it.owner for it in entries.values()):
         raise UserError(f"{CONFIG}: storage-nodes cannot shrink while the system runs: {ANEW}")
-    factor = project.storage.get("replication-factor", project.storage.get("replication_factor"))
+    factor = replication_factor(project)
     if factor and storage - entries.keys():
         raise UserError(f"{CONFIG}: with replication-factor, storage-nodes cannot change while the system runs")
     for node in nodes:
         holders = len(storage) if what == "all" else sum(is_ready.get(id, False) for id in storage)
-        if state.memory_only and node.role == "storage" and is_ready[node.id] and min(holders, int(factor or 2)) == 1:
+        if state.memory_only and node.role == "storage" and is_ready[node.id] and min(holders, factor or 2) == 1:
             why = "it has the only copy of its records, in memory"
             raise UserError(f"{node.id} cannot restart: {why}; name other nodes, as in dida restart workers")
     return sorted(nodes, key=lambda node: (is_ready[node.id], ORDER.index(node.role)))
@@ -132,15 +134,32 @@ def _postponing_signals(notice: str) -> Iterator[None]:
 
 
 def _replace(
-    control: Control, layout: Layout, node: Node, options: list[str], in_cluster: bool, app: App | None
+    control: Control,
+    layout: Layout,
+    node: Node,
+    options: list[str],
+    in_cluster: bool,
+    app: App | None,
+    stand_in: StandIn,
 ) -> None:
     with _postponing_signals(f"{node.id} is started again first; another Ctrl-C leaves it down"):
         for entry in (entry for entry in control.table().nodes if entry.id == node.id):
             if entry.state != "ended":
                 say(f"stopping {node.id}")
-            if error := control.stop(entry):
+            if error := control.stop(entry, on_long_drain=lambda: stand_in.start(node, layout, options)):
                 report(error, error=True)
         control.start(layout, [node], options)
+        if stand_in.id:  # an interruption must not leave it behind
+            try:
+                _await_node(control, node, in_cluster, app)
+            finally:
+                if error := stand_in.stop():
+                    warn(error)
+            return
+    _await_node(control, node, in_cluster, app)
+
+
+def _await_node(control: Control, node: Node, in_cluster: bool, app: App | None) -> None:
     peers = [it for it in control.table().nodes if it.role == "storage" and it.id != node.id and it.state != "ready"]
     if node.role == "storage" and peers and not in_cluster:  # it may be unable to serve without them
         control.await_ready([node], ["storage"], 5.0)
@@ -153,10 +172,10 @@ def _replace(
         raise Unavailable(f"{problem.words[0]}; no further node was restarted") from None
 
 
-def _retire(control: Control, layout: Layout, entries: dict[str, NodeEntry], what: str) -> None:
+def _retire(control: Control, layout: Layout, what: str) -> None:
     """Stop the workers and schedulers that the settings no longer ask for."""
     wanted = {node.id for node in layout.nodes}
-    for entry in entries.values():
+    for entry in control.table().nodes:
         is_surplus = entry.role == "worker" or (entry.role, what) == ("scheduler", "all")
         if is_surplus and entry.id not in wanted and not entry.owner:
             say(f"stopping {entry.id}, which is no longer needed")

@@ -10,7 +10,7 @@ from typing import Any
 
 from twisted.python import usage
 
-from dida.addresses import Address, NodeAddress
+from dida.addresses import Address, NodeAddress, node_id
 from dida.client.project import Project, app_config, load, resolved
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
@@ -119,6 +119,7 @@ class Options(NodeOptions):
             'processes for isolation="pool" (default: its share of the cores, or of worker_concurrency)',
             number(1, 1000, "processes"),
         ],
+        ["stands-in-for", None, None, "worker whose pool size it shares; dida restart sets it", node_id],
         [
             "workers-per-machine",
             None,
@@ -213,6 +214,8 @@ class Options(NodeOptions):
 
     def pool_group(self) -> str:
         """Return a name that the workers of one `dida up` have in common, unless this pool has a size of its own."""
+        if self["stands-in-for"]:
+            return str(self["stands-in-for"])
         if self["processes"] or self["workers-per-machine"] == 1:
             return ""
         return f"{socket.gethostname()} {self.address.host} {os.getcwd()}"
