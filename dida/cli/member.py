@@ -102,7 +102,7 @@ class Member:
         if self.folder.read() is None:
             founding.found(self.folder, self.name, self._settings, self._project)
             for name in OF_ONE_MACHINE:
-                if getattr(self._project, name) not in (getattr(Project(), name), len(self._settings.servers)):
+                if getattr(self._project, name) not in (1, getattr(Project(), name), len(self._settings.servers)):
                     warn(f"{name.replace('_', '-')} has no effect, since each server runs one: remove it from {CONFIG}")
         machine = self.folder.machine
         if earlier := {name: value for name, value in machine.flags.items() if name not in self._flags and value}:

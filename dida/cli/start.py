@@ -8,7 +8,7 @@ from itertools import chain, count
 from pathlib import Path
 
 import click
-from msgspec import to_builtins
+from msgspec import structs, to_builtins
 
 from dida.cli.output import say
 from dida.cli.state import FOLDER
@@ -18,13 +18,19 @@ from dida.wire.app import App
 
 SETTINGS = """# Settings for dida up. Its flags override them.
 data = "{data}"  # directory for records and runs; without it they are kept in memory only
-storage-nodes = 3
-worker-nodes = 2
+storage-nodes = 1
+worker-nodes = 1
 
 # The code that workers import and dida deploy ships.
 [app]
 {app}
 # requirements = "requirements.txt"  # pinned libraries, installed for each deployment
+
+# The data directory has the only copy of your records and runs. Back it up to another disk, or to s3://BUCKET/PREFIX:
+#
+# [backup]
+# to = "/mnt/backups/dida"
+# every = "1d"
 
 # Any node option can go in a table named storage, worker, scheduler or gateway:
 #
@@ -153,6 +159,7 @@ def init(folder: Path, celery: str | None = None) -> None:
         setting, advice = problem
         source = {"celery": "--celery", "django": "DJANGO_SETTINGS_MODULE"}.get(setting, setting)
         raise UserError(f"invalid {source}: {advice}")
+    app = structs.replace(app, fork=bool(app.celery))
     data = _data_directory(folder)
     for name, content in {CONFIG: SETTINGS.format(data=data, app=_table_of(app)), **samples}.items():
         path = folder / name

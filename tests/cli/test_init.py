@@ -119,3 +119,14 @@ def test_a_subdirectory_is_told_where_the_system_runs(tmp_path, monkeypatch, com
     monkeypatch.chdir(tmp_path / "operators")
     with claim(tmp_path / ".dida"):
         assert f"one is in {tmp_path}:" in CliRunner().invoke(main, [command]).output
+
+
+def test_a_new_project_is_small_and_suggests_backups(tmp_path):
+    project = init(tmp_path)
+    assert (project.storage_nodes, project.worker_nodes, project.backup) == (1, 1, None)
+    assert "# [backup]\n# to = " in (tmp_path / "dida.toml").read_text()
+    assert (Project().storage_nodes, Project().worker_nodes) == (3, 2)
+
+
+def test_a_celery_application_gets_a_forked_pool(tmp_path):
+    assert init(write(tmp_path, {"jobs.py": "from celery import Celery\napp = Celery()"})).app.fork

@@ -36,7 +36,7 @@ def test_prometheus_fills_every_panel_and_notices_a_dead_node(tmp_path, flag, co
     monitoring = shutil.copytree(ROOT / "monitoring", tmp_path / "monitoring")
     with private_network(), ExitStack() as stack:
         dida("init")
-        dida("up", "--detach", flag)
+        dida("up", "--detach", "--storage-nodes=3", "--worker-nodes=2", flag)
         stack.callback(dida, "down")
         for key in list(tmp_path.rglob("ca.key")):
             dida("ca", "issue", "viewer", "prometheus", "--folder", key.parent)
