@@ -23,11 +23,9 @@ def main(words: Sequence[str]) -> int:
     """Run the command; return 1 if a target is missed, 2 if something could not be measured."""
     options = argparse.ArgumentParser(prog="make bench", description=__doc__.partition("`python")[0])
     options.add_argument(
-        "--rows", default="", help=f"groups of rows: {', '.join(rows.GROUPS)} (default: all with a target)"
+        "--rows", default="", help=f"groups of rows: {', '.join(rows.GROUPS)} (default: all but the last three)"
     )
-    options.add_argument(
-        "--full", action="store_true", help="measure longer, with more turns, and rows without a target"
-    )
+    options.add_argument("--full", action="store_true", help="measure longer, with more turns, and all groups")
     options.add_argument("--seconds", type=float, help="length of one measurement in seconds (default 1, full 3)")
     options.add_argument("--turns", type=int, help="number of measurements of each side (default 3, full 5)")
     options.add_argument("--writes", type=int, help="number of writes of the memory row (default 1,000,000)")
@@ -45,7 +43,7 @@ def main(words: Sequence[str]) -> int:
     bench = rows.Bench(with_peers=not given.no_peers, peers_python=given.peers_python)
     chosen = {name: value for name in (*FULL, "writes", "backlog") if (value := getattr(given, name)) is not None}
     bench = evolve(bench, **(FULL | chosen if given.full else chosen))
-    groups = names or list(rows.GROUPS if given.full else rows.TARGETED)
+    groups = names or list(rows.GROUPS if given.full else rows.DEFAULT)
     return measure(bench, groups, given.json)
 
 

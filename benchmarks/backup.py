@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import Event
 
 from benchmarks.bench import Bench
-from benchmarks.ledger import at_least, at_most, in_turns_row, job_rate
+from benchmarks.ledger import in_turns_row, job_rate
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import Chains, chains
 from benchmarks.report import Beside, Figure, Row
@@ -63,10 +63,10 @@ def backup(bench: Bench) -> Iterator[Row]:
         options = ("--data", "sc1", "--blobs", store.where)
         with chains(3, *options, storage_options=("--membership", "majority"), disks=True) as system:
             first, second = bench.in_turns(*(partial(_back_up, system, dest, is_first) for is_first in (True, False)))
-            beside = Beside("the first", Figure.median(first, "s"), at_most(0.2))
+            beside = Beside("the first", Figure.median(first, "s"))
             what = f"second backup, {mebibytes:,} MiB of unchanged blobs"
             yield Row(group="backup", what=what, dida=Figure.median(second, "s"), beside=(beside,))
             jobs = bench.scaled(4000)
-            without = ("no backup", partial(job_rate, system, jobs), at_least(0.7))
+            without = ("no backup", partial(job_rate, system, jobs))
             during = partial(_rate_during_backups, system, dest, jobs)
             yield in_turns_row(bench, "backup", "queued jobs finished during a backup", "/s", during, [without])

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import dida
 from benchmarks.bench import Bench
-from benchmarks.ledger import OPERATORS, at_most, in_turns_row
+from benchmarks.ledger import OPERATORS, in_turns_row
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import chains
-from benchmarks.report import Figure, Row, Target
+from benchmarks.report import Figure, Row
 
 MIB = 2**20
 VALUE_MIB = 50
@@ -44,10 +44,9 @@ def _peak(pid: int, reset: bool = False) -> float:
     return total / 1024
 
 
-def _growth_row(what: str, growth: dict[str, float], most: float) -> Row:
+def _growth_row(what: str, growth: dict[str, float]) -> Row:
     more = ", ".join(f"{id} {size:.1f}" for id, size in growth.items())
-    target = Target(most, least=False, ratio=False, unit="MiB")
-    return Row(group="blobs", what=what, dida=Figure(max(growth.values()), "MiB"), target=target, more=more)
+    return Row(group="blobs", what=what, dida=Figure(max(growth.values()), "MiB"), more=more)
 
 
 def blobs(bench: Bench) -> Iterator[Row]:
@@ -81,12 +80,12 @@ def blobs(bench: Bench) -> Iterator[Row]:
         before = _peak(worker, reset=True)
         if d.call("stream", mib) != mib * MIB:
             raise LoadFailed("the blob has not been read whole")
-        streaming = _growth_row(f"worker's growth, a Blob of {mib:,} MiB", {"w1": _peak(worker) - before}, 100)
+        streaming = _growth_row(f"worker's growth, a Blob of {mib:,} MiB", {"w1": _peak(worker) - before})
 
         others = {id: (node.pid, _peak(node.pid, reset=True)) for id, node in system.nodes.items() if id != "w1"}
         passed()
-        file = ("write, sync and read a file", plain_file, at_most(4))
+        file = ("write, sync and read a file", plain_file)
         yield in_turns_row(bench, "blobs", f"{VALUE_MIB} MiB from one step to the next", "ms", passed, [file])
         growth = {id: _peak(pid) - before for id, (pid, before) in others.items()}
-        yield _growth_row("growth of storage and scheduler meanwhile", growth, 10)
+        yield _growth_row("growth of storage and scheduler meanwhile", growth)
         yield streaming

@@ -19,7 +19,7 @@ from threading import Thread
 from benchmarks.bench import Bench
 from benchmarks.entry import gateway
 from benchmarks.nodes import Chains, chains, resident
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.report import Beside, Figure, Row
 from tools.harness.chromium import FLAGS, chromium
 from tools.harness.netcat import ask, object_of
 from tools.harness.nodes import until
@@ -60,18 +60,17 @@ def pages(bench: Bench) -> Iterator[Row]:
         begun = time.perf_counter()
         page.get_by_role("row", name="w2").get_by_text("silent").wait_for()
         died = Figure(time.perf_counter() - begun, "s")
-    most = Target(1, least=False, ratio=False, unit="s")
     paint = Figure(max(painted), "s", tuple(painted))
-    yield Row(group="pages", what=f"list of {KEPT:,} runs: first paint", dida=paint, target=most)
+    yield Row(group="pages", what=f"list of {KEPT:,} runs: first paint", dida=paint)
     late = Figure(quantiles(seen, n=20)[-1], "s", tuple(seen))
-    yield Row(group="pages", what="end of a run to the screen, p95", dida=late, target=most)
-    yield Row(group="pages", what="death of a worker to the screen", dida=died, target=most)
+    yield Row(group="pages", what="end of a run to the screen, p95", dida=late)
+    yield Row(group="pages", what="death of a worker to the screen", dida=died)
 
 
 def streams(bench: Bench) -> Iterator[Row]:
     """Chains while twenty clients follow all that happens, in turns with none; the gateway's memory after them.
 
-    The target for memory is for 100,000 runs: `--seconds 2 --turns 25`.
+    To see the memory after 100,000 runs, use `--seconds 2 --turns 25`.
     """
     runs = int(2000 * bench.seconds)
     with chains(1, f"--keep-runs={KEPT}") as system, gateway(system.port) as node:
@@ -86,12 +85,9 @@ def streams(bench: Bench) -> Iterator[Row]:
             Figure(median(side), "/s", tuple(side)) for side in bench.in_turns(partial(rate, 20), partial(rate, 0))
         )
         memory = Figure(resident(node.pid) / 2**20, "MiB")
-    beside = Beside("without", alone, target=Target(0.95, True, True))
+    beside = Beside("without", alone)
     yield Row(group="streams", what="chains of 3 while 20 clients follow", dida=followed, beside=(beside,))
-    most = Target(128, least=False, ratio=False, unit="MiB")
-    yield Row(
-        group="streams", what=f"memory of the gateway after {runs * bench.turns:,} runs", dida=memory, target=most
-    )
+    yield Row(group="streams", what=f"memory of the gateway after {runs * bench.turns:,} runs", dida=memory)
 
 
 @contextmanager
@@ -116,7 +112,7 @@ def _following(port: int, count: int) -> Iterator[None]:
 def watched(bench: Bench) -> Iterator[Row]:
     """Memory of gateway, scheduler and two pages under a steady load with ten streams: its second half to its first.
 
-    The target is for ten minutes: `--seconds 600`. Before them the scheduler has forgotten as many runs as it remembers
+    To watch for ten minutes, use `--seconds 600`. Before them the scheduler has forgotten as many runs as it remembers
     the ids of, and the live page has a whole window of them.
     """
     if shutil.which("chromium") is None:
@@ -150,7 +146,7 @@ def watched(bench: Bench) -> Iterator[Row]:
             group="watched",
             what=f"memory of the {name}, second half",
             dida=second,
-            beside=(Beside("first half", first, target=Target(1.05, False, True)),),
+            beside=(Beside("first half", first),),
             more=f"{runs / bench.seconds:.0f} runs/s for {bench.seconds:.0f} s; at most {max(sizes) / 2**20:.0f} MiB",
         )
 

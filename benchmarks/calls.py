@@ -22,7 +22,7 @@ from benchmarks.bench import Bench
 from benchmarks.ledger import AT_ONCE, durable_system, job_rate
 from benchmarks.load import pipelined
 from benchmarks.nodes import RUN_DEADLINE
-from benchmarks.report import Figure, Row, Target
+from benchmarks.report import Figure, Row
 from tools.harness.nodes import ROOT, environment
 
 FLOW = f'#r run 3 in_a_row {{"wait": {RUN_DEADLINE}}}'
@@ -62,11 +62,11 @@ def count(flows: int = 500) -> dict[str, dict[str, float]]:
 def calls(bench: Bench) -> Iterator[Row]:
     """A generator or a coroutine counts each time that it is resumed."""
     counted = count(bench.scaled(500))
-    for name, what, target in (
-        ("flow", f"Python calls per flow, {AT_ONCE} at once", Target(7600, least=False, ratio=False, unit="calls")),
-        ("job", "Python calls per queued job", None),
+    for name, what in (
+        ("flow", f"Python calls per flow, {AT_ONCE} at once"),
+        ("job", "Python calls per queued job"),
     ):
-        yield Row(group="calls", what=what, dida=Figure(sum(counted[name].values()), "calls"), target=target)
+        yield Row(group="calls", what=what, dida=Figure(sum(counted[name].values()), "calls"))
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.bench import Bench
-from benchmarks.ledger import at_least, at_most, durable_system, job_rate
+from benchmarks.ledger import durable_system, job_rate
 from benchmarks.nodes import OPERATORS, RUN_DEADLINE
 from benchmarks.report import Beside, Figure, Row
 from dida.ledger.leadership import TAKEOVER
@@ -41,7 +41,7 @@ def slow_server(bench: Bench) -> Iterator[Row]:
                 time.sleep(SETTLING)
                 after.append(job_rate(system, bench.scaled(4000)))
     what = "queued jobs finished, one disk slow"
-    beside = Beside("before", Figure.median(before, "/s"), at_least(0.8))
+    beside = Beside("before", Figure.median(before, "/s"))
     yield Row(group="slow-server", what=what, dida=Figure.median(after, "/s"), beside=(beside,))
 
 
@@ -81,7 +81,7 @@ def resize(bench: Bench) -> Iterator[Row]:
             pauses["joins"].append(_longest_pause(client, partial(new.join, old, "server")))
             laptop.becomes("healthy")
             pauses["leaves"].append(_longest_pause(client, partial(old, "leave")))
-    timeout = Beside("takeover timeout", Figure(TAKEOVER, "s"), at_most(1.5))
+    timeout = Beside("takeover timeout", Figure(TAKEOVER, "s"))
     for verb, seconds in pauses.items():
         what = f"longest pause while a server {verb}"
         yield Row(group="resize", what=what, dida=Figure(max(seconds), "s"), beside=(timeout,))

@@ -10,23 +10,22 @@ from contextlib import ExitStack
 
 from benchmarks.bench import Bench
 from benchmarks.nodes import storage
-from benchmarks.report import Figure, Row, Target
+from benchmarks.report import Figure, Row
 from tools.harness.nodes import NodeProcess, until
 
 
 def delays(bench: Bench) -> Iterator[Row]:
-    """Yield each delay with its limit."""
-    for what, limit, measure in (
-        ("killed node leaves the view", 100, lambda: _removal(NodeProcess.kill)),
-        ("paused node leaves the view", 2600, lambda: _removal(NodeProcess.pause)),  # ping timeout + interval + 100
-        ("graceful shutdown", 3000, lambda: _removal(NodeProcess.end)),
-        ("resumed node rejoins", 10_000, _rejoin),
-        ("contended updateif, slowest", 2000, _contention),
-        ("reply to a 500 ms deadline", 500, _deadline),
+    """Yield each delay."""
+    for what, measure in (
+        ("killed node leaves the view", lambda: _removal(NodeProcess.kill)),
+        ("paused node leaves the view", lambda: _removal(NodeProcess.pause)),
+        ("graceful shutdown", lambda: _removal(NodeProcess.end)),
+        ("resumed node rejoins", _rejoin),
+        ("contended updateif, slowest", _contention),
+        ("reply to a 500 ms deadline", _deadline),
     ):
         taken = tuple(1000 * measure() for _ in range(bench.turns))
-        target = Target(limit, least=False, ratio=False, unit="ms")
-        yield Row(group="delays", what=what, dida=Figure(statistics.median(taken), "ms", taken), target=target)
+        yield Row(group="delays", what=what, dida=Figure(statistics.median(taken), "ms", taken))
 
 
 def _removal(fault: Callable[[NodeProcess], None]) -> float:

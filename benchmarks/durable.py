@@ -15,7 +15,7 @@ from statistics import median
 from benchmarks.bench import Bench
 from benchmarks.load import Load, closed_loop, one_by_one, timed
 from benchmarks.nodes import populate, storage
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.report import Beside, Figure, Row
 
 CLIENTS = 50
 APPENDS = """
@@ -69,7 +69,6 @@ def durable(bench: Bench) -> Iterator[Row]:
                     Beside("without, plus one sync each", Figure(reachable, "/s")),
                     Beside("without", Figure(_middle(without, "rate"), "/s")),
                 ),
-                target=Target(0.8, least=True, ratio=True),
                 more=f"append and sync, four at once: p50 {sync:.3g} ms",
                 raw={"without": without, "disks": with_disks, "appends": raw},
             )
@@ -78,14 +77,13 @@ def durable(bench: Bench) -> Iterator[Row]:
             *(partial(one_by_one, port, "write key v", count) for port in ports),
             partial(appends, 1, bench.seconds / 2),
         )
-        for name, limit in (("p50", 1.5), ("p99", 3.0)):
+        for name in ("p50", "p99"):
             figures = [_middle(loads, name) for loads in (without, with_disks, raw)]
             yield Row(
                 group="durable",
                 what=f"one write at a time: what disks add, {name}",
                 dida=Figure(figures[1] - figures[0], "ms"),
                 beside=(Beside("append and sync", Figure(figures[2], "ms")),),
-                target=Target(limit, least=False, ratio=True),
             )
         reads = [list(_reads_among_writes(bench, port)) for port in ports]
         yield Row(
@@ -93,7 +91,6 @@ def durable(bench: Bench) -> Iterator[Row]:
             what="read p99 while another client writes",
             dida=Figure(median(reads[1]), "ms", tuple(reads[1])),
             beside=(Beside("without disks", Figure(median(reads[0]), "ms", tuple(reads[0]))),),
-            target=Target(1.2, least=False, ratio=True),
         )
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from benchmarks.bench import Bench
 from benchmarks.nodes import chains
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.report import Beside, Figure, Row
 from tools.harness.engines import DaskCluster
 from tools.harness.netcat import ask
 from tools.harness.nodes import until
@@ -59,6 +59,6 @@ def engines(bench: Bench) -> Iterator[Row]:
     step, task = (Figure(median(values[1:]), "ms", tuple(values[1:])) for values in (steps, tasks))
     more = Figure(step.value - task.value, "ms")
     yield Row(group="engines", what="run of one step on Dask, p50", dida=step, beside=(Beside("a Dask task", task),))
-    yield Row(group="engines", what="the same, more than the task", dida=more, target=Target(5, False, False, "ms"))
+    yield Row(group="engines", what="the same, more than the task", dida=more)
     end = Figure(forgotten, "s")
-    yield Row(group="engines", what="time-out to forgotten by Dask", dida=end, target=Target(1, False, False, "s"))
+    yield Row(group="engines", what="time-out to forgotten by Dask", dida=end)

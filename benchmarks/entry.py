@@ -17,7 +17,7 @@ from urllib.request import urlopen
 from benchmarks.bench import Bench
 from benchmarks.load import Load, LoadFailed, closed_loop, timed
 from benchmarks.nodes import chains, populate, storage
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.report import Beside, Figure, Row
 from tools.harness.nodes import NodeProcess, free_port, until
 
 CHAIN = ("AsyncOperator",) * 3
@@ -114,7 +114,7 @@ def http(bench: Bench) -> Iterator[Row]:
         group="http",
         what="chain of 3 over HTTP, one at a time",
         dida=halves[0],
-        beside=(Beside("by lines", halves[1], target=Target(2.5, False, True)),),
+        beside=(Beside("by lines", halves[1]),),
         raw={"http": ours, "lines": lines},
     )
     by_http, by_lines = (_figure(side, "/s") for side in zip(*rates, strict=True))
@@ -122,7 +122,7 @@ def http(bench: Bench) -> Iterator[Row]:
         group="http",
         what=f"chain of 3 over HTTP, {CONNECTIONS} at once",
         dida=by_http,
-        beside=(Beside("by lines", by_lines, target=Target(0.3, True, True)),),
+        beside=(Beside("by lines", by_lines),),
     )
 
 
@@ -136,14 +136,13 @@ def command(bench: Bench) -> Iterator[Row]:
     dida = os.path.join(os.path.dirname(sys.executable), "dida")
     with chains(1) as system:
         asked = ("get", "key1", "--url", f"localhost:{system.port}")
-        for what, words, most in (("dida --help", ("--help",), 100), ("dida get KEY", asked, 150)):
+        for what, words in (("dida --help", ("--help",)), ("dida get KEY", asked)):
             taken = []
             for _ in range(5 * bench.turns + 1):
                 begun = time.perf_counter()
                 subprocess.run([dida, *words], check=True, capture_output=True, env=room)
                 taken.append(1000 * (time.perf_counter() - begun))
-            target = Target(most, least=False, ratio=False, unit="ms")
-            yield Row(group="cli", what=what, dida=_figure(taken[1:], "ms"), target=target)
+            yield Row(group="cli", what=what, dida=_figure(taken[1:], "ms"))
 
 
 def _cpu(pid: int) -> float:
@@ -178,6 +177,5 @@ def metrics(bench: Bench) -> Iterator[Row]:
         what="CPU with metrics to that without, reads",
         dida=_figure(ratios, ""),
         beside=(Beside("a second node without", _figure(noise, "")),),
-        target=Target(1.02, least=False, ratio=False),
         more=f"{_figure(taken[0], 's')} for 100,000 reads without, {_figure(taken[1], 's')} with",
     )

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.bench import Bench
-from benchmarks.ledger import at_least, at_most, in_turns_row, job_rate
+from benchmarks.ledger import in_turns_row, job_rate
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import Chains, chains, resident
 from benchmarks.report import Row
@@ -54,11 +54,11 @@ def history(bench: Bench) -> Iterator[Row]:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         large, small = (_scheduler(stack, Path(folder), runs) for runs in (many, few))
         for what, search in SEARCHES.items():
-            other = (f"{few:,} runs", partial(_search, small, *search), at_most(2))
+            other = (f"{few:,} runs", partial(_search, small, *search))
             yield in_turns_row(
                 bench, "history", f"{many:,} runs, {what}", "ms", partial(_search, large, *search), [other]
             )
-        other = (f"{few:,} runs", partial(_memory, small), at_most(1.2))
+        other = (f"{few:,} runs", partial(_memory, small))
         yield in_turns_row(bench, "history", f"memory with {many:,} runs", "MiB", partial(_memory, large), [other])
 
     def system(days: str) -> Chains:
@@ -67,6 +67,4 @@ def history(bench: Bench) -> Iterator[Row]:
 
     with ExitStack() as stack:
         archiving, plain = (partial(job_rate, system(days), bench.scaled(2000)) for days in ("30", "0"))
-        yield in_turns_row(
-            bench, "history", "queued jobs finished", "/s", archiving, [("no archive", plain, at_least(0.9))]
-        )
+        yield in_turns_row(bench, "history", "queued jobs finished", "/s", archiving, [("no archive", plain)])

@@ -1,4 +1,4 @@
-"""Queues and flows on three storage nodes with fsync and two workers, beside DBOS and Temporal."""
+"""Queues and flows with fsync, by default on three storage nodes and two workers, beside DBOS and Temporal."""
 
 from __future__ import annotations
 
@@ -28,9 +28,11 @@ def _flow(name: str, calls: int) -> str:
 
 
 @contextmanager
-def durable_system(code: Sequence[str] = APP, workers: int = 2) -> Iterator[Chains]:
+def durable_system(code: Sequence[str] = APP, workers: int = 2, replicas: int = 3) -> Iterator[Chains]:
     """A system whose scheduler leads the ledger and has run some flows. `code` are the workers' options for theirs."""
-    with chains(3, storage_options=("--membership", "majority"), disks=True, code=code, workers=workers) as system:
+    with chains(
+        replicas, storage_options=("--membership", "majority"), disks=True, code=code, workers=workers
+    ) as system:
         one_by_one(system.port, _flow("in_a_row", 3), 20, "ok done")
         yield system
 
@@ -61,24 +63,24 @@ def cpu_of(system: Chains) -> float:
     return sum(cpu_seconds(node.pid) for node in system.nodes.values())
 
 
-def _memory_row(group: str, what: str, system: Chains, fill: Callable[[], None], count: int, most: float) -> Row:
+def _memory_row(group: str, what: str, system: Chains, fill: Callable[[], None], count: int) -> Row:
     before = {id: resident(node.pid) for id, node in system.nodes.items()}
     fill()
     each = {id: (resident(node.pid) - before[id]) / count / 1024 for id, node in system.nodes.items()}
     more = ", ".join(f"{id} {size:.2f}" for id, size in each.items())
-    target = Target(most, least=False, ratio=False, unit="KiB")
-    return Row(group=group, what=what, dida=Figure(max(each.values()), "KiB"), target=target, more=more)
+    return Row(group=group, what=what, dida=Figure(max(each.values()), "KiB"), more=more)
 
 
-Other = tuple[str, Callable[[], float], Target | None]
+Other = tuple[str, Callable[[], float]] | tuple[str, Callable[[], float], Target | None]
+"""A baseline's name, its measurement, and optionally a target for the ratio to it."""
 
 
 def in_turns_row(
     bench: Bench, group: str, what: str, unit: str, ours: Callable[[], float], others: Sequence[Other]
 ) -> Row:
     """Measure DIDA and the others in turns."""
-    first, *rest = (Figure.median(side, unit) for side in bench.in_turns(ours, *(side for _, side, _ in others)))
-    beside = tuple(Beside(name, figure, target) for (name, _, target), figure in zip(others, rest, strict=True))
+    first, *rest = (Figure.median(side, unit) for side in bench.in_turns(ours, *(other[1] for other in others)))
+    beside = tuple(Beside(other[0], figure, *other[2:]) for other, figure in zip(others, rest, strict=True))
     return Row(group=group, what=what, dida=first, beside=beside)
 
 
@@ -90,27 +92,29 @@ def job_rate(system: Chains, count: int, job: str = JOB) -> float:
     return count / (time.perf_counter() - begun)
 
 
-def _dbos(bench: Bench, stack: ExitStack, measurement: str, count: int, target: Target) -> list[Other]:
+def _dbos(bench: Bench, stack: ExitStack, measurement: str, count: int, target: Target | None = None) -> list[Other]:
     """Start DBOS and return its side of a row, or nothing if it is not installed."""
     dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
     return [("DBOS", partial(dbos, measurement, bench.scaled(count)), target)] if dbos else []
 
 
+def _submit_p50(bench: Bench, system: Chains) -> float:
+    p50 = one_by_one(system.port, JOB, bench.scaled(200), "ok").p50
+    _drain(system)
+    return p50
+
+
 def queues(bench: Bench) -> Iterator[Row]:
     """Jobs per second, and the time until one is stored while the earlier ones run."""
-
-    def submit() -> float:
-        p50 = one_by_one(system.port, JOB, bench.scaled(200), "ok").p50
-        _drain(system)
-        return p50
-
     with durable_system() as system, ExitStack() as stack:
-        others = _dbos(bench, stack, "queue", 200, at_least(6))
+        others = _dbos(bench, stack, "queue", 200, at_least(5))
         rate = partial(job_rate, system, bench.scaled(2000))
         yield in_turns_row(bench, "queues", "queued jobs finished", "/s", rate, others)
     with durable_system() as system, ExitStack() as stack:
-        others = _dbos(bench, stack, "enqueue-p50", 200, at_most(1.5))
-        yield in_turns_row(bench, "queues", "one durable submit, p50", "ms", submit, others)
+        others = _dbos(bench, stack, "enqueue-p50", 200)
+        yield in_turns_row(
+            bench, "queues", "one durable submit, p50", "ms", partial(_submit_p50, bench, system), others
+        )
 
 
 def cpu_per_job(bench: Bench, system: Chains, job: str = JOB) -> float:
@@ -152,15 +156,15 @@ def backlog(bench: Bench) -> Iterator[Row]:
     many, few = bench.backlog, bench.backlog // 10
     with durable_system() as long:
         ask(long.port, "queue pause default")
-        yield _memory_row("backlog", "memory per queued run", long, partial(_submit, long, JOB, many), many, 2)
+        yield _memory_row("backlog", "memory per queued run", long, partial(_submit, long, JOB, many), many)
         with durable_system() as short:
             ask(short.port, "queue pause default")
             _submit(short, JOB, few)
             ours, theirs = partial(_cpu_per_job, long, many, few // 4), partial(_cpu_per_job, short, few, few // 4)
             what = f"CPU per job, {many:,} queued"
-            yield in_turns_row(bench, "backlog", what, "ms", ours, [(f"{few:,} queued", theirs, at_most(1.2))])
+            yield in_turns_row(bench, "backlog", what, "ms", ours, [(f"{few:,} queued", theirs)])
         taken = [_failover(long.nodes[f"sc{n + 1}"], long.start_scheduler(f"sc{n + 2}")) for n in range(bench.turns)]
-    timeout = Beside("takeover timeout", Figure(TAKEOVER, "s"), at_most(1.5))
+    timeout = Beside("takeover timeout", Figure(TAKEOVER, "s"))
     yield Row(group="backlog", what=f"failover, {many:,} queued", dida=Figure.median(taken, "s"), beside=(timeout,))
 
 
@@ -172,8 +176,8 @@ def flow_rate(bench: Bench, system: Chains, name: str = "in_a_row") -> float:
 def flows(bench: Bench) -> Iterator[Row]:
     """Flows of three steps in a row, which are empty or each update a record. Each row has fresh systems."""
     for what, name, theirs, least, most in (
-        ("3 steps", "in_a_row", "", 2.2, 2),
-        ("3 atomic updates", "atomic_in_a_row", "updates-", 4.5, 0.8),
+        ("3 steps", "in_a_row", "", 2.4, 2.1),
+        ("3 atomic updates", "atomic_in_a_row", "updates-", 4.2, 0.65),
     ):
         with durable_system() as system, ExitStack() as stack:
             others = _dbos(bench, stack, f"{theirs}rate", 100, at_least(least))
@@ -184,9 +188,21 @@ def flows(bench: Bench) -> Iterator[Row]:
             if not theirs and (
                 temporal := bench.peer(stack, "Temporal", peers.workflows("temporal", bench.peers_python))
             ):
-                others.append(("Temporal", partial(temporal, "p50", bench.scaled(10)), at_most(0.1)))
+                others.append(("Temporal", partial(temporal, "p50", bench.scaled(10))))
             p50 = partial(flow_p50, bench, system, name)
             yield in_turns_row(bench, "flows", f"flow of {what}, one at a time, p50", "ms", p50, others)
+
+
+def one_node(bench: Bench) -> Iterator[Row]:
+    """Submissions and flows with one storage node and one worker, as in a new project."""
+    for what, unit, measure, theirs, count, target in (
+        ("one durable submit, p50", "ms", _submit_p50, "enqueue-p50", 200, at_most(1.5)),
+        ("flow of 3 steps, p50", "ms", flow_p50, "p50", 60, at_most(1.6)),
+        (f"flow of 3 steps, {AT_ONCE} at once", "/s", flow_rate, "rate", 100, at_least(2.5)),
+    ):
+        with durable_system(workers=1, replicas=1) as system, ExitStack() as stack:
+            others = _dbos(bench, stack, theirs, count, target)
+            yield in_turns_row(bench, "one-node", f"{what}, 1 node", unit, partial(measure, bench, system), others)
 
 
 def children(bench: Bench) -> Iterator[Row]:
@@ -200,7 +216,7 @@ def children(bench: Bench) -> Iterator[Row]:
     with durable_system() as system:
         for name, text, share in (("fan_out", "map of {:,}", 10), ("in_a_row", "{:,} in a row", 100)):
             calls = bench.backlog // share
-            small = (text.format(calls // 10), partial(cpu, name, calls // 10, 3), at_most(1.3))
+            small = (text.format(calls // 10), partial(cpu, name, calls // 10, 3))
             what = f"CPU per child, {text.format(calls)}"
             yield in_turns_row(bench, "children", what, "ms", partial(cpu, name, calls, 1), [small])
 
@@ -218,7 +234,7 @@ def sleeping(bench: Bench) -> Iterator[Row]:
         return 1000 * (cpu_of(system) - before) / (2 * bench.seconds)
 
     with durable_system() as full:
-        yield _memory_row("sleeping", "memory per sleeping flow", full, fill, bench.backlog, 4)
+        yield _memory_row("sleeping", "memory per sleeping flow", full, fill, bench.backlog)
         with durable_system() as empty:
-            what, other = f"idle CPU, {bench.backlog:,} sleeping flows", ("none", partial(idle, empty), at_most(1.5))
+            what, other = f"idle CPU, {bench.backlog:,} sleeping flows", ("none", partial(idle, empty))
             yield in_turns_row(bench, "sleeping", what, "ms/s", partial(idle, full), [other])

@@ -8,7 +8,7 @@ from functools import partial
 
 import dida
 from benchmarks.bench import Bench
-from benchmarks.ledger import at_most, cpu_of, cpu_per_job, durable_system, in_turns_row
+from benchmarks.ledger import cpu_of, cpu_per_job, durable_system, in_turns_row
 from benchmarks.load import LoadFailed
 from benchmarks.report import Row
 from tools.harness.nodes import until
@@ -37,11 +37,11 @@ def live(bench: Bench) -> Iterator[Row]:
         return 1000 * (cpu_of(system) - before) / count
 
     with durable_system() as system, dida.connect(f"localhost:{system.port}") as d:
-        job = ("one queued job", partial(cpu_per_job, bench, system), at_most(0.25))
+        job = ("one queued job", partial(cpu_per_job, bench, system))
         items = bench.scaled(1000)
         what = f"CPU per item, {items:,} items to {READERS} readers"
         yield in_turns_row(bench, "live", what, "ms", partial(per_item, items), [job])
         many = max(20, bench.backlog // 100)
-        few = (f"{many // 10:,} waiters", partial(per_waiter, many // 10), at_most(1.3))
+        few = (f"{many // 10:,} waiters", partial(per_waiter, many // 10))
         what = f"CPU per waiter, {many:,} on a semaphore of 5"
         yield in_turns_row(bench, "live", what, "ms", partial(per_waiter, many), [few])

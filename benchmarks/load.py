@@ -20,7 +20,6 @@ from attrs import frozen
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT
 
-SOURCE = Path(__file__).with_name("lineload.c")
 BUILD = ROOT / "build"
 _PRINTED = re.compile(r"(\d+) req/s p50 (\d+) us p99 (\d+) us errors (\d+)(?: last: (.*))?")
 
@@ -44,13 +43,18 @@ class Load:
 
 def lineload() -> Path:
     """Return the load generator, compiled if necessary."""
-    program = BUILD / "lineload"
-    if not program.exists() or program.stat().st_mtime < SOURCE.stat().st_mtime:
+    return compiled("lineload")
+
+
+def compiled(name: str, *options: str) -> Path:
+    """Return the program or library that is built from the C file of that name."""
+    source, program = Path(__file__).with_name(f"{name}.c"), BUILD / name
+    if not program.exists() or program.stat().st_mtime < source.stat().st_mtime:
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if compiler is None:
-            raise NoCompiler("no C compiler (cc) is here: rows that need the load generator are left out")
+            raise NoCompiler(f"no C compiler (cc) is here: rows that need {source.name} are left out")
         BUILD.mkdir(exist_ok=True)
-        subprocess.run([compiler, "-O2", "-w", "-o", str(program), str(SOURCE)], check=True)
+        subprocess.run([compiler, "-O2", "-w", "-o", str(program), str(source), *options], check=True)
     return program
 
 

@@ -47,7 +47,7 @@ class ChainLoad:
     rate: float
 
 
-def _program(name: str) -> str:
+def find_program(name: str) -> str:
     found = shutil.which(name) or max(map(str, Path("/usr/lib/postgresql").glob(f"*/bin/{name}")), default=None)
     if found is None:
         raise Missing(f"{name} is not on the PATH ({PACKAGES[name]})")
@@ -63,18 +63,23 @@ def _process(*words: str, cwd: str, user: str | None = None) -> Iterator[None]:
     try:
         yield
     finally:
-        process.terminate()
-        try:
-            process.wait(10)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+        stop(process)
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    """Ask a process to end, and kill it if it does not."""
+    process.terminate()
+    try:
+        process.wait(10)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
 
 
 @contextmanager
 def redis() -> Iterator[int]:
     """The port of a Redis that keeps everything in memory."""
-    port, server = free_port(), _program("redis-server")
+    port, server = free_port(), find_program("redis-server")
     with (
         tempfile.TemporaryDirectory() as folder,
         _process(server, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "no", cwd=folder),
@@ -85,7 +90,7 @@ def redis() -> Iterator[int]:
 
 def redis_loads(seconds: float) -> dict[str, float]:
     """GET and SET a second with 50 connections, as redis-benchmark says."""
-    benchmark = _program("redis-benchmark")
+    benchmark = find_program("redis-benchmark")
     with redis() as port:
         words = [benchmark, "-p", str(port), "-c", "50", "-n", str(int(50_000 * seconds)), "-t", "get,set", "--csv"]
         printed = subprocess.run(words, capture_output=True, text=True, check=True, timeout=TIMEOUT).stdout
@@ -99,7 +104,7 @@ def redis_loads(seconds: float) -> dict[str, float]:
 @contextmanager
 def etcd(nodes: int = 3) -> Iterator[int]:
     """The client port of the leader of a group of etcd nodes on this machine."""
-    program = _program("etcd")
+    program = find_program("etcd")
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         ports = [(free_port(), free_port()) for _ in range(nodes)]
@@ -132,7 +137,7 @@ def _leads(port: int) -> bool:
 
 @contextmanager
 def _postgres(folder: str, port: int) -> Iterator[str]:
-    programs = Path(_program("initdb")).resolve().parent
+    programs = Path(find_program("initdb")).resolve().parent
     user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
     if user:
         shutil.chown(folder, user)
@@ -149,7 +154,7 @@ def _postgres(folder: str, port: int) -> Iterator[str]:
 @contextmanager
 def _temporal(folder: str, port: int) -> Iterator[str]:
     options = ("--headless", "--db-filename", "data", "--ip", "127.0.0.1", "--port", str(port))
-    with _process(_program("temporal"), "server", "start-dev", *options, cwd=folder):
+    with _process(find_program("temporal"), "server", "start-dev", *options, cwd=folder):
         until("Temporal listens", lambda: listens(port))
         yield f"127.0.0.1:{port}"
 

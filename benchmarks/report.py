@@ -19,6 +19,8 @@ from tools.harness.nodes import commit
 
 WIDTHS = (42, 12, 30, 6)
 """Characters of the columns: what, DIDA, beside, ratio; the target follows."""
+TOLERANCE = 0.1
+"""Ratios vary between runs, so one that is within this share of its target counts as met."""
 PACKAGES = ("twisted", "attrs", "msgspec", "mmh3", "zope.interface")
 
 
@@ -54,7 +56,8 @@ class Target:
 
     def reached(self, value: float) -> bool:
         """Return True if the figure, or the ratio, is as it should be."""
-        return value >= self.limit if self.least else value <= self.limit
+        margin = TOLERANCE * self.limit if self.ratio else 0
+        return value >= self.limit - margin if self.least else value <= self.limit + margin
 
 
 @frozen

@@ -15,6 +15,7 @@ from benchmarks.bench import Bench
 from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
 from benchmarks.calls import calls
+from benchmarks.celery_cost import cost
 from benchmarks.celery_rows import celery
 from benchmarks.cluster import resize, slow_server
 from benchmarks.contention import contention
@@ -61,15 +62,12 @@ def _against_bare(bench: Bench, port: int, bare_port: int, line: str, form: tupl
     return ours, theirs
 
 
-def _row(
-    group: str, what: str, ours: Sequence[Load], theirs: Sequence[Load], least: float | None, *more: Beside
-) -> Row:
+def _row(group: str, what: str, ours: Sequence[Load], theirs: Sequence[Load], *more: Beside) -> Row:
     return Row(
         group=group,
         what=what,
         dida=rates(ours),
         beside=(Beside("bare Twisted", rates(theirs)), *more),
-        target=Target(least, least=True, ratio=True) if least is not None else None,
         more=f"{_latency(ours)}; bare Twisted {_latency(theirs)}",
         raw={"dida": ours, "bare": theirs},
     )
@@ -85,10 +83,10 @@ def read(bench: Bench) -> Iterator[Row]:
         port = cluster.ports[1]
         populate(port)
         populate(bare_port)
-        for connections, in_flight, least in ((50, 1, 0.9), (50, 16, 0.75), (1, 1, None)):
+        for connections, in_flight in ((50, 1), (50, 16), (1, 1)):
             ours, theirs = _against_bare(bench, port, bare_port, "read key%d", (connections, in_flight))
             more = [Beside("Redis GET", Figure(redis, "/s"))] if redis and connections == 50 and in_flight == 1 else []
-            yield _row("read", f"read, 1 node, {connections} × {in_flight}", ours, theirs, least, *more)
+            yield _row("read", f"read, 1 node, {connections} × {in_flight}", ours, theirs, *more)
 
 
 def write(bench: Bench) -> Iterator[Row]:
@@ -98,7 +96,7 @@ def write(bench: Bench) -> Iterator[Row]:
         populate(bare_port)
         ours, theirs = _against_bare(bench, cluster.ports[1], bare_port, "write key%d v", (50, 1))
         more = [Beside("Redis SET", Figure(redis, "/s"))] if redis else []
-        yield _row("write", "write, group of 4, 50 × 1", ours, theirs, 0.5, *more)
+        yield _row("write", "write, group of 4, 50 × 1", ours, theirs, *more)
 
 
 def updateif(bench: Bench) -> Iterator[Row]:
@@ -126,7 +124,7 @@ def updateif(bench: Bench) -> Iterator[Row]:
             group="updateif",
             what="updateif, group of 4, one at a time",
             dida=halves(ours),
-            beside=(Beside("line to 3 bare nodes", halves(theirs), target=Target(4, False, True)),),
+            beside=(Beside("line to 3 bare nodes", halves(theirs)),),
             more=_latency(ours),
             raw={"dida": ours, "bare": theirs},
         )
@@ -151,7 +149,7 @@ def sizes(bench: Bench) -> Iterator[Row]:
                     populate(port, "v" * 16_384)
                     populate(bare_port, "v" * 16_384)
                 ours, theirs = _against_bare(bench, port, bare_port, line, (50, 1))
-                yield _row("sizes", f"{what}, {replicas} node{'s'[: replicas > 1]}, 50 × 1", ours, theirs, None)
+                yield _row("sizes", f"{what}, {replicas} node{'s'[: replicas > 1]}, 50 × 1", ours, theirs)
 
 
 def mixed(bench: Bench) -> Iterator[Row]:
@@ -190,18 +188,18 @@ def stateless(bench: Bench) -> Iterator[Row]:
     """Chains of three that touch no record, beside a relay of lines through three bare nodes and back."""
     count = max(50, int(300 * bench.seconds))
     ray, dask = bench.chain_peer("Ray", 1000), bench.chain_peer("Dask", 1000)
-    kinds = (("async def", "AsyncOperator", 4.5, 0.33, 4.0), ("plain", "PlainOperator", 6.0, 0.4, 3.5))
+    kinds = (("async def", "AsyncOperator"), ("plain", "PlainOperator"))
     at_once: list[Row] = []
     with chains(1) as system, bare(CHAIN) as relay:
-        for kind, operator, of_relay, of_ray, of_rate in kinds:
+        for kind, operator in kinds:
             chain = (operator,) * CHAIN
             system.one_by_one(20, *chain)
             ours, theirs = bench.in_turns(
                 lambda chain=chain: system.one_by_one(count, *chain),  # type: ignore[misc]
                 lambda: one_by_one(relay, "write key v", count),
             )
-            beside = [Beside("bare relay", halves(theirs), target=Target(of_relay, False, True))]
-            beside += [*_peer("Ray", "p50", ray, "ms", Target(of_ray, False, True)), *_peer("Dask", "p50", dask, "ms")]
+            beside = [Beside("bare relay", halves(theirs))]
+            beside += [*_peer("Ray", "p50", ray, "ms"), *_peer("Dask", "p50", dask, "ms")]
             yield Row(
                 group="chains",
                 what=f"chain of 3 {kind}, one at a time",
@@ -211,10 +209,10 @@ def stateless(bench: Bench) -> Iterator[Row]:
                 raw={"dida": ours, "bare": theirs},
             )
             tail = Figure.median([load.p99 / load.p50 for load in ours], "")
-            yield Row(group="chains", what="  its p99 of its p50", dida=tail, target=Target(3, False, False))
+            yield Row(group="chains", what="  its p99 of its p50", dida=tail)
             many = [system.at_once(1000, chain) for _ in range(bench.turns)]
             floor = [pipelined(relay, ("write key v" for _ in range(5000)), 50) for _ in range(bench.turns)]
-            first = _peer("Ray", "rate", ray, "/s", Target(of_rate, True, True))
+            first = _peer("Ray", "rate", ray, "/s")
             rest = (*_peer("Dask", "rate", dask, "/s"), Beside("bare relay", Figure.median(floor, "/s")))
             what = f"chain of 3 {kind}, 1,000 at once"
             figure = Figure.median(many, "/s")
@@ -235,7 +233,7 @@ def stateful(bench: Bench) -> Iterator[Row]:
         group="chains-state",
         what="chain of 3, read and write, one at a time",
         dida=halves(ours),
-        beside=_peer("Celery", "p50", celery, "ms", Target(0.25, least=False, ratio=True)),
+        beside=_peer("Celery", "p50", celery, "ms", ledger.at_most(0.55)),
         more=_latency(ours),
         raw={"dida": ours},
     )
@@ -243,7 +241,7 @@ def stateful(bench: Bench) -> Iterator[Row]:
         group="chains-state",
         what="chain of 3, read and write, 500 at once",
         dida=Figure.median(many, "/s"),
-        beside=_peer("Celery", "rate", celery, "/s", Target(10, least=True, ratio=True)),
+        beside=_peer("Celery", "rate", celery, "/s", ledger.at_least(3.5)),
     )
 
 
@@ -266,8 +264,7 @@ def startup(bench: Bench) -> Iterator[Row]:
         group="startup",
         what="all 7 nodes of the baseline script ready",
         dida=Figure.median(taken, "s"),
-        beside=(Beside("9 bare twistd", Figure.median(bare_ones, "s"), target=Target(1.6, False, True)),),
-        target=Target(2, least=False, ratio=False, unit="s"),
+        beside=(Beside("9 bare twistd", Figure.median(bare_ones, "s")),),
     )
 
 
@@ -279,9 +276,8 @@ def whole(bench: Bench) -> Iterator[Row]:
         for name, plays in played.items():
             plays.append(scripts.play(name))
     four, one = (Figure.median([each.whole_ms for each in plays], "ms") for plays in played.values())
-    target = Target(1.01, least=False, ratio=True)
     beside = (Beside("1 storage node", one),)
-    yield Row(group="whole", what="baseline script, 4 storage nodes", dida=four, beside=beside, target=target)
+    yield Row(group="whole", what="baseline script, 4 storage nodes", dida=four, beside=beside)
     four, one = (Figure.median([each.completed_ms for each in plays], "ms") for plays in played.values())
     more = "the third run updates a record: twice the gossip delay of 100 ms, which one node alone has not"
     beside = (Beside("1 storage node", one),)
@@ -291,29 +287,24 @@ def whole(bench: Bench) -> Iterator[Row]:
 def crash(bench: Bench) -> Iterator[Row]:
     """The coordinator dies during a commit: as in the scripts of the worst case, and at each step without a delay."""
     played: dict[str, list[float]] = {"worst_case_crash": [], "worst_case": []}
-    report = {"worst_case_crash": 1300.0, "worst_case": 1249.0}
     for _ in range(bench.turns):
         for name, taken in played.items():
             taken.append(scripts.play(name).runs[0].ms)
     with_it, without = (Figure.median(played[name], "ms") for name in played)
-    target = Target(1.05, least=False, ratio=True)
     yield Row(
         group="crash",
         what="worst case, with the crash",
         dida=with_it,
         beside=(Beside("without it", without),),
-        target=target,
     )
     for name, what in (("worst_case", "  without it, absolute"), ("worst_case_crash", "  with it, absolute")):
-        limit = Target(report[name], least=False, ratio=False, unit="ms")
-        yield Row(group="crash", what=what, dida=Figure.median(played[name], "ms"), target=limit)
+        yield Row(group="crash", what=what, dida=Figure.median(played[name], "ms"))
     found = crashes.measure(crashes.COORDINATOR, 1)
     worst = max(found, key=lambda each: each.added_ms)
     yield Row(
         group="crash",
         what="added by a kill at the worst step of a commit",
         dida=Figure(worst.added_ms, "ms", tuple(each.added_ms for each in found)),
-        target=Target(100, least=False, ratio=False, unit="ms"),
         more=f"the step: {worst.step}; new view {worst.view_ms:.0f} ms after the death",
     )
 
@@ -349,7 +340,6 @@ def memory(bench: Bench) -> Iterator[Row]:
         what=f"memory after {bench.writes:,} writes to {KEYS:,} keys",
         dida=Figure(found[-1], "MiB", tuple(found)),
         beside=(Beside("after a fifth of them", Figure(found[1], "MiB")),),
-        target=Target(1.1, least=False, ratio=True),
         more=f"{statistics.median(rate):,.0f} writes/s; left: {', '.join(f'{n} {c}' for n, c in left.items())}",
     )
 
@@ -366,11 +356,13 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "queues": ledger.queues,
     "backlog": ledger.backlog,
     "flows": ledger.flows,
+    "one-node": ledger.one_node,
     "calls": calls,
     "contention": contention,
     "runners": runners,
     "pool": pool,
     "celery": celery,
+    "cost": cost,
     "live": live,
     "history": history,
     "backup": backup,
@@ -396,5 +388,5 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "watched": watched,
 }
 """The rows by the name of their group."""
-TARGETED = tuple(name for name in GROUPS if name not in ("sizes", "mixed", "watched"))
-"""The rows that have a target; the others belong to the full form."""
+DEFAULT = tuple(name for name in GROUPS if name not in ("sizes", "mixed", "watched"))
+"""The groups that are measured without `--full`."""

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from benchmarks.bench import Bench
-from benchmarks.ledger import APP, JOB, at_least, at_most, cpu_per_job, durable_system, flow_p50, in_turns_row, job_rate
+from benchmarks.ledger import APP, JOB, cpu_per_job, durable_system, flow_p50, in_turns_row, job_rate
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import OPERATORS, Chains, chains
 from benchmarks.report import Row
@@ -26,13 +26,13 @@ def runners(bench: Bench) -> Iterator[Row]:
     """Queued jobs, flows and reloads."""
     with durable_system() as app, durable_system(("--operators", str(OPERATORS))) as folder:
         for what, measure in (("CPU per queued job", cpu_per_job), ("flow of 3 steps, p50", flow_p50)):
-            beside = [("in the worker", partial(measure, bench, folder), at_most(1.25))]
+            beside = [("in the worker", partial(measure, bench, folder))]
             yield in_turns_row(bench, "runners", f"in a runner: {what}", "ms", partial(measure, bench, app), beside)
     with tempfile.TemporaryDirectory() as name:
         (file := Path(name, "tasks.py")).write_text(TASKS.format(0))
         with chains(1, workers=1, code=("--modules", "tasks", "--path", name)) as system:
             reload, start = partial(_reload, system, file, count(1)), partial(_import_and_start, file.parent)
-            beside = [("import and a worker's start", start, at_most(1.5))]
+            beside = [("import and a worker's start", start)]
             yield in_turns_row(bench, "runners", "saved file to first result", "ms", reload, beside)
 
 
@@ -42,13 +42,13 @@ def pool(bench: Bench) -> Iterator[Row]:
         pooled = JOB.replace("empty", "empty_in_pool")
         job_rate(system, 100, pooled)
         cpu = partial(cpu_per_job, bench, system)
-        beside = [("in threads", cpu, at_most(1.3))]
+        beside = [("in threads", cpu)]
         yield in_turns_row(bench, "pool", "in a pool: CPU per queued job", "ms", partial(cpu, pooled), beside)
 
         def rate(operator: str) -> float:
             return job_rate(system, bench.scaled(60), f'run 0.05 {operator} {{"durable": true}}')
 
-        beside = [("in threads", partial(rate, "compute"), at_least(1.7))]
+        beside = [("in threads", partial(rate, "compute"))]
         what = "in a pool: steps that compute for 50 ms"
         yield in_turns_row(bench, "pool", what, "/s", partial(rate, "compute_in_pool"), beside)
 

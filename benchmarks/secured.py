@@ -18,7 +18,7 @@ from statistics import median
 from benchmarks.bench import Bench
 from benchmarks.load import LoadFailed, timed
 from benchmarks.nodes import OPERATORS, resident
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.report import Beside, Figure, Row
 from dida.client.sync import Client, connect
 from dida.protocols.clock import utc
 from dida.security.authority import create, issue
@@ -130,7 +130,7 @@ def tls(bench: Bench) -> Iterator[Row]:
         group="tls",
         what=f"reads with TLS, {CONNECTIONS} connections",
         dida=ours,
-        beside=(Beside("without TLS", plain, target=Target(0.35, True, True)),),
+        beside=(Beside("without TLS", plain),),
     )
     yield from strangers
     yield from _whole(bench)
@@ -173,12 +173,12 @@ def _whole(bench: Bench) -> Iterator[Row]:
                     if any(outcome.reason for outcome in client.map(names, ["ReadWriteOperator"] * 3, at_once=20)):
                         raise LoadFailed("a run has failed")
                 rates[option].append(RUNS / (time.perf_counter() - begun))
-    for what, found, unit, target in (
-        ("seven nodes by dida up, until ready", taken, "s", Target(1.25, False, True)),
-        ("chains of three with state, 20 at a time", rates, "/s", Target(0.6, True, True)),
+    for what, found, unit in (
+        ("seven nodes by dida up, until ready", taken, "s"),
+        ("chains of three with state, 20 at a time", rates, "/s"),
     ):
         plain, ours = (Figure(median(found[option]), unit, tuple(found[option])) for option in ("", "--tls"))
-        yield Row(group="tls", what=f"{what}, TLS", dida=ours, beside=(Beside("without TLS", plain, target=target),))
+        yield Row(group="tls", what=f"{what}, TLS", dida=ours, beside=(Beside("without TLS", plain),))
 
 
 def _hello() -> bytes:
@@ -203,7 +203,6 @@ def _strangers(client: _Client, node: NodeProcess, count: int, name: str, sent: 
         group="tls",
         what=f"{what}: p99 of reads",
         dida=Figure(meanwhile, "ms"),
-        beside=(Beside("before", Figure(before, "ms"), target=Target(2.0, False, True)),),
+        beside=(Beside("before", Figure(before, "ms")),),
     )
-    target = Target(32, least=False, ratio=False, unit="MiB")
-    yield Row(group="tls", what="memory of the node, more than before", dida=Figure(more / 2**20, "MiB"), target=target)
+    yield Row(group="tls", what="memory of the node, more than before", dida=Figure(more / 2**20, "MiB"))

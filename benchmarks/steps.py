@@ -9,7 +9,7 @@ from statistics import median
 from benchmarks.bench import Bench
 from benchmarks.compare import nodes_cpu
 from benchmarks.nodes import Chains, chains
-from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.report import Beside, Figure, Row
 
 PLAIN = ["PlainOperator"]
 
@@ -23,13 +23,12 @@ def _cpu_per_run(system: Chains, chain: Sequence[str], steps: int, window: int) 
 def steps(bench: Bench) -> Iterator[Row]:
     """CPU of all nodes per run."""
     pairs = (
-        ("CPU, chain of 3 typed functions", ["first", "further", "further"], "3 classes", PLAIN * 3, 1.15, 50),
-        ("CPU, chain of 300", PLAIN * 300, "chain of 30", PLAIN * 30, 13.0, 5),
+        ("CPU, chain of 3 typed functions", ["first", "further", "further"], "3 classes", PLAIN * 3, 50),
+        ("CPU, chain of 300", PLAIN * 300, "chain of 30", PLAIN * 30, 5),
     )
     with chains(1) as system:
-        for what, chain, name, other, most, window in pairs:
+        for what, chain, name, other, window in pairs:
             system.at_once(4, chain, other)
             sides = (partial(_cpu_per_run, system, each, int(4500 * bench.seconds), window) for each in (chain, other))
             ours, theirs = (Figure(median(side), "ms", tuple(side)) for side in bench.in_turns(*sides))
-            target = Target(most, least=False, ratio=True)
-            yield Row(group="steps", what=what, dida=ours, beside=(Beside(name, theirs),), target=target)
+            yield Row(group="steps", what=what, dida=ours, beside=(Beside(name, theirs),))

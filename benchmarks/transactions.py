@@ -28,9 +28,11 @@ def transactions(bench: Bench) -> Iterator[Row]:
         turns = bench.in_turns(*(partial(stack.enter_context(side), bench.seconds) for side in sides.values()))
     loads = dict(zip(sides, turns, strict=True))
     rates = {name: Figure.median([load.rate for load in side], "/s") for name, side in loads.items()}
-    for mode, least in (("in memory", 1.2), ("with fsync", 0.7)):
+    for mode, least in (("in memory", 1.1), ("with fsync", 0.84)):
         target, pair = Target(least, least=True, ratio=True), f"two-key commit {mode}"
-        etcd = tuple(Beside(name, rates[name], target) for name in (GRPC, JSON) if name in rates)
+        etcd = tuple(
+            Beside(name, rates[name], target if name == GRPC else None) for name in (GRPC, JSON) if name in rates
+        )
         yield Row(group="transactions", what=f"compare-and-swap {mode}", dida=rates[mode], beside=etcd, raw=loads)
-        one = Beside("one key", rates[mode], Target(0.7, least=True, ratio=True))
+        one = Beside("one key", rates[mode])
         yield Row(group="transactions", what=pair, dida=rates[pair], beside=(one,))

@@ -149,6 +149,13 @@ def test_the_scale_of_a_simulated_storage() -> None:
         assert 2.0 <= size.silent < 2.5
 
 
+def test_a_ratio_within_a_tenth_of_its_target_is_met() -> None:
+    """A count has no such margin."""
+    assert [Target(2, least=True, ratio=True).reached(ratio) for ratio in (1.79, 1.81)] == [False, True]
+    assert [Target(2, least=False, ratio=True).reached(ratio) for ratio in (2.19, 2.21)] == [True, False]
+    assert not Target(60, least=False, ratio=False).reached(61)
+
+
 def test_the_table_says_what_was_reached() -> None:
     """A row shows figure, what stands beside and its ratio, the target, and whether it is reached; columns align."""
     bare_figure = Beside("bare Twisted", Figure(1000, "/s"))
@@ -231,7 +238,7 @@ def test_a_missing_peer_is_left_out_with_the_reason(monkeypatch):
     def missing(name):
         raise peers.Missing(f"no {name}")
 
-    monkeypatch.setattr(peers, "_program", missing)
+    monkeypatch.setattr(peers, "find_program", missing)
     brief = rows.Bench(seconds=0.05, turns=1)
     assert [(row.dida.value > 0, row.ratio, row.reached) for row in rows.GROUPS["flows"](brief)] == [
         (True, None, None)

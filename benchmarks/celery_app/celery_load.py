@@ -1,48 +1,91 @@
-"""One Celery application for both sides of `benchmarks.celery_rows`. As a program, it sends the load."""
+"""One Celery application for DIDA and for Celery's own worker. As a program, it takes one measurement."""
 
 import json
+import marshal
 import multiprocessing
 import os
 import statistics
 import sys
+import tempfile
 import time
+from pathlib import Path
 
 from celery import Celery
 
 SENDERS = 4
+TIMEOUT = 120
 URL = os.environ.get("BENCH_BROKER", "dida://")
 app = Celery("load", broker=URL, backend=URL)
 app.conf.broker_transport = "dida.celery:Transport" if URL.startswith("dida") else None
+app.conf.update(json.loads(os.environ.get("BENCH_SETTINGS", "{}")))
+
+# This imitates a large application. The garbage collector tracks these objects, and so can make shared pages private.
+MODULE = "\n".join(f"def view{n}(request, page={n}): return [request, page, 'text {n}']" for n in range(100))
+MODULES = [{} for _ in range(int(os.environ.get("BENCH_MODULES", "0")))]
+for number, namespace in enumerate(MODULES):
+    if number % 2 == 0:  # this share of compiling makes the import take a few seconds
+        bytecode = marshal.dumps(compile(MODULE, "module", "exec"))
+    exec(marshal.loads(bytecode), namespace)
 
 
-@app.task(name="load.empty")
-def empty():
-    """Do nothing."""
+def work(seconds):
+    """Wait, as a task does for a database or another service."""
+    if seconds:
+        time.sleep(seconds)
 
 
-def send(count):
-    """Send tasks, and wait for the last. Nobody wants the others' results."""
+early = app.task(name="load.early")(work)
+late = app.task(name="load.late", acks_late=True)(work)
+
+
+@app.task(name="load.meet")
+def meet(folder, slots):
+    """Hold a slot until so many processes have begun this task."""
+    Path(folder, str(os.getpid())).touch()
+    deadline = time.monotonic() + TIMEOUT
+    while len(os.listdir(folder)) < slots:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"fewer than {slots} tasks run at once")
+        time.sleep(0.05)
+
+
+def warm(slots):
+    """Return once every slot has run a task."""
+    with tempfile.TemporaryDirectory() as folder:
+        for result in [meet.delay(folder, slots) for _ in range(slots)]:
+            result.get(TIMEOUT)
+    return {}
+
+
+def send(count, seconds, acks_late):
+    """Send tasks, and wait for the last. The others store no result."""
+    task = late if acks_late else early
     for _ in range(count - 1):
-        empty.apply_async(ignore_result=True)
-    empty.delay().get(120)
+        task.apply_async([seconds], ignore_result=True)
+    task.delay(seconds).get(TIMEOUT)
 
 
-def measure(count):
-    """Return the tasks per second, and the medians of `delay` and of `get` in milliseconds."""
+def rate(count, seconds, acks_late):
+    """Return the tasks per second when each sender sends `count` of them."""
     with multiprocessing.get_context("fork").Pool(SENDERS) as pool:
-        pool.map(send, [50] * SENDERS, 1)
+        pool.starmap(send, [(3, 0, acks_late)] * SENDERS, 1)
         began = time.perf_counter()
-        pool.map(send, [count] * SENDERS, 1)
-        rate = SENDERS * count / (time.perf_counter() - began)
+        pool.starmap(send, [(count, seconds, acks_late)] * SENDERS, 1)
+        return {"rate": SENDERS * count / (time.perf_counter() - began)}
+
+
+def latency(count):
+    """Return the medians of `delay()` and of `delay().get()` in milliseconds."""
     sent, done = [], []
-    for _ in range(max(1, count // 3)):
+    for _ in range(count):
         began = time.perf_counter()
-        result = empty.delay()
+        result = early.delay(0)
         sent.append(time.perf_counter() - began)
-        result.get(120)
+        result.get(TIMEOUT)
         done.append(time.perf_counter() - began)
-    return {"rate": rate, "delay": 1000 * statistics.median(sent), "get": 1000 * statistics.median(done)}
+    return {"delay()": 1000 * statistics.median(sent), "delay().get()": 1000 * statistics.median(done)}
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure(int(sys.argv[1]))))
+    measure = {"warm": warm, "rate": rate, "latency": latency}[sys.argv[1]]
+    print(json.dumps(measure(*json.loads(sys.argv[2]))))

@@ -1,0 +1,113 @@
+"""The memory and CPU of a large application in the project that `dida init` writes, beside Celery with Redis."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from attrs import evolve
+
+from benchmarks.bench import Bench
+from benchmarks.celery_systems import Setup, System, on_dida, on_redis
+from benchmarks.ledger import at_most, in_turns_row
+from benchmarks.nodes import cpu_seconds
+from benchmarks.report import Beside, Figure, Row, Target
+from tools.harness.nodes import until
+
+LARGE = Setup(slots=4, modules=3000)
+BASELINE = "Celery on Redis"
+ROWS = (
+    ("processes", "processes", "", None),
+    ("memory", "memory (PSS) of all processes", "MiB", at_most(1.5)),
+    ("start", "CPU until all slots are warm", "s", at_most(2.2)),
+    ("idle", "idle CPU", "ms/s", at_most(4)),
+    ("wakeups", "idle wake-ups", "/s", Target(60, least=False, ratio=False, unit="/s")),
+)
+
+
+def _proc_files(pids: Iterable[int], pattern: str) -> Iterator[tuple[Path, str]]:
+    for pid in pids:
+        for path in Path(f"/proc/{pid}").glob(pattern):
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+                yield path, path.read_text()
+
+
+def _processes(roots: Iterable[int]) -> Iterator[int]:
+    for pid in roots:
+        yield pid
+        for _, children in _proc_files([pid], "task/*/children"):
+            yield from _processes(map(int, children.split()))
+
+
+def _counters(system: System, pattern: str, name: str) -> dict[Path, int]:
+    files = _proc_files(_processes(system.roots), pattern)
+    return {path: int(match[1]) for path, text in files if (match := re.search(rf"\n{name}:\s+(\d+)", text))}
+
+
+def _cpu(system: System) -> float:
+    return sum(map(cpu_seconds, system.roots))
+
+
+def _settled_cpu(system: System) -> float:
+    """Return the CPU seconds so far, once processes that are still starting have finished."""
+
+    def settled() -> bool:
+        before = _cpu(system)
+        time.sleep(0.3)
+        return _cpu(system) - before < 0.06
+
+    until("the system is idle", settled, 120)
+    return _cpu(system)
+
+
+def _at_rest(bench: Bench, system: System) -> dict[str, float]:
+    """Measure a system that has just started. A wake-up is a voluntary context switch of any thread."""
+    start = _settled_cpu(system)
+    time.sleep(2 * bench.seconds)
+    switches = partial(_counters, system, "task/*/status", "voluntary_ctxt_switches")
+    switches_before, cpu_before = switches(), _cpu(system)
+    seconds = 4 * bench.seconds
+    time.sleep(seconds)
+    idle = _cpu(system) - cpu_before
+    wakeups = sum(count - switches_before.get(thread, 0) for thread, count in switches().items())
+    memory = _counters(system, "smaps_rollup", "Pss")
+    return {
+        "processes": len(memory),
+        "memory": sum(memory.values()) / 1024,
+        "start": start,
+        "idle": 1000 * idle / seconds,
+        "wakeups": wakeups / seconds,
+    }
+
+
+def _cpu_per_task(bench: Bench, system: System) -> float:
+    before, count = _settled_cpu(system), bench.scaled(12)
+    system.measure("latency", count)
+    return 1000 * (_settled_cpu(system) - before) / count
+
+
+def cost(bench: Bench) -> Iterator[Row]:
+    """Memory is measured with one side running at a time, so that the two share no pages."""
+    ours, theirs = [], []
+    for _ in range(bench.turns):
+        with on_dida(LARGE) as system:
+            ours.append(_at_rest(bench, system))
+        with ExitStack() as stack:
+            if peer := bench.peer(stack, "Celery", on_redis(LARGE)):
+                theirs.append(_at_rest(bench, peer))
+    for key, what, unit, target in ROWS:
+        figure, *others = (Figure.median([turn[key] for turn in side], unit) for side in (ours, theirs) if side)
+        beside = tuple(Beside(BASELINE, other) for other in others)
+        applies = target is not None and (bool(beside) or not target.ratio)
+        yield Row(group="cost", what=what, dida=figure, beside=beside, target=target if applies else None)
+
+    setup = evolve(LARGE, tasks_per_child=1)
+    with on_dida(setup) as system, ExitStack() as stack:
+        peer = bench.peer(stack, "Celery", on_redis(setup))
+        baseline = [(BASELINE, partial(_cpu_per_task, bench, peer), at_most(1.5))] if peer else []
+        what = "CPU per task, each in a new process"
+        yield in_turns_row(bench, "cost", what, "ms", partial(_cpu_per_task, bench, system), baseline)

@@ -1,0 +1,117 @@
+"""Run the application in `celery_app` under `dida up`, or under Celery's prefork worker with Redis."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+
+from attrs import frozen
+
+from benchmarks import peers
+from benchmarks.load import LoadFailed, compiled
+from benchmarks.nodes import listens
+from tools.harness.nodes import environment, free_port, until
+
+APPLICATION = Path(__file__).with_name("celery_app") / "celery_load.py"
+DIDA = (sys.executable, "-m", "dida.cli.main")
+
+
+@frozen(kw_only=True)
+class Setup:
+    """What both sides of a row have in common. `modules` is the size of the application's import."""
+
+    slots: int
+    modules: int = 0
+    tasks_per_child: int | None = None
+    slow_syncs: bool = False
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment of the servers and workers."""
+        settings = {"worker_concurrency": self.slots, "worker_max_tasks_per_child": self.tasks_per_child}
+        variables = environment({"BENCH_SETTINGS": json.dumps(settings), "BENCH_MODULES": str(self.modules)})
+        del variables["PYTHONDONTWRITEBYTECODE"]
+        if self.slow_syncs:
+            variables["LD_PRELOAD"] = str(compiled("slowsync", "-shared", "-fPIC"))
+        return variables
+
+
+@frozen
+class System:
+    """A broker and its workers. All their processes are among `roots`, or descend from them."""
+
+    url: str
+    roots: tuple[int, ...]
+
+    def measure(self, name: str, *arguments: float) -> dict[str, float]:
+        """Call one of the application's measurements in a process of its own."""
+        command = [sys.executable, str(APPLICATION), name, json.dumps(arguments)]
+        return dict(json.loads(_output(command, APPLICATION.parent, environment({"BENCH_BROKER": self.url}))))
+
+
+def _output(command: Sequence[str], folder: Path, variables: dict[str, str]) -> str:
+    done = subprocess.run(command, check=False, cwd=folder, env=variables, capture_output=True, text=True, timeout=600)
+    if done.returncode:
+        raise LoadFailed(done.stderr.strip().rpartition("\n")[2])
+    return done.stdout
+
+
+def _project(stack: ExitStack) -> Path:
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    shutil.copy(APPLICATION, folder)
+    return folder
+
+
+def _start(
+    stack: ExitStack, command: Sequence[str], folder: Path, variables: dict[str, str]
+) -> subprocess.Popen[bytes]:
+    with (folder / "output").open("a") as output:
+        process = subprocess.Popen(
+            command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output
+        )
+    stack.callback(peers.stop, process)
+    return process
+
+
+@contextmanager
+def on_dida(setup: Setup, *options: str) -> Iterator[System]:
+    """Run the project that `dida init` writes, with these options of `dida up`. Every slot is warm."""
+
+    def ready() -> bool:
+        if process.poll() is not None:
+            raise LoadFailed(f"dida up has ended: {(folder / 'output').read_text().strip()}")
+        return (folder / ".dida/system.json").exists()
+
+    with ExitStack() as stack:
+        folder = _project(stack)
+        _output([*DIDA, "init", "--celery", "celery_load:app"], folder, environment())
+        process = _start(stack, [*DIDA, "up", "--ports", str(free_port()), *options], folder, setup.variables())
+        until("dida up is ready", ready, peers.TIMEOUT)
+        address = json.loads((folder / ".dida/system.json").read_text())["urls"][0]
+        system = System(f"dida://{address.rpartition('/')[2]}", (process.pid,))
+        system.measure("warm", setup.slots)
+        yield system
+
+
+@contextmanager
+def on_redis(setup: Setup, *options: str) -> Iterator[System]:
+    """Run `celery worker` and a Redis with these options. Every slot is warm."""
+    if not find_spec("redis"):
+        raise peers.Missing("pip install redis")
+    with ExitStack() as stack:
+        folder, port = _project(stack), free_port()
+        url = f"redis://127.0.0.1:{port}"
+        variables = setup.variables() | {"BENCH_BROKER": url}
+        command = [peers.find_program("redis-server"), "--bind", "127.0.0.1", "--port", str(port), *options]
+        redis = _start(stack, command, folder, variables)
+        until("Redis listens", lambda: listens(port))
+        worker = _start(stack, [sys.executable, "-m", "celery", "-A", "celery_load", "worker"], folder, variables)
+        system = System(url, (redis.pid, worker.pid))
+        system.measure("warm", setup.slots)
+        yield system
