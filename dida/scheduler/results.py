@@ -44,6 +44,6 @@ class Results(WaitingRoom[RunView]):
                 raise still_running(self._find(run.id) or run, detail, self._now())
             return result(ended, detail)
 
-        waiting = self.wait(run.id, seconds).addCallback(reply)
+        waiting = self.wait(run.id, seconds)
         self._on_waiter()
-        return waiting
+        return waiting.addCallback(reply)
