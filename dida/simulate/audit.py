@@ -7,7 +7,7 @@ row, and no scheduler can build on it before that.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
 
 import msgspec
@@ -56,12 +56,15 @@ class Audit:
         self._proposed: dict[str | None, tuple[LedgerCommit, float] | None] = {}
         self._batches: dict[tuple[int, Version | None], float] = {}
         """When the first attempt at each batch was sent."""
+        self._clocks: dict[str, Callable[[], float]] = {}
+        """The wall clock of each leader's life. A batch may show as committed only after its leader has restarted."""
         self._last_slow_start = float("-inf")
         self._first_tick = 0.0
 
     def on_request(self, request: Request) -> None:
         if isinstance(request, LedgerCommit):
             leader = msgspec.json.decode(request.writes[LEADER] or "", type=Leader)
+            self._clocks.setdefault(leader.life, self.world.schedulers[leader.url].machine.context.wall)
             began = self._batches.setdefault((leader.term, request.checks[LEADER]), self.world.cluster.now)
             row = request.writes[LEADER]
             earlier = self._proposed.setdefault(row, (request, began))
@@ -118,7 +121,7 @@ class Audit:
             return
         assert job.phase not in ENDED, f"{job.id} has ended, and is still postponed"
         if job.phase == RUNNING and (new or old.phase != RUNNING):
-            wall = self.world.schedulers[self.leader.url].machine.context.wall()
+            wall = self._clocks[self.leader.life]()
             assert wall >= self.waits[job.id].until, f"{job.id} has got its next attempt before its time"
 
     def _check_steps(self, old: Job, job: Job) -> None:
