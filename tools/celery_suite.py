@@ -95,6 +95,7 @@ def prepare(setup: str, shard: int, shards: int) -> Path:
         results = {"result_backend": SETUPS[setup], "result_extended": True}
         (folder / "integration-tests-config.json").write_text(json.dumps(settings | results))
         (folder / "suite.py").write_text(APPLICATION)
+        (folder / "dida.toml").write_text('[app]\ncelery = "suite:app"\nfork = true\nreload = false\n')
     return folder
 
 
@@ -108,7 +109,7 @@ def run(setup: str, shard: int, shards: int, selection: str) -> None:
         redis = subprocess.Popen(["redis-server", "--save", ""], cwd=folder, stdout=subprocess.DEVNULL)
         stack.callback(redis.terminate)
         if setup != REFERENCE:
-            options = {"worker": "--celery suite:app --processes 1", "scheduler": f"--blobs {folder / 'blobs'}"}
+            options = {"worker": "--processes 1", "scheduler": f"--blobs {folder / 'blobs'}"}
             system = stack.enter_context(DurableSystem(folder, "s1 w1 sc1", None, **options))
             stack.callback(lambda: (folder / "worker.log").write_text(system.nodes["w1"].output))
             variables |= {"TEST_BROKER": "dida://", "DIDA_URL": system.urls("scheduler")["sc1"]}

@@ -55,7 +55,7 @@ def _connection(conf: Any) -> Iterator[str]:
 
 def _worker(app: Any) -> Iterator[str]:
     yield from ignored_settings(app.conf)
-    yield from uncalled_receivers()
+    yield from uncalled_receivers(worker_of(app).is_forking)
     if any(app.steps.values()):
         yield "bootsteps are unsupported, and do not run: use the signals worker_init and worker_shutdown"
 
@@ -110,6 +110,8 @@ def _pool(app: Any, tasks: list[Any]) -> Iterator[str]:
     conf = app.conf
     if worker_of(app).pool_cls != "threads":
         return
+    if worker_of(app).is_forking:
+        yield "a forked thread pool lacks the threads that the import has started: remove fork from [app] in dida.toml"
     for pool in ("gevent", "eventlet"):
         if pool in str(conf.worker_pool):
             yield f"the {pool} pool is unsupported: tasks run in threads, and nothing is monkey-patched"

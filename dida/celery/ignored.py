@@ -45,7 +45,7 @@ _ADVICE = {
     "task_send_sent_event": _NO_EVENTS,
     "worker_send_task_events": _NO_EVENTS,
     "worker_direct": 'start the worker with --label, and set on = "LABEL" for a queue',
-    "worker_autoscaler": "the pool starts processes on demand, up to worker_concurrency",
+    "worker_autoscaler": "the pool has up to worker_concurrency processes",
     "worker_consumer": "DIDA's workers have no consumer",
     "worker_soft_shutdown_timeout": "set drain under [worker] in dida.toml",
     "worker_proc_alive_timeout": "set import-timeout under [app] in dida.toml",
@@ -55,7 +55,7 @@ _NO_EVENTLET = "there is no eventlet pool"
 _UNSENT_SIGNALS = {
     "task_unknown": "a task that no worker knows waits in its queue",
     "task_rejected": "a message that is not a task is refused when it is sent",
-    "worker_before_create_process": "use worker_init or worker_process_init",
+    "worker_before_create_process": "set fork = true under [app] in dida.toml, which needs Linux",
     "beat_embedded_init": "run celery beat, and use beat_init",
     "user_preload_options": "workers are not started by the celery command",
     "eventlet_pool_started": _NO_EVENTLET,
@@ -92,9 +92,11 @@ def operator_options(tasks: list[Any]) -> dict[str, list[Any]]:
     return found
 
 
-def uncalled_receivers() -> Iterator[str]:
+def uncalled_receivers(is_forking: bool) -> Iterator[str]:
     """Yield a warning for each receiver that Celery's worker would call, but DIDA's does not."""
     for signal, advice in _UNSENT_SIGNALS.items():
+        if is_forking and signal == "worker_before_create_process":
+            continue
         for receiver, _ in _receivers(signal):
             yield f"the receiver {receiver} of {signal} will not be called: {advice}"
     for signal in ("celeryd_init", "celeryd_after_setup", "worker_shutting_down"):

@@ -47,7 +47,7 @@ def _find_application(name: str) -> Any:
 class Project:
     """`name` is the setting. `worker` is the id and the address of this process's worker, if it has one."""
 
-    def __init__(self, name: str, worker: tuple[str, str]) -> None:
+    def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False) -> None:
         id, address = worker
         if address:
             os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
@@ -57,7 +57,7 @@ class Project:
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
         self._earlier_modules = modules if "django" in modules and self.app not in apps else set()
         """What Django has imported without creating the application, as it would in a web server."""
-        self._worker = workers[self.app] = Worker(self.app, id)
+        self._worker = workers[self.app] = Worker(self.app, id, is_forking)
 
     def set_up(self) -> list[ModuleType]:
         """Import the modules that Celery's worker would, and return those that the settings name."""
@@ -85,6 +85,6 @@ class Project:
         """Return the settings that are unsupported, or work differently."""
         return warnings_for(self.app, self._earlier_modules)
 
-    def start(self, is_pooled: bool) -> None:
-        """See `Worker.start`."""
-        self._worker.start(is_pooled)
+    def lifecycle(self) -> Worker:
+        """Return the sender of the worker's signals."""
+        return self._worker

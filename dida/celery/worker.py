@@ -1,24 +1,30 @@
 """Stands for Celery's worker in a runner: it sends the worker's signals, and is their sender.
 
-Celery forks its pool from a process that has received `worker_init`. A runner inherits nothing, so each one gets the
-signals that set a process up. Those about the worker as a whole go only to the runner that is not part of the pool.
+With `fork = true`, the parent process gets the signals of Celery's main process. Otherwise a runner inherits nothing,
+so each one gets the signals that set a process up, and those about the whole worker go to the runner with threads.
 """
 
 from __future__ import annotations
 
 import atexit
 import logging
+import multiprocessing
 import os
 import socket
 import sys
+from contextlib import suppress
 from functools import cached_property
 from threading import Event, Thread
 from typing import Any
 
+import billiard.process
 from celery import signals
 from celery.app import trace
 from celery.app.log import TaskFormatter
+from celery.utils.imports import symbol_by_name
 from kombu.serialization import prepare_accept_content
+
+from dida.runner.code.lifecycle import Lifecycle
 
 THREADED_POOLS = ("thread", "gevent", "eventlet")
 HEARTBEAT_INTERVAL = 2.0
@@ -37,10 +43,11 @@ def worker_of(app: Any) -> Worker:
     return workers[app]
 
 
-class Worker:
+class Worker(Lifecycle):
     """`id` is that of DIDA's worker."""
 
-    def __init__(self, app: Any, id: str) -> None:
+    def __init__(self, app: Any, id: str, is_forking: bool = False) -> None:
+        self.is_forking = is_forking
         self.app = app
         self.hostname = f"{id or 'w1'}@{socket.gethostname()}"
         self.tracers: dict[str, Any] = {}
@@ -62,26 +69,62 @@ class Worker:
         accept: set[str] | None = prepare_accept_content(self.app.conf.accept_content)
         return accept
 
-    def start(self, is_pooled: bool) -> None:
-        """Prepare this process for tasks."""
+    @property
+    def heartbeat_interval(self) -> float | None:
+        return HEARTBEAT_INTERVAL if signals.heartbeat_sent.receivers else None
+
+    def on_start(self) -> None:
         app = self.app
         self.has_started = True
-        self.is_pooled = is_pooled
         trace.setup_worker_optimizations(app, self.hostname)
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
         signals.worker_init.send(sender=self)
         self._set_up_logging()
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
-        if is_pooled:
-            app.loader.init_worker_process()
-            signals.worker_process_init.send(sender=self.hostname)
-            atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
-        else:
-            # Its receivers often send tasks, which the system may accept only once this worker is ready.
-            Thread(target=signals.worker_ready.send, args=(self,), name="worker_ready", daemon=True).start()
-            if signals.heartbeat_sent.receivers:
-                self._heart.start()
-            atexit.register(self._shut_down)
+
+    def on_pool_process(self, index: int) -> None:
+        self.is_pooled = True
+        for process in (billiard.process.current_process(), multiprocessing.current_process()):
+            vars(process)["index"] = index
+            if self.is_forking:
+                process.name = f"ForkPoolWorker-{index + 1}"
+        self.app.loader.init_worker_process()
+        signals.worker_process_init.send(sender=self.hostname)
+        atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
+
+    def run_without_parent(self) -> None:
+        # The receivers often send tasks, which the system may accept only once this worker is ready.
+        Thread(target=self.on_ready, name="worker_ready", daemon=True).start()
+        if self.heartbeat_interval:
+            self._heart.start()
+        atexit.register(self._shut_down)
+
+    def preload(self) -> None:
+        """Tracers are left to the children, because each remembers the id of the process that has built it."""
+        with suppress(Exception):  # the task that needs a broken class or backend reports it
+            for task in self.app.tasks.values():
+                symbol_by_name(task.Request)
+            _ = self.accept, self.app.amqp.router, self.app.events, self.app.AsyncResult, self.app.backend
+            _ = self.app.events.Dispatcher  # sending a task needs it
+
+    def before_pool_fork(self) -> None:
+        signals.worker_before_create_process.send(sender=self)
+
+    def after_fork(self) -> None:
+        billiard.process._children.clear()
+
+    def on_ready(self) -> None:
+        signals.worker_ready.send(sender=self)
+
+    def on_heartbeat(self) -> None:
+        signals.heartbeat_sent.send(sender=self)
+
+    def on_stopping(self) -> None:
+        signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+
+    def on_stopped(self) -> None:
+        self.app.loader.shutdown_worker()
+        signals.worker_shutdown.send(sender=self)
 
     def log_received(self, request: Any) -> None:
         """Log the line with which Celery's worker takes a task from the broker."""
@@ -97,16 +140,15 @@ class Worker:
 
     def _send_heartbeats(self) -> None:
         while not self._stopping.is_set():
-            signals.heartbeat_sent.send(sender=self)
+            self.on_heartbeat()
             self._stopping.wait(HEARTBEAT_INTERVAL)
 
     def _shut_down(self) -> None:
         self._stopping.set()
         if self._heart.is_alive():  # a liveness file must not be touched after `worker_shutdown` has removed it
             self._heart.join(HEARTBEAT_INTERVAL)
-        signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
-        self.app.loader.shutdown_worker()
-        signals.worker_shutdown.send(sender=self)
+        self.on_stopping()
+        self.on_stopped()
 
     def _set_up_logging(self) -> None:
         """Unlike Celery, this leaves the root logger and the standard streams as they are."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -84,6 +85,8 @@ def _check_project(file: Path) -> None:
         for operator in dict.fromkeys(settings["operators"]):
             if has_code and operator not in found.operators:
                 warn(f"warning: {file} [schedules.{name}]: there is no operator {operator}: {_hint(operator, found)}")
+    if project.app and project.app.celery and found.pooled and not project.app.fork and sys.platform == "linux":
+        warn(f"note: {file}: each pool process imports the application: set fork = true in {APP} to import it once")
     say(f"{file}: ok")
 
 

@@ -15,6 +15,7 @@ import django
 from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.conf import settings
+from django.core.cache import close_caches
 from django.core.exceptions import ImproperlyConfigured
 
 from dida.django import caches, databases
@@ -93,6 +94,11 @@ class Project:
         }
         replaced = {id(each.replaces) for each in tasks}
         return [each for each in found if id(each) not in replaced] + list[Definition](tasks), hints
+
+    def before_fork(self) -> None:
+        """Close the connections and connection pools that a child would otherwise share with this process."""
+        databases.enable_health_checks()  # it closes them, and prepares new pools without opening them
+        close_caches()
 
     def hooks(self, target: Target, declared: Hooks) -> Hooks:
         """Return the application's hooks, inside those for Django's connections and around those for its signals."""

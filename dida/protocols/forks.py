@@ -10,21 +10,23 @@ from __future__ import annotations
 import os
 import signal
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from threading import local
 from typing import Any
 
 Identity = tuple[int, int]
 
 
-def leave_nothing_to_children(reactor: Any, others: Callable[[], Iterable[int]], in_child: Callable[[], None]) -> None:
+def leave_nothing_to_children(
+    reactor: Any, others: Callable[[], Iterable[int]], in_child: Callable[[], None], spared: Container[int] = ()
+) -> None:
     """Have each forked child close the node's descriptors, reset the signal handlers, and call `in_child`.
 
     The node's descriptors are those that are open now and not files, those of the reactor, and `others`. Call this in a
-    node's own process, once its reactor runs.
+    node's own process, once its reactor runs. The `spared` descriptors are open now, but belong to users' code.
     """
     nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    early = _open_now()
+    early = {number: identity for number, identity in open_descriptors().items() if number not in spared}
     armed = True
 
     def after_fork() -> None:
@@ -58,7 +60,7 @@ def leave_nothing_to_children(reactor: Any, others: Callable[[], Iterable[int]],
     os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
 
 
-def _open_now() -> dict[int, Identity]:
+def open_descriptors() -> dict[int, Identity]:
     """Return the open descriptors that are not files: sockets, pipes, epoll."""
     found = {}
     try:

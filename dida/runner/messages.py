@@ -24,6 +24,10 @@ from dida.wire.runs import Continuation
 
 TO_WORKER, FROM_WORKER, CRASH_DUMP = 3, 4, 5
 """The descriptors of a runner's pipes."""
+FORK_SOCKET = 6
+"""The descriptor on which a parent process receives the pipes for its children."""
+FORKED_PIPES = (1, TO_WORKER, FROM_WORKER, CRASH_DUMP)
+"""The descriptors of those pipes in a child, in the order in which they are sent."""
 MAX_LINE = 64 * 2**20
 """The most bytes of a message from a process that the worker trusts."""
 BEAT_INTERVAL = 0.25
@@ -61,6 +65,8 @@ class Launch(Struct, frozen=True):
     parent: int
     """The id of the process that this one must not outlive, or 0 if the end of its pipe has to tell."""
     confinement: Confinement | None = None
+    index: int = 0
+    """The number of a process within its pool."""
 
 
 class Message(Struct, array_like=True, tag=True, gc=False):
@@ -252,6 +258,8 @@ class Loaded(Message):
     """A runner's first message. A plain folder, whose files are imported on demand, has an empty manifest."""
 
     manifest: Manifest
+    policies: dict[str, ExecutionPolicy] = {}
+    """A parent process sends the policy of each operator, so that no runner has to be asked."""
 
 
 class Found(Message):
@@ -277,14 +285,40 @@ class Declined(Message):
     """Takes the place of `Done` if the runner's event loop is blocked. The attempt has not begun, and never will."""
 
 
+class Fork(Message):
+    """Asks a parent process for a runner, whose pipes are waiting in its socket. It is answered by `Exited`."""
+
+    is_pooled: bool
+
+
+class Forked(Message):
+    """A forked runner sends this before `Loaded`."""
+
+    pid: int
+
+
+class Exited(Message):
+    """Says that a forked runner has ended, with its status from `waitpid`."""
+
+    status: int
+
+
+class Warm(Message):
+    """Tells a parent process that its pool has started."""
+
+
+class Replace(Message):
+    """Tells a forked process of a pool that it is closed to be replaced, so its programs may go on."""
+
+
 class Beat(Message):
     """Shows that no step holds the GIL or blocks the reactor."""
 
     stuck: bool
-    """True if an import or a flow does not end, or if a step has blocked the asyncio loop."""
+    """True if an import or a flow does not end, a step has blocked the asyncio loop, or SIGTERM has hit a step."""
 
 
 ToAttempt = Result | Settle | StopSoon | End
 FromAttempt = Begun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
-ToRunner = Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall
-ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat
+ToRunner = Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Fork | Warm | Replace
+ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited

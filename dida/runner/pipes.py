@@ -69,6 +69,11 @@ class Pipes:
             self._early += self._buffer.take(data)
         return decoding.convert(json.loads(self._early.pop(0)), m.Launch)
 
+    @property
+    def has_unread(self) -> bool:
+        """True if messages have arrived together with the first line."""
+        return bool(self._early)
+
     def read(self) -> list[m.ToRunner] | None:
         """Wait for more from the worker, and return the messages that are complete. Return None once it has closed."""
         if self._early:
@@ -92,6 +97,21 @@ class Pipes:
     def soon(self, flush: Callable[[], None]) -> None:
         """See `dida.runner.messages.Channel`."""
         self._flusher.soon(flush)
+
+    def keep_from_children(self, *others: int) -> None:
+        """Keep a forked child from answering for this process, and from holding these pipes and the others open."""
+        inherited = [self.reading, self._writing, *others]
+
+        def let_go() -> None:
+            if not inherited:
+                return  # in a child's child, the numbers may stand for other files
+            nothing = os.open(os.devnull, os.O_RDWR)
+            while inherited:
+                os.dup2(nothing, inherited.pop(), inheritable=False)
+            os.close(nothing)
+            self.after_fork()
+
+        os.register_at_fork(after_in_child=let_go)
 
     def after_fork(self) -> None:
         """Let a forked child write, to nowhere, although another thread held the lock."""

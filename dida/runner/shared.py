@@ -15,7 +15,6 @@ from functools import partial
 from threading import Lock, Thread
 from typing import Any, NoReturn
 
-from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import (
@@ -32,11 +31,10 @@ from dida.chains.worker.effects import StepFailed
 from dida.errors import DidaError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.clock import monotonic, steady
-from dida.protocols.forks import leave_nothing_to_children
+from dida.protocols.forks import leave_nothing_to_children, open_descriptors
 from dida.runner import messages as m
 from dida.runner.attempt import Attempt
 from dida.runner.code.app import AppCode
-from dida.runner.code.loading import LoadingError
 from dida.runner.code.source import Code
 from dida.runner.deferreds import run_on_reactor
 from dida.runner.failures import lacking
@@ -52,12 +50,13 @@ from dida.runner.process.launch import (
     exit_now,
     ignore_requests_to_stop,
     load_code,
+    manifest_of,
     prepare_process,
     print_in_order,
 )
 from dida.runner.step_threads import StepThreads
 from dida.runner.turns import Turns
-from dida.wire.deployments import Manifest, bounded_warnings
+from dida.wire.deployments import Manifest
 from dida.wire.flows import turn_after
 
 _log = Logger()
@@ -257,35 +256,27 @@ def _show_twisted_log() -> None:
     globalLogBeginner.beginLoggingTo([observer], discardBuffer=True, redirectStandardIO=False)
 
 
-def _manifest_of(code: Code, launch: m.Launch) -> Manifest:
-    """Only the worker's own application reports warnings here, since `dida deploy` prints those of a deployment."""
-    if not isinstance(code, AppCode):
-        return Manifest()
-    try:
-        warnings = [] if launch.source.deployment else code.warnings()
-    except LoadingError as problem:
-        warnings = [str(problem)]
-    return replace(code.manifest(), warnings=tuple(bounded_warnings(warnings)))
-
-
-def main() -> None:
-    """Load the code and serve the worker until it closes its pipe."""
+def main(inherited: AppCode | None = None) -> NoReturn:
+    """Load the code, unless it is inherited from a parent process, and serve the worker until it closes its pipe."""
     os.setsid()  # in a background group of the worker's terminal, one program's prompt would stop the whole runner
     ignore_requests_to_stop()
-    print_in_order()
+    if inherited is None:
+        print_in_order()
+    spared = open_descriptors() if inherited else {}
     pipes = Pipes()
     launch = pipes.read_launch()
     from twisted.internet import reactor as installed
 
     reactor: Any = steady(installed)
-    leave_nothing_to_children(reactor, lambda: (m.FROM_WORKER, m.TO_WORKER, m.CRASH_DUMP), pipes.after_fork)
+    leave_nothing_to_children(reactor, lambda: (m.FROM_WORKER, m.TO_WORKER, m.CRASH_DUMP), pipes.after_fork, spared)
     prepare_process(launch)
     _show_twisted_log()
-    Streams().start()
-    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), "shared")
+    if inherited is None:
+        Streams().start()
+    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), "shared", inherited)
     gc.freeze()
     runner = SharedRunner(reactor, pipes, code, launch)
-    pipes.send(m.Loaded(0, _manifest_of(code, launch)))
+    pipes.send(m.Loaded(0, Manifest() if inherited else manifest_of(code, launch)))
     reactor.addReader(_Reader(pipes, runner))
     LoopingCall(runner.beat).start(m.BEAT_INTERVAL, now=False).addErrback(_logged)
     reactor.callWhenRunning(ignore_requests_to_stop)

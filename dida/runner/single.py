@@ -10,6 +10,8 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections.abc import Callable
+from contextlib import suppress
 from queue import SimpleQueue
 from threading import Thread, main_thread
 from types import FrameType
@@ -26,16 +28,18 @@ from dida.runner.imports import imports
 from dida.runner.pipes import Pipes
 from dida.runner.policy import Operator
 from dida.runner.printing import DescriptorPrinted, ForwardedPrinted, Printed, Streams
-from dida.runner.process.children import flush_streams
+from dida.runner.process.children import end_children_with_this_process, flush_streams
 from dida.runner.process.launch import (
     Role,
     clean_up,
     exit_now,
+    heed_requests_to_stop,
     ignore_requests_to_stop,
     load_code,
     prepare_process,
     print_in_order,
 )
+from dida.runner.process.sandbox import end_with_parent
 from dida.wire.deployments import Manifest
 
 if TYPE_CHECKING:
@@ -48,6 +52,10 @@ class SingleRunner:
     def __init__(self, channel: m.Channel, launch: m.Launch, printed: Printed | None = None) -> None:
         self.is_terminated = False
         """True once the worker has sent `Terminate`."""
+        self.is_replaced = False
+        """True once the worker has sent `Replace`."""
+        self.has_got_sigterm = False
+        """True if the worker should replace this process after the current attempt."""
         self._channel = channel
         self._launch = launch
         self._printed = printed
@@ -69,6 +77,8 @@ class SingleRunner:
             self._wake(self._attempt)
         elif message is None:
             self._wake(None)
+        elif isinstance(message, m.Replace):
+            self.is_replaced = True
         elif isinstance(message, m.Terminate):
             self.is_terminated = True
             if (attempt := self._attempt) is not None:
@@ -100,6 +110,8 @@ class SingleRunner:
     def finish(self, done: m.Done) -> None:
         """Send an attempt's outcome."""
         self._attempt = None
+        if self.has_got_sigterm:
+            self._channel.send(m.Beat(0, stuck=True))
         self._channel.send(done)
 
     def _find(self, code: Code, start: m.Start) -> Operator:
@@ -147,33 +159,23 @@ def _read(pipes: Pipes, runner: SingleRunner) -> None:
     runner.on_message(None)
 
 
-def _keep_pipes_from_children(pipes: Pipes, descriptors: tuple[int, ...]) -> None:
-    """A child that a step forks must neither answer for it nor keep its pipes open."""
-    inherited = list(descriptors)
-
-    def let_go() -> None:
-        if not inherited:
-            return  # in a child's child, the numbers may stand for other files
-        nothing = os.open(os.devnull, os.O_RDWR)
-        while inherited:
-            os.dup2(nothing, inherited.pop(), inheritable=False)
-        os.close(nothing)
-        pipes.after_fork()
-
-    os.register_at_fork(after_in_child=let_go)
-
-
 def _start(role: Role, printed: Printed | None, *descriptors: int) -> tuple[SingleRunner, Code]:
     print_in_order()
     pipes = Pipes()
     launch = pipes.read_launch()
     prepare_process(launch)
-    _keep_pipes_from_children(pipes, (m.FROM_WORKER, m.TO_WORKER, *descriptors))
+    pipes.keep_from_children(*descriptors)
     Streams(printed).start()
+    return _load(pipes, launch, role, printed)
+
+
+def _load(
+    pipes: Pipes, launch: m.Launch, role: Role, printed: Printed | None, inherited: AppCode | None = None
+) -> tuple[SingleRunner, Code]:
     runner = SingleRunner(pipes, launch, printed)
     reader = Thread(target=_read, args=(pipes, runner), name="worker", daemon=True)
     reader.start()
-    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), role)
+    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), role, inherited)
     pipes.send(m.Loaded(0, Manifest(pool=code.pool_defaults if isinstance(code, AppCode) else None)))
     return runner, code
 
@@ -190,17 +192,42 @@ def main() -> None:
     """Be a process of a pool."""
     os.setsid()
     ignore_requests_to_stop()
-    os.register_at_fork(after_in_child=_heed_requests_to_stop)
+    os.register_at_fork(after_in_child=heed_requests_to_stop)
     runner, code = _start("pool", None, m.CRASH_DUMP)
     _exit_when_terminated(runner)
     gc.freeze()
+    _serve(runner, code)
+    _leave(runner)
+
+
+def main_forked(code: AppCode, await_stopping: Callable[[], None]) -> NoReturn:
+    """Be a forked process of a pool. `await_stopping` returns once the parent has announced its shutdown."""
+    os.setsid()
+    ignore_requests_to_stop()
+    pipes = Pipes()
+    launch = pipes.read_launch()
+    spare_programs = end_children_with_this_process()
+    end_with_parent(launch.parent)
+    pipes.keep_from_children(m.CRASH_DUMP)
+    runner, _ = _load(pipes, launch, "pool", None, code)
+    with suppress(SystemExit):
+        _exit_at_sigterm(runner)
+        _serve(runner, code)
+    ignore_requests_to_stop()
+    if runner.is_replaced:
+        spare_programs()
+    elif not (runner.is_terminated or runner.has_got_sigterm):
+        await_stopping()
+    _leave(runner)
+
+
+def _serve(runner: SingleRunner, code: Code) -> None:
     has_own_timer = any(signal.getitimer(signal.ITIMER_REAL))
     while (done := runner.execute_next(code)) is not None:
         if not has_own_timer:
             signal.alarm(0)  # one that the step has left would hit the next step
         runner.finish(done)
         del done  # an idle process must not hold a large output
-    _leave(runner)
 
 
 def _exit_when_terminated(runner: SingleRunner) -> None:
@@ -217,11 +244,17 @@ def _exit_when_terminated(runner: SingleRunner) -> None:
     signal.signal(signal.SIGTERM, on_sigterm)
 
 
-def _heed_requests_to_stop() -> None:
-    """`multiprocessing` ends its children by SIGTERM."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_DFL)
+def _exit_at_sigterm(runner: SingleRunner) -> None:
+    """Raise SystemExit at any SIGTERM, as a process of Celery's prefork pool does."""
+    previous = signal.getsignal(signal.SIGTERM)
+
+    def on_sigterm(number: int, frame: FrameType | None) -> None:
+        runner.has_got_sigterm = True
+        if callable(previous):
+            previous(number, frame)
+        raise SystemExit(128 + number)
+
+    signal.signal(signal.SIGTERM, on_sigterm)
 
 
 def main_isolated() -> None:

@@ -119,6 +119,9 @@ HOSTS = [
         for option in ("thread", "pool")
         for kind in ("def", "async")
     ),
+    "forked-pool-def",
+    "forked-pool-async",
+    "forked-thread-def",
     "app-process-def",
     "folder-process-def",
     "engine-dask-def",
@@ -173,6 +176,9 @@ def clients(tmp_path_factory):
         if code == "fixture":
             return stack.enter_context(local_client(str(folder / "steps")))
         options = ["--modules" if code == "app" else "--operators", "steps"]
+        if code == "forked":
+            write(folder, {"dida.toml": '[app]\nmodules = ["steps"]\nfork = true'})
+            options = ["--processes", "2"]
         if code == "engine":
             cluster = cluster_of("dask", tmp_path_factory.mktemp("dask"))
             stack.callback(cluster.end)

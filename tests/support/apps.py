@@ -25,6 +25,14 @@ def is_alive(pid):
         return False
 
 
+def parent_of(pid):
+    """Return the id of a process's parent, or None if the process is gone."""
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    except OSError:
+        return None
+
+
 class System:
     """A storage node and a scheduler, and the workers that a test starts."""
 

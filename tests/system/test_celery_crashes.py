@@ -10,13 +10,14 @@ from contextlib import suppress
 import pytest
 from celery import Celery, chord
 
+from tests.support.apps import parent_of, runners
 from tools.harness.nodes import ROOT, until
 from tools.harness.systems import DurableSystem
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(1200)]
 TASKS = int(os.environ.get("CELERY_TASKS", "10000"))
 CHORD = 20
-VICTIMS = ["process", "w1", "process", "leader", "process", "w2", "process", "leader"]
+VICTIMS = ["process", "w1", "process", "leader", "parent", "w2", "process", "leader", "parent"]
 
 
 @pytest.mark.parametrize("kind", ["safe", "early"])
@@ -28,10 +29,16 @@ def test_every_task_reaches_a_final_state(tmp_path, kind):
     def attempts():
         return log.read_text().split("\n")[:-1]
 
+    def last_parent():
+        known = {pid for id in ("w1", "w2") for pid in runners(system.nodes[id])}
+        parents = (parent_of(line.split()[2]) for line in reversed(attempts()))
+        return next((pid for pid in parents if pid in known), None)
+
     shutil.copy(ROOT / "tests/support/celery_app.py", tmp_path)
+    (tmp_path / "dida.toml").write_text('[app]\ncelery = "celery_app"\nfork = true')
     log = tmp_path / "log"
     log.touch()
-    with DurableSystem(tmp_path, worker="--celery celery_app --processes 3") as system, ThreadPoolExecutor(4) as pool:
+    with DurableSystem(tmp_path, worker="--processes 3") as system, ThreadPoolExecutor(4) as pool:
         url = f"dida://{','.join(system.urls('scheduler').values())}"
         app = Celery(broker=url, backend=url, set_as_current=False, fixups=[])
         app.conf.broker_transport = "dida.celery:Transport"
@@ -41,6 +48,8 @@ def test_every_task_reaches_a_final_state(tmp_path, kind):
             if victim == "process":
                 with suppress(ProcessLookupError):
                     os.kill(int(attempts()[-1].split()[2]), signal.SIGKILL)
+            elif victim == "parent":
+                os.kill(until("a live process has run a task", last_parent), signal.SIGKILL)
             else:
                 system.crash(victim)
         results = list(sent)

@@ -55,7 +55,8 @@ def disturb(system, app, folder, fault, victim, cases):
 
 def play(folder, faults, cases, results="dida://"):
     shutil.copy(ROOT / "tests/support/celery_endings.py", folder)
-    worker = f"--celery celery_endings --processes {len(cases) + 1}"
+    (folder / "dida.toml").write_text('[app]\ncelery = "celery_endings"\nfork = true')
+    worker = f"--processes {len(cases) + 1}"
     system = DurableSystem(folder, "s1 w1 w2 sc1 sc2", {"RESULTS": results}, worker=worker)
     url = f"dida://{','.join(system.urls('scheduler').values())}"
     with ExitStack() as stack:

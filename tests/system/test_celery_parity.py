@@ -21,8 +21,8 @@ from tools.harness.nodes import ROOT, free_port
 
 pytestmark = pytest.mark.long
 
-POOLS = {"default": ""}
-"""The further lines under `[app]` for each kind of pool."""
+POOLS = {"forked": "fork = true"} if VERSION >= (5, 6) else {"fresh": ""}
+"""The further lines under `[app]` for each kind of pool. `make parity` runs one with each version of Celery."""
 ENDINGS = (
     *(["exit"] if VERSION >= (5, 7) else []),  # Celery 5.5's worker never ends a task that calls sys.exit()
     *("crash", "terminate", "kill", "hard_limit", "soft_limit", "success", "failure", "expected_failure"),

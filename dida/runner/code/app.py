@@ -18,6 +18,7 @@ from dida.functions.definition import Definition, Target, is_pooled, registered
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.records import is_class_name
 from dida.runner.code.labelled import Unimported, label_of_module, scan
+from dida.runner.code.lifecycle import Lifecycle, is_forking
 from dida.runner.code.loading import (
     MAX_HINTS,
     AmbiguousOperator,
@@ -44,6 +45,7 @@ class Framework(Protocol):
     def warnings(self) -> list[str]: ...
     def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]: ...
     def hooks(self, target: Target, declared: Hooks) -> Hooks: ...
+    def before_fork(self) -> None: ...
 
 
 class TaskQueue(Protocol):
@@ -54,7 +56,7 @@ class TaskQueue(Protocol):
     def details(self, name: str) -> dict[str, Any]: ...
     def pool_defaults(self) -> PoolDefaults: ...
     def warnings(self) -> list[str]: ...
-    def start(self, is_pooled: bool) -> None: ...
+    def lifecycle(self) -> Lifecycle: ...
 
 
 class AppCode:
@@ -90,6 +92,7 @@ class AppCode:
         self._django: Framework | None = None
         self._celery: TaskQueue | None = None
         self.pool_defaults: PoolDefaults | None = None
+        self.lifecycle = Lifecycle()
         self._targets: dict[str, Target] = {}
         self._found: dict[str, Target] = {}
 
@@ -118,10 +121,31 @@ class AppCode:
         for label in sorted(self._skipped):
             self._scan(label)
 
-    def start(self, is_pooled: bool) -> None:
-        """Tell the framework that this process is one of a worker's runners. Raises LoadingError."""
-        if self._celery is not None and self._worker[0]:
-            self._guarded("celery", partial(self._celery.start, is_pooled))
+    def start(self) -> None:
+        """Tell the framework that this process works for a worker, and add the tasks that it registers then.
+
+        Raises LoadingError.
+        """
+        if self._celery is None or not self._worker[0]:
+            return
+        self.lifecycle = self._celery.lifecycle()
+        self._guarded("celery", self.lifecycle.on_start)
+        for each in self._guarded("celery", self._celery.definitions):
+            if each.name not in self._targets:
+                self._add(each.name, each)
+        if is_forking(self.app):
+            self.pool_defaults = self._guarded("celery", self._celery.pool_defaults)
+
+    def start_pool_process(self, index: int) -> None:
+        """Tell the framework that this process belongs to the pool. Raises LoadingError."""
+        self._guarded("celery", partial(self.lifecycle.on_pool_process, index))
+
+    def before_fork(self, is_pooled: bool) -> None:
+        """Let the frameworks prepare for the fork of a runner."""
+        if is_pooled:
+            self.lifecycle.before_pool_fork()
+        if self._django is not None:
+            self._django.before_fork()
 
     def _scan(self, label: str) -> None:
         try:
@@ -165,7 +189,9 @@ class AppCode:
 
     def _set_up_celery(self) -> list[ModuleType]:
         """Return the modules that its settings name."""
-        celery: TaskQueue = import_module("dida.celery.project").Project(self.app.celery, self._worker)
+        celery: TaskQueue = import_module("dida.celery.project").Project(
+            self.app.celery, self._worker, is_forking(self.app)
+        )
         self._celery = celery
         self.pool_defaults = celery.pool_defaults()
         return celery.set_up()

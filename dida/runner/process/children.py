@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
@@ -18,13 +19,14 @@ def flush_streams() -> None:
             stream.flush()
 
 
-def end_children_with_this_process() -> None:
+def end_children_with_this_process() -> Callable[[], None]:
     """Have Linux kill this process's group when this process ends, even by SIGKILL. It must lead the group.
 
     Both ends of a pipe ask for SIGKILL in place of SIGIO (fcntl(2)), so whichever is closed first triggers the other.
+    The function that is returned undoes this.
     """
     if sys.platform != "linux":
-        return
+        return lambda: None
     ends = list(os.pipe())
     with suppress(OSError):  # some sandboxes lack it
         for end in ends:
@@ -36,7 +38,12 @@ def end_children_with_this_process() -> None:
         while ends:  # only once: in a child's child, the numbers may stand for other files
             os.close(ends.pop())
 
+    def undo() -> None:
+        for end in ends:
+            fcntl.fcntl(end, fcntl.F_SETFL, 0)
+
     os.register_at_fork(after_in_child=let_go)
+    return undo
 
 
 def kill_pools() -> None:
@@ -47,7 +54,7 @@ def kill_pools() -> None:
 
 
 def end_forked_child(problem: BaseException | None) -> NoReturn:
-    """End a child that an operator has forked, which has returned or raised, as Python ends a program."""
+    """End a process, such as an operator's fork, whose code has returned or raised, as Python ends a program."""
     code = problem.code if isinstance(problem, SystemExit) else problem
     try:
         if isinstance(code, BaseException):

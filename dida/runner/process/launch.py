@@ -10,10 +10,13 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Literal, NoReturn
 
+from msgspec.structs import replace
+
 from dida.functions.resources import close_resources
 from dida.protocols import tracing
 from dida.runner import messages as m
 from dida.runner.code.app import AppCode
+from dida.runner.code.lifecycle import is_forking
 from dida.runner.code.loading import LoadingError
 from dida.runner.code.source import Code
 from dida.runner.imports import imports
@@ -22,8 +25,9 @@ from dida.runner.process.children import end_children_with_this_process, flush_s
 from dida.runner.process.crashes import watched_import
 from dida.runner.process.sandbox import enclose, end_with_parent, limit
 from dida.runner.programs import watch_programs
+from dida.wire.deployments import Manifest, bounded_warnings
 
-Role = Literal["shared", "pool", "single step"]
+Role = Literal["shared", "pool", "parent", "single step"]
 
 
 def print_in_order() -> None:
@@ -42,6 +46,13 @@ def ignore_requests_to_stop() -> None:
         signal.signal(number, lambda number, frame: None)  # unlike SIG_IGN, programs that it starts do not inherit it
 
 
+def heed_requests_to_stop() -> None:
+    """Restore the default handlers in a forked child, because `multiprocessing` ends its children by SIGTERM."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_DFL)
+
+
 def prepare_process(launch: m.Launch) -> None:
     """Confine this process if it is an isolated one, and tie it to its parent. It must not have a second thread yet."""
     if (confinement := launch.confinement) is not None:
@@ -54,14 +65,25 @@ def prepare_process(launch: m.Launch) -> None:
         end_with_parent(launch.parent)
 
 
-def load_code(launch: m.Launch, dump: int, refuse: Callable[[str], object], role: Role = "single step") -> Code:
-    """Import the code, or else tell `refuse` why that fails and exit. A crash is written to the descriptor `dump`."""
+def load_code(
+    launch: m.Launch,
+    dump: int,
+    refuse: Callable[[str], object],
+    role: Role = "single step",
+    inherited: AppCode | None = None,
+) -> Code:
+    """Import the code, or else tell `refuse` why that fails and exit. A crash is written to the descriptor `dump`.
+
+    A forked runner has `inherited` the code, and only prepares it for its role.
+    """
     watch_programs()
     try:
         with watched_import(dump, launch.import_timeout) if launch.import_timeout else nullcontext():
-            code = launch.source.open()
+            code = inherited or launch.source.open()
             if role != "single step" and isinstance(code, AppCode):
-                code.start(is_pooled=role == "pool")
+                if inherited is None:
+                    code.start()
+                _take_role(code, role, launch.index)
     except LoadingError as problem:
         flush_streams()
         refuse(str(problem))
@@ -69,6 +91,26 @@ def load_code(launch: m.Launch, dump: int, refuse: Callable[[str], object], role
     imports.adopt_current()
     unbuffer_streams()
     return code
+
+
+def _take_role(code: AppCode, role: Role, index: int) -> None:
+    if role == "pool":
+        code.start_pool_process(index)
+    elif role == "parent":
+        code.lifecycle.preload()
+    elif not is_forking(code.app):
+        code.lifecycle.run_without_parent()
+
+
+def manifest_of(code: Code, launch: m.Launch) -> Manifest:
+    """Return what the code has. A deployment's warnings are left out, since `dida deploy` prints them."""
+    if not isinstance(code, AppCode):
+        return Manifest()
+    try:
+        warnings = [] if launch.source.deployment else code.warnings()
+    except LoadingError as problem:
+        warnings = [str(problem)]
+    return replace(code.manifest(), warnings=tuple(bounded_warnings(warnings)))
 
 
 def clean_up() -> None:

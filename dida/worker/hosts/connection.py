@@ -177,6 +177,11 @@ class Connection:
             self.interruption = self.interruption or ("lost", f"the step {problem}")
             self._close(Failure(problem))
 
+    def allow_repetition(self) -> None:
+        """Let a repeatable step begin anew after the loss of its process, as it would after that of its worker."""
+        if self.budget.is_repeatable and not self.interruption:
+            self._has_begun = False
+
     def give_up(self, why: m.Interruption, text: str = "the step was cancelled") -> None:
         """Tell an attempt that is still open that its outcome no longer counts."""
         if self.is_open and not self.interruption:

@@ -70,6 +70,8 @@ class RunnerSettings:
     processes: Slots
     """Counts the steps in the pools of all versions."""
     limits: RunnerLimits
+    pool_size: Callable[[int], int]
+    """Returns the size of this worker's pool, given `PoolDefaults.processes`."""
 
 
 class RunnerGroup:
@@ -101,7 +103,7 @@ class RunnerGroup:
     @property
     def pids(self) -> list[int]:
         """The ids of its processes."""
-        return sorted(each.pid for each in self._all)
+        return sorted(each.pid for each in self._all if each.pid)
 
     @property
     def import_timeout(self) -> float:
@@ -137,16 +139,20 @@ class RunnerGroup:
             raise CodeLacking(self.source.deployment, self.problem)
         raise NotLoaded(self.problem)
 
-    def _spawn(self) -> RunnerProcess | None:
+    def _spawn(self, kind: type[RunnerProcess] | None = None) -> RunnerProcess | None:
         """Start a runner; None if that has failed."""
         self._lack = ""
-        launch = m.Launch(self.source, self._settings.operator_timeout, self.import_timeout, os.getpid())
+        launch = m.Launch(
+            self.source, self._settings.operator_timeout, self.import_timeout, os.getpid(), index=self._free_index()
+        )
         name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
-        runner = self.kind(self._reactor, launch, self._on_change, partial(self._settings.log.of_runner, name))
+        runner = (kind or self.kind)(
+            self._reactor, launch, self._on_change, partial(self._settings.log.of_runner, name)
+        )
+        runner.on_closing = self._start_ticks
         self._all.append(runner)  # it may end before `start` returns
         try:
-            self.variables = file_variables(self.source.app, self._directory)
-            runner.start(self.variables)
+            self._start(runner)
         except UserError as problem:
             self._all.remove(runner)
             self._on_failed(str(problem))
@@ -156,9 +162,25 @@ class RunnerGroup:
             self._lack = lack_of(problem) or ""
             self._on_failed(f"its runner cannot be started: {problem}")
             return None
+        self._start_ticks()
+        return runner
+
+    def _free_index(self) -> int:
+        """Return `Launch.index` for a new runner."""
+        return 0
+
+    def _start(self, runner: RunnerProcess) -> None:
+        """Create a runner's process. Raises UserError and OSError."""
+        self.variables = file_variables(self.source.app, self._directory)
+        runner.start(self.variables)
+
+    def _start_ticks(self) -> None:
         if not self._ticks.running:
             self._ticks.start(TICK, now=False)
-        return runner
+
+    def _needs_ticks(self) -> bool:
+        """Return True while the passing of time alone can call for an action."""
+        return True
 
     def _on_failed(self, why: str) -> None:
         if (why := self.explain(why)) != self.problem:
@@ -195,6 +217,8 @@ class RunnerGroup:
                 runner.kill()
             else:
                 self._review(runner)
+        if self._ticks.running and not self._needs_ticks():
+            self._ticks.stop()
 
     def _review(self, runner: RunnerProcess) -> None:
         """Decide whether a runner is still wanted. This is called at every tick."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 from typing import cast
 
 from dida.chains.worker.budget import Budget
@@ -42,9 +43,10 @@ class PoolProcess(RunnerProcess):
         self.send(m.Terminate(self._unwinding_step))
         self.retired = True
         self._closed = self._reactor.seconds()
+        self.on_closing()
 
     def kill(self) -> None:
-        if self.steps and not self.has_exited:
+        if self.steps and self.pid and not self.has_exited:
             kill_with_descendants([self.pid])
         super().kill()
 
@@ -128,10 +130,27 @@ class Pool(RunnerGroup):
         return RunnerLimits(given.steps or defaults.steps, given.memory or defaults.memory) if defaults else given
 
     def _review(self, runner: RunnerProcess) -> None:
-        if runner.usable and not runner.steps and self._is_used_up(runner):
-            runner.close()
+        if runner.usable and not runner.steps and (runner.is_stuck() or self._is_used_up(runner)):
+            self._replace(runner)
         if self._wanted and self.problem and not self._has_just_failed():
             self._announce_change()  # it is time to try another import
+
+    def _replace(self, runner: RunnerProcess) -> None:
+        runner.close()
+
+    def _needs_ticks(self) -> bool:
+        return bool(self._wanted) or not all(each.usable for each in self._all)
+
+    def _needs_process(self) -> bool:
+        """Return True if a waiting step should start another process."""
+        return self._wanted > sum(each.manifest is None and not each.retired for each in self._all)
+
+    def _indexes_in_use(self) -> set[int]:
+        return {each.launch.index for each in self._all if not each.retired}
+
+    def _free_index(self) -> int:
+        used = self._indexes_in_use()
+        return next(index for index in count() if index not in used)
 
     def _idle(self) -> RunnerProcess | None:
         for process in self._all:
@@ -145,11 +164,12 @@ class Pool(RunnerGroup):
         self._wanted += 1
         try:
             while (process := self._idle()) is None:
-                if self._wanted > sum(each.manifest is None and not each.retired for each in self._all):
+                if self._needs_process():
                     if not self._has_just_failed():
                         self._spawn()
                     if not any(each.usable for each in self._all):  # otherwise the pool makes do with those
                         self._check_import()
+                self._start_ticks()
                 await self._next_change()
             return process
         finally:

@@ -61,6 +61,11 @@ class RunnerProcess(ChildProcess):
         """True once it has taken a turn of a flow."""
         self.open_turns = 0
         """The turns of flows that it has not answered, even if nobody waits for them any more."""
+        self.spares_programs = False
+        """True if the programs that it has started may go on after its orderly end."""
+        self.has_lost_parent = False
+        self.on_closing: Callable[[], None] = lambda: None
+        """This is called when its time to end begins."""
         self.used = self.heard = self.began = reactor.seconds()
         self._reactor = reactor
         self._on_change = on_change
@@ -78,9 +83,12 @@ class RunnerProcess(ChildProcess):
 
     def start(self, variables: Mapping[str, str]) -> None:
         """Start the process, with these variables besides the worker's. Raises OSError."""
+        self._start_interpreter(variables, {})
+
+    def _start_interpreter(self, variables: Mapping[str, str], descriptors: Mapping[int, int]) -> None:
         source = self.launch.source
         command = python_command(source.python, self.module, source.deployment or "app")
-        ends = {0: "w", 1: "r", 2: "r", m.FROM_WORKER: "w", m.TO_WORKER: "r", m.CRASH_DUMP: "r"}
+        ends = {0: "w", 1: "r", 2: "r", m.FROM_WORKER: "w", m.TO_WORKER: "r", m.CRASH_DUMP: "r", **descriptors}
         self._reactor.spawnProcess(self, command[0], command, env={**variables, **os.environ}, childFDs=ends)
 
     @property
@@ -171,6 +179,7 @@ class RunnerProcess(ChildProcess):
         if self._closed is None and not self.has_exited:
             self._flush()
             self._closed = self._reactor.seconds()
+            self.on_closing()
             if self.manifest is None:
                 self.kill()
             elif pipe := self._pipes.get(m.FROM_WORKER):
@@ -201,6 +210,12 @@ class RunnerProcess(ChildProcess):
         if not self.has_exited:
             self.kill_group()
 
+    def close_pipes(self) -> None:
+        """Close the pipes, except that for the output of spared programs, which would die of SIGPIPE."""
+        for number, pipe in list(self._pipes.items()):
+            if number != 1 or not self.spares_programs:
+                pipe.loseConnection()
+
     # --- what the process does --------------------------------------------------------------------
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
@@ -218,6 +233,11 @@ class RunnerProcess(ChildProcess):
             answer.callback(message)
         elif isinstance(message, m.Beat):
             self._stuck = message.stuck
+        elif isinstance(message, m.Forked):
+            self._pid = message.pid
+            self.began = self.heard
+            if self.retired:
+                self.kill()
         elif isinstance(message, m.Loaded):
             self.manifest = message.manifest
             self.used = self.heard
@@ -244,7 +264,7 @@ class RunnerProcess(ChildProcess):
 
     def on_exit(self, status: int) -> None:
         self.retired = True
-        if status or self.steps or self.launch.source.app:
+        if status or self.steps or (self.launch.source.app and not self.spares_programs):
             self.kill_group()  # what it has started would stay for ever, or go on beside the steps that run again
         self.ended = self._why(status)
         if self.manifest is not None and (self.busy or not (self.was_closed or self.steps) or self.dump):
@@ -255,6 +275,8 @@ class RunnerProcess(ChildProcess):
         for answer in questions.values():
             answer.errback(RunnerLost(self.ended))
         for step in steps.values():
+            if self.has_lost_parent:
+                step.allow_repetition()
             step.lose(self.loss(self.ended))
 
     def _why(self, status: int) -> str:

@@ -279,7 +279,7 @@ class Runners(RunnerGroup):
     async def try_import(self, seconds: float) -> str:
         """Start the shared runner, and return why it cannot import the code; empty if that is not known in time."""
         self._failed_at = float("-inf")
-        started = Deferred.fromCoroutine(self._started("_shared"))
+        started = Deferred.fromCoroutine(self._imported())
         try:
             await within(self._deadlines, started, seconds)
         except StepFailed:
@@ -287,6 +287,9 @@ class Runners(RunnerGroup):
         finally:
             started.cancel()
         return ""
+
+    async def _imported(self) -> None:
+        await self._started("_shared")
 
     async def _take(self, budget: Budget) -> RunnerProcess:
         """Return the runner for a step; pass it to `_release` afterwards. The wait counts as that for a thread."""

@@ -35,6 +35,7 @@ from dida.wire.app import APP_FILE, import_timeout
 from dida.wire.bundles import app_in, unpack, version_of
 from dida.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
 from dida.wire.messages import Ok, expect_ok
+from dida.worker.hosts.forked import runners_for
 from dida.worker.hosts.group import RunnerSettings
 from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners
 
@@ -170,7 +171,7 @@ class Bundles:
                 )
                 source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
                 source = replace(source, worker=self._worker, labels=self._settings.labels)
-                version.runners, version.admitted = Runners(self._settings, source, self._project), True
+                version.runners, version.admitted = runners_for(self._settings, source, self._project), True
                 self.tidy()
             return version.runners
         finally:
@@ -272,6 +273,7 @@ class Bundles:
             ) from None
         finally:
             self.leave(version)
+        found = _with_late_tasks(found, runners.manifest or found)
         return Ok((), to_builtins(replace(found, files=len(set(runners.source.shipped) - {APP_FILE}))))
 
     def on_deployed(self, code: str, since: float, edit: tuple[float, str]) -> tuple[float, str] | None:
@@ -331,6 +333,18 @@ def _written(code: str, bundle: bytes, own: str, install_timeout: float) -> tupl
         raise
     python = environment.python if environment else ""
     return CodeSource(path, app, code, tuple(files), own, python, search_path(app)), environment
+
+
+def _with_late_tasks(inspected: Manifest, running: Manifest) -> Manifest:
+    """Add the tasks that an application registers only when a worker starts it."""
+    late = running.operators.keys() - inspected.operators.keys()
+    return replace(
+        inspected,
+        operators=inspected.operators | {name: running.operators[name] for name in sorted(late)},
+        pooled=(*inspected.pooled, *(name for name in running.pooled if name in late)),
+        labels=running.labels | inspected.labels,
+        details=inspected.details | {name: each for name, each in running.details.items() if name in late},
+    )
 
 
 def _inspected(

@@ -115,6 +115,7 @@ class Operators:
             self.labels,
             self.processes,
             limits or RunnerLimits(),
+            processes,
         )
         self.pool = Pool(self.runner_settings, CodeSource(folder.path, search_path=search_path(None)), folder.path)
         """The pool for the worker's own folder."""

@@ -23,6 +23,7 @@ from dida.runner.code.watch import Watch
 from dida.runner.failures import lacking
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest
+from dida.worker.hosts.forked import runners_for
 from dida.worker.hosts.group import NotLoaded, RunnerSettings
 from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners
 from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
@@ -117,6 +118,8 @@ class OwnApp:
 
     def _new_watch(self) -> Watch:
         directory, app = self._origin.directory, self._origin.app
+        if not app.reload:
+            return Watch([], [])
         files = [self._origin.config, app.env_file and os.path.join(directory, os.path.expanduser(app.env_file))]
         return Watch(
             [os.path.normpath(os.path.join(directory, root)) for root in app.path], [each for each in files if each]
@@ -128,7 +131,7 @@ class OwnApp:
             directory, app, search_path=search_path(app), worker=self._worker, labels=self._settings.labels
         )
         read = partial(app_files, Path(directory), replace(app, requirements=""))  # only deployments install them
-        runners = Runners(self._settings, source, directory, read)
+        runners = runners_for(self._settings, source, directory, read)
         runners.explain = partial(located, config=self._origin.config)
         return Generation(runners, used=self._reactor.seconds())
 
@@ -239,7 +242,7 @@ class OwnApp:
         def compare(stamps: object) -> None:
             watch.suspect |= isinstance(stamps, dict) and stamps != watch.stamps
 
-        if self._reactor.seconds() >= self._rescanned + RESCAN_EVERY:
+        if self._origin.app.reload and self._reactor.seconds() >= self._rescanned + RESCAN_EVERY:
             self._rescanned, watch = self._reactor.seconds(), self._watch
             scanned: Deferred[Any] = self._settings.loading.run(watch.snapshot, self._settings.timeout, RESCAN_EVERY)
             scanned.addBoth(compare)

@@ -1,0 +1,208 @@
+"""The runners of an application with `fork = true`, which are all children of one parent process.
+
+The parent describes the operators, so a runner with threads is forked only when a step or a flow needs one. The pool
+is kept full, because a fork is cheap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from dida.chains.worker.budget import Budget
+from dida.errors import UserError
+from dida.runner import messages as m
+from dida.runner.code.lifecycle import is_forking
+from dida.runner.code.source import CodeSource
+from dida.runner.policy import ExecutionPolicy
+from dida.wire.deployments import Manifest
+from dida.worker.hosts.group import NotLoaded, RunnerSettings
+from dida.worker.hosts.parent import ParentProcess
+from dida.worker.hosts.pool import Pool
+from dida.worker.hosts.process import RunnerProcess
+from dida.worker.hosts.shared import Runners
+
+THREADS_IDLE_TIMEOUT = 3.0
+"""The seconds after which an unused runner with threads is closed, if all the application's operators are pooled."""
+
+ReadFiles = Callable[[], dict[str, bytes]]
+
+
+def runners_for(
+    settings: RunnerSettings, source: CodeSource, directory: str, read_files: ReadFiles | None = None
+) -> Runners:
+    """Return the kind of `Runners` that the code asks for."""
+    kind = ForkedRunners if is_forking(source.app) else Runners
+    return kind(settings, source, directory, read_files)
+
+
+class ForkedPool(Pool):
+    """A pool of fixed size. A process is replaced only once it has ended, so no two have the same index."""
+
+    def __init__(self, settings: RunnerSettings, owner: ForkedRunners, directory: str) -> None:
+        super().__init__(settings, owner.source, directory)
+        self.size = 0
+        self._owner = owner
+        self._started = 0
+        """The number of processes that the current parent has started successfully."""
+
+    @property
+    def is_warm(self) -> bool:
+        """True once the pool has been filled, or a process has failed to start."""
+        return self._started >= self.size or bool(self.problem)
+
+    def on_new_parent(self, manifest: Manifest) -> None:
+        """Take the size that the application asks for, and forget the failures under an earlier parent."""
+        wanted = manifest.pool.processes if manifest.pool else 0
+        self.size = self._settings.pool_size(wanted) if manifest.pooled else 0
+        self._started = 0
+        self.problem = ""
+
+    def fill(self) -> None:
+        """Fork the processes that are missing."""
+        while len(self._all) < self.size and not self._has_just_failed():
+            self._spawn()
+
+    def _needs_process(self) -> bool:
+        return len(self._all) < max(1, self.size)
+
+    def _indexes_in_use(self) -> set[int]:
+        return {each.launch.index for each in self._all}
+
+    def _start(self, runner: RunnerProcess) -> None:
+        self._owner.fork(runner, is_pooled=True)
+
+    def _replace(self, runner: RunnerProcess) -> None:
+        runner.spares_programs = True
+        runner.send(m.Replace(0))
+        runner.close()
+
+    def _on_change(self, runner: RunnerProcess) -> None:
+        if not runner.ended:
+            self._started += 1
+        super()._on_change(runner)
+        self._owner.maintain_pool()
+
+    def _tick(self) -> None:
+        self._owner.check_parent()
+        super()._tick()
+
+
+class ForkedRunners(Runners):
+    """The parent process and its children."""
+
+    pool: ForkedPool
+
+    def __init__(
+        self, settings: RunnerSettings, source: CodeSource, directory: str, read_files: ReadFiles | None
+    ) -> None:
+        super().__init__(settings, source, directory, read_files)
+        self.pool = ForkedPool(settings, self, directory)
+        self._parent: ParentProcess | None = None
+
+    @property
+    def loading(self) -> bool:
+        """True until the parent has imported the code and the pool is warm."""
+        return self._parent is not None and not self._parent.is_warm
+
+    async def find(self, name: str, file: str, budget: Budget) -> ExecutionPolicy:
+        budget.set_queued(True, self._reactor.seconds())
+        try:
+            await self._warm_parent()
+        finally:
+            budget.set_queued(False, self._reactor.seconds())
+        return self.known(name, file) or await super().find(name, file, budget)
+
+    async def details(self) -> dict[str, Any]:
+        await self._warm_parent()
+        return self.manifest.details if self.manifest else {}
+
+    def warm_up(self) -> None:
+        """Start the parent and its pool, unless they run or have just failed."""
+        self._start_parent()
+        self.maintain_pool()
+
+    def fork(self, runner: RunnerProcess, is_pooled: bool) -> None:
+        """Have the parent start a runner. Raises OSError, or UserError if the import has just failed."""
+        self._start_parent()
+        if self._parent is None:
+            raise UserError(self.problem)
+        self._parent.fork(runner, is_pooled)
+
+    def maintain_pool(self) -> None:
+        """Fill the pool, and report whether its processes can start."""
+        parent = self._parent
+        if parent is None or not parent.usable:
+            return
+        self.pool.fill()
+        if not self._has_just_failed():
+            self.problem = self.pool.problem
+        if self.pool.is_warm and not parent.is_warm:
+            parent.announce_warm()
+            self._announce_change()
+
+    def check_parent(self) -> None:
+        """Kill a parent that no longer serves its children."""
+        if self._parent is not None:
+            self._parent.kill_if_blocked()
+
+    def close(self) -> None:
+        self._parent = None
+        super().close()
+
+    def _start_parent(self) -> None:
+        if self._parent is None and not self._has_just_failed():
+            parent = cast("ParentProcess | None", self._spawn(ParentProcess))
+            self._parent = None if parent is None or parent.ended else parent
+
+    async def _warm_parent(self) -> None:
+        """Wait for the import and for the pool, which both have a deadline. Raises StepFailed."""
+        self._start_parent()
+        while self._parent is None or not self._parent.is_warm:
+            self._check_import()
+            await self._next_change()
+            self._start_parent()
+
+    async def _imported(self) -> None:
+        await self._warm_parent()
+        if self.pool.problem:
+            raise NotLoaded(self.pool.problem)
+
+    def _start(self, runner: RunnerProcess) -> None:
+        if isinstance(runner, ParentProcess):
+            super()._start(runner)
+        else:
+            self.fork(runner, is_pooled=False)
+
+    def _on_change(self, runner: RunnerProcess) -> None:
+        parent = self._parent
+        if parent is None or runner is not parent:
+            if not runner.ended:
+                runner.manifest = self.manifest or runner.manifest  # only the parent's is complete
+        elif parent.ended:
+            self._parent = None
+            if parent.manifest is not None and not parent.is_warm:
+                self._on_failed(f"the pool's parent {parent.ended}")
+        elif parent.manifest is not None:
+            self._policies = {(name, ""): policy for name, policy in parent.policies.items()}
+            self.pool.on_new_parent(parent.manifest)
+        super()._on_change(runner)
+        self.maintain_pool()
+
+    def _needs_ticks(self) -> bool:
+        return any(each is not self._parent or not each.usable for each in self._all)
+
+    def _review(self, runner: RunnerProcess) -> None:
+        is_idle = runner.usable and not runner.busy and self._reactor.seconds() > runner.used + THREADS_IDLE_TIMEOUT
+        if isinstance(runner, ParentProcess):
+            runner.kill_if_blocked()
+        elif runner is self._shared and is_idle and self._has_only_pooled_operators():
+            self._shared = None
+            runner.close()
+        else:
+            super()._review(runner)
+
+    def _has_only_pooled_operators(self) -> bool:
+        """DIDA's own operators do not count, because they keep nothing between steps."""
+        manifest = self.manifest or Manifest()
+        return all(name.startswith("dida.") for name in manifest.operators.keys() - manifest.pooled)

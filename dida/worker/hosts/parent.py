@@ -1,0 +1,116 @@
+"""A worker's side of the process that forks an application's runners (`dida.runner.parent`)."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from msgspec.structs import replace
+from twisted.python.failure import Failure
+
+from dida.runner import messages as m
+from dida.runner.policy import ExecutionPolicy
+from dida.worker.hosts.forks import Forked
+from dida.worker.hosts.process import RunnerProcess
+
+BLOCKED = "was blocked for longer than import-timeout: receivers of signals such as worker_ready must return sooner"
+
+
+class _Transport(Forked):
+    """The pipes of a forked runner, which needs to know when one of them closes."""
+
+    def childConnectionLost(self, number: int, reason: Failure) -> None:
+        super().childConnectionLost(number, reason)
+        self._protocol.childConnectionLost(number)
+
+
+class ParentProcess(RunnerProcess):
+    """Starts runners by forking. Requests that are made during its import wait in the pipe."""
+
+    module = "dida.runner.parent"
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.policies: dict[str, ExecutionPolicy] = {}
+        self.is_warm = False
+        """True once the first processes of its pool have started, or have failed to."""
+        self._children: dict[RunnerProcess, _Transport] = {}
+
+    def start(self, variables: Mapping[str, str]) -> None:
+        self._socket, theirs = socket.socketpair()
+        self._socket.setblocking(False)
+        try:
+            with theirs:
+                self._start_interpreter(variables, {m.FORK_SOCKET: theirs.fileno()})
+        except BaseException:
+            self._socket.close()
+            raise
+
+    def fork(self, runner: RunnerProcess, is_pooled: bool) -> None:
+        """Start a runner as a child of this process. Raises OSError."""
+        transport = _Transport(self._reactor, runner, lambda errno: None, self._send_pipes())
+        self._children[runner] = transport
+        runner.launch = replace(runner.launch, parent=self.pid)
+        runner.makeConnection(transport)
+        self.ask(lambda id: m.Fork(id, is_pooled)).addBoth(self._on_child_ended, runner)
+
+    def _send_pipes(self) -> dict[int, int]:
+        """Create a child's pipes, and return the worker's ends by the child's descriptors."""
+        ours: dict[int, int] = {}
+        theirs: dict[int, int] = {}
+        with ExitStack() as always, ExitStack() as on_error:
+            for number in m.FORKED_PIPES:
+                reading, writing = os.pipe()
+                ours[number], theirs[number] = (writing, reading) if number == m.FROM_WORKER else (reading, writing)
+                on_error.callback(os.close, ours[number])
+                always.callback(os.close, theirs[number])
+            with suppress(ConnectionError):  # the parent has just ended, which `on_exit` will report
+                socket.send_fds(self._socket, [b"x"], list(theirs.values()))
+            on_error.pop_all()
+        return ours
+
+    def announce_warm(self) -> None:
+        """Tell the process, once, that its pool has started."""
+        if not self.is_warm:
+            self.is_warm = True
+            self.send(m.Warm(0))
+
+    def kill_if_blocked(self) -> None:
+        """Kill the process if a child has waited for longer than an import may take, to be forked or reaped."""
+        if self.usable and any(
+            child.is_overdue(self.launch.import_timeout if child.pid else 0) for child in self._children
+        ):
+            self.on_violation(BLOCKED)
+
+    def on_message(self, message: m.ToWorker) -> None:
+        if isinstance(message, m.Loaded):
+            self.policies = message.policies
+            for child in self._children:
+                child.began = self.heard
+        super().on_message(message)
+
+    def on_exit(self, status: int) -> None:
+        self._socket.close()
+        for child in self._children:
+            child.retired = True  # the step of one lost child must not move to the next
+        super().on_exit(status)
+
+    def _on_child_ended(self, answer: m.Exited | m.Refused | Failure, runner: RunnerProcess) -> None:
+        transport = self._children.pop(runner)
+        if isinstance(answer, m.Exited):
+            transport.ended(answer.status)
+            return
+        if isinstance(answer, m.Refused):
+            runner.on_violation(answer.why)
+        elif self.manifest is None:
+            runner.on_violation(self.ended)
+        else:
+            runner.has_lost_parent = True
+            runner.on_violation(f"lost the pool's parent, which {self.ended}")
+            if self.is_warm:
+                runner.close()  # if it was still starting, the code is not to blame
+        transport.ended(signal.SIGKILL)
