@@ -25,6 +25,7 @@ from time import monotonic, sleep, time  # noqa: TID251 - dida.protocols.clock i
 from typing import IO, TYPE_CHECKING, BinaryIO
 
 from dida.blobs.files import PARTIAL, RESOLUTION, Draft
+from dida.blobs.forking import outside_parent
 from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
 from dida.blobs.s3_errors import is_transient, reason
 from dida.errors import StorageFull, Unavailable, UserError
@@ -141,6 +142,7 @@ class Bucket:
             with suppress(OSError):
                 file.close()
 
+    @outside_parent
     def upload(self, name: str, source: IO[bytes] | bytes, size: int) -> None:
         """Create or replace an object, a few parts at a time."""
         if size > PART:
@@ -187,14 +189,17 @@ class Bucket:
     def write(self, name: str, data: bytes) -> None:
         self.upload(name, data, len(data))
 
+    @outside_parent
     def touch(self, name: str) -> None:
         self._put(name, _stamp)
 
+    @outside_parent
     def refresh(self, name: str) -> None:
         with self._client(None) as client:
             if not 0 <= time() - _touched(client, name) < RECENT:
                 client.put(name, _stamp())
 
+    @outside_parent
     def touched(self, name: str) -> float:
         with self._client(RETRY_TIMEOUT) as client:
             return _touched(client, name)
@@ -203,19 +208,27 @@ class Bucket:
         """Do nothing: an object is durable once it is visible."""
 
     def open(self, name: str) -> BinaryIO | None:
+        size = self._size(name)
+        return None if size is None else io.BufferedReader(RangeReader(partial(self._range, name), size))
+
+    @outside_parent
+    def _size(self, name: str) -> int | None:
         with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
-            return io.BufferedReader(RangeReader(partial(self._range, name), client.head(name)["size"]))
+            return client.head(name)["size"]
         return None
 
+    @outside_parent
     def _range(self, name: str, start: int, end: int) -> bytes:
         with self._client(RETRY_TIMEOUT, received=RANGE) as client:
             return bytes(client.get_range(name, start=start, end=end))
 
+    @outside_parent
     def modified(self, name: str) -> float | None:
         with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
             return client.head(name)["last_modified"].timestamp()
         return None
 
+    @outside_parent
     def listing(self) -> dict[str, float]:
         with self._client(RETRY_TIMEOUT) as client:
             found = client.list_with_delimiter()["objects"]
@@ -227,6 +240,7 @@ class Bucket:
             for page in client.list(chunk_size=1000):
                 yield from ((it["path"], it["size"]) for it in page if "/" not in it["path"])
 
+    @outside_parent
     def delete(self, name: str) -> None:
         with self._client(RETRY_TIMEOUT) as client, suppress(FileNotFoundError):
             client.delete(name)

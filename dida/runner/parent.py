@@ -21,6 +21,7 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from dida.blobs.forking import keep_s3_usable_in_forks
 from dida.chains.worker.effects import StepFailed
 from dida.client import shared as shared_clients
 from dida.functions.resources import CLOSE_TIMEOUT
@@ -227,6 +228,7 @@ def main() -> None:
     os.set_inheritable(m.FORK_SOCKET, False)
     pipes.keep_from_children(m.CRASH_DUMP, m.FORK_SOCKET)
     Streams().start()
+    keep_s3_usable_in_forks()
     for name in PRELOADED:
         import_module(name)
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), "parent")

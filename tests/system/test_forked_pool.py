@@ -10,6 +10,7 @@ from celery.exceptions import TaskRevokedError, WorkerLostError
 
 from dida.client import shared
 from tests.support.apps import System, is_alive, parent_of, runners, write
+from tests.support.buckets import FakeS3, error
 from tools.harness.nodes import ROOT, until
 
 CONFIG = '[app]\ncelery = "forked_app"\ndjango = "settings"\nfork = true\n'
@@ -158,3 +159,31 @@ def pooled() -> None: ...
         write(tmp_path, {"steps.py": steps})
         with system.connect() as d:
             assert d.call("pause") == 7
+
+
+def test_children_can_use_s3_after_their_parent_has(tmp_path):
+    pytest.importorskip("obstore")
+    steps = """
+import dida, pytest
+from dida.blobs.objects import PART, Bucket
+from dida.blobs.store import FileStore
+from dida.errors import Unavailable
+
+store = FileStore(Bucket("s3://media"))
+reference = store.put_file([bytes(PART), b"end"], "")
+assert store.open(reference).read().endswith(b"end")
+with pytest.raises(Unavailable):
+    Bucket("s3://forbidden").touch("a")
+
+@dida.operator(isolation="pool")
+def read() -> str:
+    return store.open(reference).read()[PART:].decode()
+"""
+    write(tmp_path, {"dida.toml": '[app]\nmodules = ["steps"]\nfork = true', "steps.py": steps})
+    with FakeS3() as s3, System(tmp_path) as system:
+        s3.refusal = lambda request: error(403, "AccessDenied") if "forbidden" in request.key else None
+        s3.listen()
+        worker = system.worker("--processes", 1, more=s3.variables | {"NO_PROXY": "127.0.0.1"})
+        assert not worker.status().get("app_problem")
+        with system.connect() as d:
+            assert d.call("read") == "end"
