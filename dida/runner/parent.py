@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import io
 import multiprocessing.process
 import multiprocessing.util
 import os
@@ -201,6 +202,15 @@ def _drop_inherited_state() -> None:
     shared_clients.close_all()
 
 
+def _reset_streams() -> None:
+    """Give the standard streams new locks and empty buffers, since another thread may have been printing."""
+    for stream in (sys.__stdout__, sys.__stderr__):
+        buffer = getattr(stream, "buffer", None)
+        if isinstance(buffer, io.BufferedWriter):
+            with suppress(ValueError):  # the application has closed it
+                io.BufferedWriter.__init__(buffer, buffer.raw)
+
+
 def _flush_sentry() -> None:
     """Sentry's SDK relies on its exit handler, or on a patch of Celery's own pool. A child has neither."""
     if sentry := sys.modules.get("sentry_sdk"):
@@ -221,6 +231,7 @@ def main() -> None:
     ignore_requests_to_stop()
     os.register_at_fork(after_in_child=heed_requests_to_stop)
     print_in_order()
+    os.register_at_fork(after_in_child=_reset_streams)
     environment = dict(os.environ)
     pipes = Pipes()
     launch = pipes.read_launch()

@@ -187,3 +187,36 @@ def read() -> str:
         assert not worker.status().get("app_problem")
         with system.connect() as d:
             assert d.call("read") == "end"
+
+
+def test_a_child_can_print_if_a_thread_of_its_parent_was_printing(tmp_path):
+    steps = """
+import dida, os, sys, threading
+
+writing, forked = threading.Event(), threading.Event()
+raw = sys.__stdout__.buffer.raw
+
+def write_slowly(data):
+    del raw.write
+    writing.set()
+    forked.wait()
+    return raw.write(data)
+
+def start_printing():
+    writing.clear()
+    forked.clear()
+    raw.write = write_slowly
+    threading.Thread(target=print, args=["parent"]).start()
+    writing.wait()
+
+os.register_at_fork(before=start_printing, after_in_parent=forked.set)
+
+@dida.operator(isolation="pool", timeout=3)
+def greet() -> int:
+    return sys.__stdout__.write("child\\n")
+"""
+    write(tmp_path, {"dida.toml": '[app]\nmodules = ["steps"]\nfork = true', "steps.py": steps})
+    with System(tmp_path) as system:
+        system.worker("--processes", 1)
+        with system.connect() as d:
+            assert d.call("greet") == 6
