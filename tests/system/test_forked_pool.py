@@ -109,6 +109,15 @@ def test_a_killed_parent_counts_as_a_lost_worker(site):
     assert not any(map(is_alive, old))
 
 
+def test_a_task_that_is_sent_during_a_broken_save_runs_after_the_repair(site):
+    before = site.worker.status()
+    write(site.folder, {"settings.py": "def broken("})
+    result = site.send("plugin")
+    until("it has met the error", lambda: any(site.worker.status()[it] > before[it] for it in ("retried", "failed")))
+    write(site.folder, {"settings.py": SETTINGS})
+    assert result.get(30) == "hello"
+
+
 def test_a_save_costs_one_import_until_reloading_is_turned_off(site):
     imports = site.events().count("import")
     old = site.parent()

@@ -38,6 +38,7 @@ from dida.protocols.link_pool import ConnectionPool
 from dida.runner.failures import CodeLacking
 from dida.wire.messages import Error, Reply
 from dida.worker.hosts.connection import AttachedTurn
+from dida.worker.hosts.group import NotLoaded
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.execution import Operators, WrongWorker
 from dida.worker.server.live import LiveChannel
@@ -45,6 +46,9 @@ from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
+
+REPAIR_INTERVAL = 3.0
+"""Seconds between the tries of a step that waits for its operator, while the application cannot be imported."""
 
 _log = Logger()
 
@@ -202,6 +206,8 @@ class StepTask:
         except StepFailed as problem:
             if self._attached is not None:
                 self._attached.cancel()
+            if isinstance(problem, NotLoaded) and request.parent and request.call and request.call.awaits_operator:
+                problem.retry_after = REPAIR_INTERVAL
             if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
             elif problem.trace and self in driver.tasks:
