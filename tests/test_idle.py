@@ -5,9 +5,9 @@ import re
 import pytest
 from twisted.internet.task import Clock
 
-from dida.backup import schedule
 from dida.pcs.output_polling import OutputPolling
 from dida.protocols import exposition
+from dida.supervisor import backups as schedule
 
 TEN_SECONDS = [0.01] * 1000
 

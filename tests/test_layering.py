@@ -26,10 +26,10 @@ CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
 TIME_OF_DAY = {
     "dida.backup.creation",
-    "dida.backup.schedule",
+    "dida.supervisor.backups",
     "dida.pcs.backups",
     "dida.cli.runs",
-    "dida.cli.upkeep",  # certificates are due for renewal at a time of day
+    "dida.supervisor.upkeep",  # certificates are due for renewal at a time of day
     "dida.client.membership",
     "dida.scheduler.node",
     "dida.services.node",  # status has it, so that clocks can be compared
@@ -54,7 +54,7 @@ DATES = {
     "dida.cli.cluster",
     "dida.cli.deploy",
     "dida.cli.live",
-    "dida.security.registrar",
+    "dida.cluster.registrar",
     "dida.django.arguments",
     "dida.django.results",
     "dida.functions.comparison",

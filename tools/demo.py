@@ -15,8 +15,8 @@ from pathlib import Path
 from threading import Event
 
 import dida
-from dida.cli.state import running_pid
-from dida.client.locate import FOLDER, SystemState, read_state
+from dida.project.locate import FOLDER, SystemState, read_state
+from dida.project.state import running_pid
 from examples.checkout.payment_server import PaymentServer
 
 EXAMPLE = Path(__file__).parent.parent / "examples" / "checkout"

@@ -34,9 +34,9 @@ from dida.blobs.files import Directory, Files
 from dida.blobs.objects import Bucket
 from dida.blobs.reader import CHUNK
 from dida.blobs.store import HOLD_SECONDS, is_content
-from dida.client.project import looks_like_no_directory
 from dida.errors import Damaged, StorageFull, Unavailable, UserError, shown
 from dida.file_modes import PRIVATE_DIRECTORY
+from dida.project.config import looks_like_no_directory
 from dida.wire.backups import Setup
 
 FORMAT = 1

@@ -103,9 +103,9 @@ def recover(dest: str | None, at: str | None, host: str | None, new_cluster: boo
     Run it in an empty directory or a stopped project, and then dida up. Existing data is set aside.
     """
     from dida.backup.progress import Progress
-    from dida.cli.recovery import from_backup, from_survivor
-    from dida.cli.state import FOLDER, refuse_second_system
     from dida.errors import UserError
+    from dida.project.state import FOLDER, refuse_second_system
+    from dida.supervisor.recovery.steps import from_backup, from_survivor
 
     if dest is None and (at is not None or new_cluster):
         raise UserError("--at and --new-cluster need a backup: give its directory or bucket, as in dida recover DEST")

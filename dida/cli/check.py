@@ -12,11 +12,11 @@ import click
 from dida.cli.inputs import read_input
 from dida.cli.local import check_script
 from dida.cli.output import say, warn
-from dida.cli.progress import showing_progress
-from dida.cli.review import review
-from dida.client.project import CONFIG, Project, config_around, load, located, resolved
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import BadRequest, UserError
+from dida.project.config import CONFIG, Project, config_around, load, located, resolved
+from dida.supervisor.progress import showing_progress
+from dida.supervisor.review import review
 from dida.wire.app import APP, App, import_timeout
 
 if TYPE_CHECKING:
@@ -61,8 +61,8 @@ def _check_project(file: Path) -> None:
     project = load(file, Project)
     review(project, file)
     if project.cluster is not None:
-        from dida.cli.founding import settings_of
-        from dida.cli.settings import for_cluster
+        from dida.supervisor.founding import settings_of
+        from dida.supervisor.settings import for_cluster
 
         settings_of(for_cluster(project, {}, str(file)), str(file))
     check_nodes(project, file)

@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from dida.addresses import Address, StorageAddress
-from dida.cli.config import ROLES, node_options
 from dida.cli.output import warn
-from dida.client.locate import FOLDER, MEMBERSHIP
-from dida.client.project import CLUSTER_DATA, Project
 from dida.errors import UserError
 from dida.pcs.launch import node_arguments, node_option
 from dida.pcs.messages import Start
+from dida.project.config import CLUSTER_DATA, Project
+from dida.project.locate import FOLDER, MEMBERSHIP
 from dida.protocols import tls
 from dida.services.security import TLS
+from dida.supervisor.node_options import ROLES, node_options
 from dida.wire.servers import MAX_SERVERS
 
 CONTRADICTIONS = ("give all of", "give only one of", "must be at least twice", "by --replication-factor")

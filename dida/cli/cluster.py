@@ -17,19 +17,13 @@ from msgspec import json
 
 from dida import decoding
 from dida.addresses import Address
-from dida.cli import connection, founding, local
+from dida.cli import connection, local
 from dida.cli.down import stop_system
-from dida.cli.generations import must_rejoin, on_joined
 from dida.cli.join_token import cleaned
-from dida.cli.layout import in_cluster
 from dida.cli.output import emit, say, warn
-from dida.cli.settings import REMEMBERED, given_flags, options_of, settings
-from dida.cli.state import refuse_second_system, running_pid
-from dida.cli.unfinished_join import joining
 from dida.client import membership
-from dida.client.locate import FOLDER, MEMBERSHIP, of_profile, project_root
-from dida.client.project import CONFIG
 from dida.client.sockets import Connections
+from dida.cluster.folder import Machine, MachineFolder
 from dida.errors import (
     BadRequest,
     DidaError,
@@ -40,10 +34,17 @@ from dida.errors import (
     UserError,
     plain,
 )
+from dida.project.config import CONFIG
+from dida.project.locate import FOLDER, MEMBERSHIP, of_profile, project_root
+from dida.project.state import refuse_second_system, running_pid
 from dida.protocols.clock import utc
 from dida.security.client import Access, require_tls
 from dida.security.files import replace_file
-from dida.security.machine import Machine, MachineFolder
+from dida.supervisor import founding
+from dida.supervisor.generations import must_rejoin, on_joined
+from dida.supervisor.layout import in_cluster
+from dida.supervisor.settings import REMEMBERED, given_flags, options_of, settings
+from dida.supervisor.unfinished_join import joining
 from dida.wire.cluster import ROLES, WITH_NODES, ClusterSettings, LeaveCluster, RemoveMember, Role, UnlistServer
 from dida.wire.messages import Ok, Ping, Request, System, expect_ok
 from dida.wire.runs import Drain
@@ -77,7 +78,7 @@ def invite(role: Role, expires: str, form: str) -> None:
     Run it on a server. Until it expires, the token admits any number of machines. -o value prints only the token.
     """
     require_tls()
-    from dida.security.registrar import REMOVED, Registrar
+    from dida.cluster.registrar import REMOVED, Registrar
 
     folder, machine = _membership()
     if machine.role != "server":
@@ -110,7 +111,7 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     addresses and a certificate in ~/.config/dida. TOKEN can also come from DIDA_JOIN_TOKEN.
     """
     require_tls()
-    from dida.security.invitations import Invitation
+    from dida.cluster.invitations import Invitation
 
     token = cleaned("".join([token or "", *click.get_current_context().args]))  # a shell splits it at a line break
     flags, address, folder = given_flags(given), Address.parse(server), Path(FOLDER).absolute()

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dida.cli.output import FORMS, warn
-from dida.cli.state import FOLDER, read_state, running_pid
-from dida.client.locate import PROFILE, certificate_for, of_cluster, of_profile, preferred, project_root
-from dida.client.project import CONFIG, Project, load
 from dida.errors import DidaError, TimedOut, Unavailable
+from dida.project.config import CONFIG, Project, load
+from dida.project.locate import PROFILE, certificate_for, of_cluster, of_profile, preferred, project_root
+from dida.project.state import FOLDER, read_state, running_pid
 
 if TYPE_CHECKING:
     from dida.client.sync import Client

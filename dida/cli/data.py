@@ -101,7 +101,7 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
 
 def _project_data(folder: Path) -> str | None:
     """Return the data root of the project around `folder`, or else around the working directory, if it has one."""
-    from dida.client.project import CLUSTER_DATA, Project, config_around, load
+    from dida.project.config import CLUSTER_DATA, Project, config_around, load
 
     if (config := config_around(folder)) is None:
         return None

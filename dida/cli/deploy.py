@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from dida.cli.connection import asks, system
 from dida.cli.output import as_table, emit, warn
-from dida.cli.progress import showing_progress
 from dida.cli.queues import warn_of_missing
-from dida.client.project import CONFIG, app_config, config_around, project_around
 from dida.errors import UserError
+from dida.project.config import CONFIG, app_config, config_around, project_around
+from dida.supervisor.progress import showing_progress
 from dida.wire.app import APP, App
 from dida.wire.deployments import by_installers
 

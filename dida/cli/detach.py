@@ -9,8 +9,8 @@ from pathlib import Path
 
 import click
 
-from dida.client.locate import STATE
 from dida.file_modes import private
+from dida.project.locate import STATE
 from dida.protocols.clock import monotonic, sleep
 
 THREADS = "/proc/self/task"

@@ -16,14 +16,14 @@ import click
 from dida.addresses import Address
 from dida.cli.connection import system
 from dida.cli.output import say, warn
-from dida.cli.state import FOLDER, STOP_ERRORS, no_system_error, read_state, running_pid
 from dida.errors import DidaError, Unavailable, UserError, plain
+from dida.project.state import FOLDER, STOP_ERRORS, no_system_error, read_state, running_pid
 from dida.protocols.clock import monotonic, sleep
 
 if TYPE_CHECKING:
-    from dida.cli.control import Control
     from dida.client.results import Phase, RunInfo
     from dida.client.sync import Client
+    from dida.supervisor.control import Control
 
 STOP_TIMEOUT = 120.0
 """Seconds for a system to stop: longer than its nodes and its PCS may take, one after the other."""
@@ -162,7 +162,7 @@ def _list_runs(runs: list[RunInfo]) -> None:
 
 
 def _control_of(folder: Path) -> Control | None:
-    from dida.cli.control import Control
+    from dida.supervisor.control import Control
 
     with suppress(DidaError, UserError, OSError):
         state = read_state(folder)

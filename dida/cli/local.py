@@ -11,19 +11,19 @@ from typing import Any
 import click
 
 from dida.cli.inputs import read_input
-from dida.cli.layout import FreePorts, on_one_machine
 from dida.cli.output import report
-from dida.cli.review import check_blob_store, review, warn_of_missing_config
-from dida.cli.scripted import PUPPETMASTER, check_after_nodes
-from dida.cli.settings import given_flags, options_of, replication_factor, settings
-from dida.cli.state import claim, refuse_second_system, stopped_cleanly
-from dida.cli.unfinished_join import refuse_unfinished_join
-from dida.client.locate import FOLDER, MEMBERSHIP
-from dida.client.project import CONFIG, Project, app_config, load
+from dida.cluster.folder import MachineFolder
 from dida.console.data_files import MAX_SIZE
 from dida.errors import UserError
+from dida.project.config import CONFIG, Project, app_config, load
+from dida.project.locate import FOLDER, MEMBERSHIP
+from dida.project.state import claim, refuse_second_system, stopped_cleanly
 from dida.security.client import require_tls
-from dida.security.machine import MachineFolder
+from dida.supervisor.layout import FreePorts, on_one_machine
+from dida.supervisor.review import check_blob_store, review, warn_of_missing_config
+from dida.supervisor.scripted import PUPPETMASTER, check_after_nodes
+from dida.supervisor.settings import given_flags, options_of, replication_factor, settings
+from dida.supervisor.unfinished_join import refuse_unfinished_join
 
 worker_nodes = click.option("--worker-nodes", type=click.IntRange(1, 99), help="number of workers (default 2)")
 label = click.option("--label", multiple=True, help="label of this machine's workers, such as gpu; repeatable")
@@ -60,11 +60,11 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     State and logs are kept in .dida.
     """
     from dida.cli.detach import go_on_in_background
-    from dida.cli.generations import check_startable
-    from dida.cli.running import Running
-    from dida.cli.supervisor import end_leftovers, refuse_copy
     from dida.disk import shrinking
     from dida.pcs.data_root import check_data_root
+    from dida.supervisor.generations import check_startable
+    from dida.supervisor.pcs_process import end_leftovers, refuse_copy
+    from dida.supervisor.running import Running
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
     refuse_second_system(folder)
@@ -82,7 +82,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     if project.tls:
         require_tls()
     if in_cluster := machine is not None or project.cluster is not None:
-        from dida.cli.member import Member
+        from dida.supervisor.member import Member
 
         member = Member(folder, project, flags)
     if script is not None and (in_cluster or flags.get("restart") == "on-failure"):
@@ -123,7 +123,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
 @click.option("--keep", is_flag=True, help="leave the nodes running at the end")
 def play(script: Path, keep: bool) -> None:
     """Play a puppetmaster script, then stop its nodes."""
-    from dida.cli.control import start_timeout
+    from dida.supervisor.control import start_timeout
 
     app = None
     with suppress(UserError):  # any worker that follows the file reports it

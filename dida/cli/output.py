@@ -48,6 +48,24 @@ def report(text: str, error: bool = False) -> None:
         warn(text) if error else say(text)
 
 
+class ConsoleReporter:
+    """Prints the supervisor's lines on the standard streams."""
+
+    def say(self, text: str) -> None:
+        report(text)
+
+    def warn(self, text: str, prefix: str = "dida: ") -> None:
+        with suppress(OSError):
+            warn(text, prefix)
+
+    def relay(self, output: str) -> None:
+        with suppress(OSError):
+            click.echo(output, nl=False)
+
+
+CONSOLE = ConsoleReporter()
+
+
 def emit(
     form: str, found: Any, lines: Callable[[Page], Iterable[str]], values: Sequence[str] = (), rows: str = ""
 ) -> None:

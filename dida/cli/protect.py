@@ -9,9 +9,9 @@ import click
 
 from dida.cli.connection import system, urls_of, with_form, with_url
 from dida.cli.output import emit, say
-from dida.client import locate
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission
+from dida.project import locate
 from dida.protocols.clock import utc
 from dida.security.client import require_tls
 from dida.text import escape_controls
@@ -24,8 +24,8 @@ WARN = timedelta(days=30)
 
 
 def _token_file() -> Path:
-    from dida.security.machine import TOKENS as OF_CLUSTER
-    from dida.security.machine import MachineFolder
+    from dida.cluster.folder import TOKENS as OF_CLUSTER
+    from dida.cluster.folder import MachineFolder
 
     if (root := locate.project_root(Path.cwd())) is None or (
         machine := MachineFolder(path := root / locate.FOLDER / locate.MEMBERSHIP).read()

@@ -12,24 +12,24 @@ from typing import TYPE_CHECKING
 import click
 
 from dida.addresses import Address
-from dida.cli.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
 from dida.cli.output import report, say, warn
-from dida.cli.review import review
-from dida.cli.settings import fixed_part, options_of, replication_factor, settings
-from dida.cli.state import no_system_error, running_pid
 from dida.client.declared import Declared
-from dida.client.locate import FOLDER, MEMBERSHIP, SystemState, read_state
-from dida.client.project import CONFIG, Project
+from dida.cluster.folder import MachineFolder
 from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.file_modes import PRIVATE_DIRECTORY
 from dida.pcs.messages import NodeEntry
+from dida.project.config import CONFIG, Project
+from dida.project.locate import FOLDER, MEMBERSHIP, SystemState, read_state
+from dida.project.state import no_system_error, running_pid
 from dida.security.files import alone_in
-from dida.security.machine import MachineFolder
+from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
+from dida.supervisor.review import review
+from dida.supervisor.settings import fixed_part, options_of, replication_factor, settings
 from dida.wire.app import App
 
 if TYPE_CHECKING:
-    from dida.cli.control import Control
-    from dida.cli.stand_in import StandIn
+    from dida.supervisor.control import Control
+    from dida.supervisor.stand_in import StandIn
 
 ORDER = ("storage", "scheduler", "worker", "http")
 ANEW = "run dida down and dida up"
@@ -42,9 +42,9 @@ def restart(what: str) -> None:
 
     It acts on this machine's nodes, and waits for each. Nodes that are dead or new are started first.
     """
-    from dida.cli.control import Control
-    from dida.cli.running import declare
-    from dida.cli.stand_in import StandIn
+    from dida.supervisor.control import Control
+    from dida.supervisor.running import declare
+    from dida.supervisor.stand_in import StandIn
 
     folder = Path(FOLDER).absolute()
     if running_pid(folder) is None or (state := read_state(folder)) is None:
@@ -64,7 +64,7 @@ def restart(what: str) -> None:
     with alone_in(folder / "logs"):
         entries = {entry.id: entry for entry in control.table().nodes}
         if in_cluster:
-            from dida.cli.member import Member
+            from dida.supervisor.member import Member
 
             member = Member(folder, project, state.flags)
             layout, listen = member.layout, member.listen
@@ -113,7 +113,7 @@ def _chosen(
 @contextmanager
 def _postponing_signals(notice: str) -> Iterator[None]:
     """Hold back a signal that would end this process until the block is done. A second Ctrl-C takes effect at once."""
-    from dida.cli.running import ENDING
+    from dida.supervisor.running import ENDING
 
     received: list[int] = []
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import click
 
 from dida.cli.output import warn
-from dida.cli.settings import settings
-from dida.client.locate import FOLDER, MEMBERSHIP
-from dida.client.project import CONFIG, Project
+from dida.cluster.folder import MachineFolder
 from dida.errors import UserError, shown
-from dida.security.machine import MachineFolder
+from dida.project.config import CONFIG, Project
+from dida.project.locate import FOLDER, MEMBERSHIP
+from dida.supervisor.settings import settings
 
 ENVIRONMENT = f"{FOLDER}/environment"
 NEEDED = ("AWS_", "DIDA_BACKUP_PASSPHRASE", "DIDA_ENGINES", "DIDA_OPERATOR_SANDBOX", "OTEL_")

@@ -11,9 +11,9 @@ import click
 from msgspec import structs, to_builtins
 
 from dida.cli.output import say
-from dida.cli.state import FOLDER
-from dida.client.project import CONFIG
 from dida.errors import UserError
+from dida.project.config import CONFIG
+from dida.project.state import FOLDER
 from dida.wire.app import App
 
 SETTINGS = """# Settings for dida up. Its flags override them.

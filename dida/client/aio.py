@@ -20,10 +20,10 @@ from dida.addresses import Address
 from dida.client.awaited import Client
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.driver import Driver
-from dida.client.locate import locate
 from dida.client.membership import renewing
 from dida.client.sockets import connection_errors, refused
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
+from dida.project.locate import locate
 from dida.protocols.clock import monotonic
 from dida.security.client import Access
 from dida.wire import grammar

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from dida.client.project import CONFIG, Project, known_settings
 from dida.errors import BadRequest, UserError
 from dida.functions.encoding import encode
 from dida.ledger import calendar
+from dida.project.config import CONFIG, Project, known_settings
 from dida.wire.durable import ChangeQueue, ChangeSchedule
 from dida.wire.options import ScheduleOptions, sent, to_members
 from dida.wire.settings import build

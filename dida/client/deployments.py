@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from dida.client.conversation import Call, Conversation
 from dida.client.driver import driven
 from dida.client.operations import Pause
-from dida.client.project import CONFIG, Project, app_config, config_around, load, located, resolved
 from dida.client.results import DeploymentInfo
 from dida.errors import BadRequest, Unavailable, UnknownVerb, UserError
+from dida.project.config import CONFIG, Project, app_config, config_around, load, located, resolved
 from dida.wire.app import APP, APP_FILE
 from dida.wire.deployments import (
     DEPLOY_TIMEOUT,

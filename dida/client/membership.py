@@ -13,10 +13,10 @@ from dida import decoding
 from dida.addresses import Address
 from dida.client.servers import KnownServers
 from dida.client.sockets import Connection, Connections
+from dida.cluster.folder import Machine, MachineFolder
 from dida.errors import DidaError, Forbidden, Unavailable, UnknownOutcome, Unreachable, Untrusted, UserError, plain
 from dida.protocols.clock import time_of_day, utc
 from dida.security.client import Access, require_tls
-from dida.security.machine import Machine, MachineFolder
 from dida.wire.cluster import WITH_NODES, Authority, Enrolment, JoinCluster, Ports, Roster, ShowRoster
 from dida.wire.messages import Request, System, expect_ok
 from dida.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList
@@ -51,7 +51,7 @@ def introduction_of(server: Address, token: str) -> Introduction:
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
 
-    from dida.security.invitations import Invitation, fingerprint
+    from dida.cluster.invitations import Invitation, fingerprint
 
     pinned = Invitation.parse(token).authority
     try:
@@ -77,9 +77,9 @@ def introduction_of(server: Address, token: str) -> Introduction:
 
 def join(folder: MachineFolder, server: Address, token: str, name: str, workers: int, authority: str) -> Machine:
     """Join a cluster with a new key. `authority` is from `introduction_of`. Raises DidaError."""
+    from dida.cluster.registrar import join_request, make_key
     from dida.security.authority import key_hash
     from dida.security.files import write
-    from dida.security.registrar import join_request, make_key
 
     key = make_key(folder.path)
     try:
@@ -127,7 +127,7 @@ def _ask(server: Address, authority: str, request: Request) -> object:
 def renew(folder: MachineFolder, workers: int | None = None, server: Address | None = None) -> None:
     """Get new certificates, for so many workers or as many as before. Raises Removed, and other DidaErrors."""
     require_tls()
-    from dida.security.registrar import Registrar, renew_request
+    from dida.cluster.registrar import Registrar, renew_request
 
     machine = folder.machine
     request = renew_request(folder, workers := machine.workers if workers is None else workers)

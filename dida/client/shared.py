@@ -14,12 +14,12 @@ import msgspec
 from attrs import define
 
 from dida.client.conversation import Ask, Conversation
-from dida.client.locate import FOLDER, locate, of_cluster, read_state
 from dida.client.membership import renewing
 from dida.client.outcomes import may_have_begun
-from dida.client.project import CONFIG
 from dida.client.sync import Client, Driver
 from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable, UnknownOutcome
+from dida.project.config import CONFIG
+from dida.project.locate import FOLDER, locate, of_cluster, read_state
 from dida.protocols.clock import monotonic
 from dida.security.client import TLS, Access
 from dida.wire.durable import NO_QUEUE

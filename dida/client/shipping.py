@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from dida.client.gitignore import GitIgnore
 from dida.client.include import Include
 from dida.client.own_package import with_project_as_dot
-from dida.client.project import CONFIG, Project, load
 from dida.client.sensitive import is_data_directory, sensitive_file
 from dida.errors import BadRequest
+from dida.project.config import CONFIG, Project, load
 from dida.wire.app import APP, APP_FILE, App
 from dida.wire.bundles import MAX_FILES, MAX_UNPACKED, check_sizes
 from dida.wire.requirements import Line, Requirements, is_outside

@@ -30,7 +30,6 @@ from dida.client.blobs import ClientBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
 from dida.client.live import StreamItem, StreamReader
-from dida.client.locate import locate
 from dida.client.logs import LogReader
 from dida.client.membership import renewing
 from dida.client.outcomes import Outcome, Started
@@ -39,6 +38,7 @@ from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_con
 from dida.errors import DidaError, InvalidValue
 from dida.functions.state import AsyncState, State, awaitable, finish
 from dida.functions.storage import ListableStorage
+from dida.project.locate import locate
 from dida.protocols.clock import monotonic, sleep
 from dida.records import Change
 from dida.security.client import Access

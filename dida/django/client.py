@@ -12,10 +12,10 @@ from django.conf import settings
 
 from dida import decoding
 from dida.addresses import entry_address
-from dida.client.project import NonEmpty, known_settings
 from dida.client.shared import Destination, shared_client
 from dida.client.sync import Client
 from dida.errors import UserError
+from dida.project.config import NonEmpty, known_settings
 
 
 class Options(msgspec.Struct, frozen=True):

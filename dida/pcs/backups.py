@@ -15,12 +15,12 @@ from msgspec import Struct
 from twisted.logger import Logger
 
 from dida import decoding
+from dida.cluster.folder import TOKENS, MachineFolder
+from dida.cluster.generations import Generations, generation_of
 from dida.errors import BadRequest, UserError
 from dida.protocols import tls
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.gate import Visit
-from dida.security.generations import Generations, generation_of
-from dida.security.machine import TOKENS, MachineFolder
 from dida.text import decode_text
 from dida.wire.backups import Generation, Secrets, Setup
 from dida.wire.cluster import MAX_MEMBERS, Roster

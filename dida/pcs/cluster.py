@@ -13,6 +13,8 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
 from dida.addresses import Address
+from dida.cluster.folder import Machine, MachineFolder, encoded
+from dida.cluster.registrar import Registrar
 from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
 from dida.pcs.processes import listens
 from dida.pcs.servers import change_servers
@@ -20,8 +22,6 @@ from dida.protocols.clock import utc
 from dida.protocols.gate import Visit
 from dida.protocols.lines import ok
 from dida.protocols.links import ReconnectingClient
-from dida.security.machine import Machine, MachineFolder, encoded
-from dida.security.registrar import Registrar
 from dida.wire.cluster import WITH_NODES, Enrolment, JoinCluster, Renew, Roster
 from dida.wire.messages import Ok, Ping
 from dida.wire.servers import ChangeServers, ServerList

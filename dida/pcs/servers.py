@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from twisted.internet.defer import DeferredList
 from twisted.internet.task import deferLater
 
+from dida.cluster.folder import MachineFolder
 from dida.errors import BAD_REQUEST, BadRequest, Unavailable
 from dida.protocols.link_pool import ConnectionPool
-from dida.security.machine import MachineFolder
 from dida.wire.grammar import structure
 from dida.wire.messages import Error, Ok
 from dida.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList

@@ -24,8 +24,8 @@ def pytest_configure(config: pytest.Config) -> None:
     files = (each / "dida.toml" for each in (config.rootpath, start, *start.parents))
     if (file := next(filter(os.path.isfile, files), None)) is None:
         return
-    from dida.client.project import Project, load, resolved
     from dida.errors import UserError
+    from dida.project.config import Project, load, resolved
 
     with suppress(UserError, OSError):  # the fixture reports it, and other tests need not care
         if app := load(file, Project).app:

@@ -1,7 +1,7 @@
 """The authority of a cluster: a folder with `ca.pem` and `ca.key`, and the certificates that it has issued.
 
 `ID.pem` and `ID.key` are what node ID, or a person, presents. The files are PEM, as other tools read them. The key of
-the authority is needed by `dida ca`, and by the servers of a cluster (`dida.security.registrar`).
+the authority is needed by `dida ca`, and by the servers of a cluster (`dida.cluster.registrar`).
 """
 
 from __future__ import annotations

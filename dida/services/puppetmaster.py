@@ -13,11 +13,11 @@ from twisted.internet.defer import Deferred
 from twisted.logger import ILogObserver
 
 from dida.addresses import Address
-from dida.client.project import app_config
 from dida.errors import UserError
 from dida.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, prepare_private, private
 from dida.pcs.data_root import check_data_root
 from dida.pcs.launch import node_option
+from dida.project.config import app_config
 from dida.puppetmaster.session import DEFAULT_LOGS, Session
 from dida.runner.code.loading import OperatorFolder
 from dida.services import security

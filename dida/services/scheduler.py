@@ -149,7 +149,7 @@ def _archive(options: Options) -> Archive:
 
 def _blob_store(options: Options) -> str:
     from dida.blobs.store import prepare
-    from dida.client.project import looks_like_no_directory
+    from dida.project.config import looks_like_no_directory
 
     place = options["blobs"]
     if looks_like_no_directory(place) and not ("://" in place or os.path.isabs(place) or os.path.isdir(place)):

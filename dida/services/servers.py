@@ -28,8 +28,8 @@ def following_servers(service: S, reactor: Any, follow: Callable[[ClusterSetting
     mine = tls.mine()
     if mine is None:
         return service
+    from dida.cluster.folder import STATE, MachineFolder
     from dida.security.files import Watched  # a node without TLS loads nothing of that package
-    from dida.security.machine import STATE, MachineFolder
 
     folder = MachineFolder(mine.folder)
     if folder.read() is None:

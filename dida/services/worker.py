@@ -11,9 +11,9 @@ from typing import Any
 from twisted.python import usage
 
 from dida.addresses import Address, NodeAddress, node_id
-from dida.client.project import Project, app_config, load, resolved
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
+from dida.project.config import Project, app_config, load, resolved
 from dida.records import label_problem
 from dida.runner.code.environments import INSTALL_TIMEOUT
 from dida.runner.code.loading import OperatorFolder

@@ -7,8 +7,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from dida.client.project import Project, config_around, load, located, resolved
 from dida.errors import UserError
+from dida.project.config import Project, config_around, load, located, resolved
 from dida.runner.code.app import AppCode
 from dida.runner.code.loading import LoadingError
 from dida.runner.code.modules import is_imported

@@ -17,10 +17,10 @@ from dida.chains.run_view import RunView, result, still_running
 from dida.client.conversation import Ask, Call, Compute, Conversation
 from dida.client.declared import Declared
 from dida.client.outcomes import Outcome, Started
-from dida.client.project import Project, project_around
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning
+from dida.project.config import Project, project_around
 from dida.runner.code.loading import OperatorFolder
 from dida.runner.code.standard_classes import restore_standard_classes
 from dida.scheduling.ended import Ended

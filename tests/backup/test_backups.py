@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec import structs
 
-from dida.backup import schedule, source
+from dida.backup import source
 from dida.backup.creation import Creation
 from dida.backup.encryption import decrypt, encrypt
 from dida.backup.progress import Progress
@@ -17,15 +17,16 @@ from dida.backup.repository import Repository
 from dida.blobs.store import HOLD, prepare, store_at
 from dida.blobs.sweep import sweep
 from dida.cli.main import main
-from dida.cli.settings import settings
-from dida.client.locate import SystemState
+from dida.cluster.generations import Generations
 from dida.disk import archive
 from dida.errors import Damaged, Forbidden, Unavailable, UserError
 from dida.pcs.backups import BackupPort
+from dida.project.locate import SystemState
 from dida.protocols.clock import time_of_day, utc
 from dida.scheduler.backups import BlobExport
 from dida.security import authority
-from dida.security.generations import Generations
+from dida.supervisor import backups as schedule
+from dida.supervisor.settings import settings
 from dida.wire.backups import Generation, Secrets
 from dida.wire.messages import Ok, verb_of
 from tests.support.buckets import FakeS3

@@ -3,12 +3,12 @@
 import pytest
 from click.testing import CliRunner
 
-from dida.cli.config import node_options
 from dida.cli.main import main
 from dida.client.declared import Declared
-from dida.client.project import Project, load
 from dida.errors import UserError
 from dida.functions.encoding import encode
+from dida.project.config import Project, load
+from dida.supervisor.node_options import node_options
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -4,9 +4,9 @@ import pytest
 
 from dida.cli import connection
 from dida.cli.down import _report
-from dida.cli.state import read_state
 from dida.client.sockets import Connections
 from dida.errors import TimedOut, Unavailable
+from dida.project.state import read_state
 from dida.wire.messages import Ok
 
 

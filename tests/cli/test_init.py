@@ -4,9 +4,9 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from dida.cli.state import claim
-from dida.client.project import Project, load, resolved
 from dida.disk.folder import DataFolder
+from dida.project.config import Project, load, resolved
+from dida.project.state import claim
 from dida.wire.app import App
 from tests.support.apps import write
 

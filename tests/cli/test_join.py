@@ -9,14 +9,14 @@ from click.testing import CliRunner
 
 from dida.cli import cluster, local
 from dida.cli.main import main
-from dida.cli.running import _warn_of_vanished_data
-from dida.cli.state import LAST_DATA
 from dida.client import membership
+from dida.cluster import registrar
+from dida.cluster.folder import MachineFolder
 from dida.disk import archive
 from dida.errors import Forbidden, Unavailable, UnknownOutcome, Unreachable, UserError
+from dida.project.state import LAST_DATA
 from dida.protocols.clock import utc
-from dida.security import registrar
-from dida.security.machine import MachineFolder
+from dida.supervisor.running import _warn_of_vanished_data
 from dida.wire.cluster import ClusterSettings, Ports
 
 
@@ -85,7 +85,7 @@ def test_a_machine_keeps_the_newest_list_and_a_recovery_outranks_it(server):
     [
         ("dida.client.membership.Connection", Unreachable("connection reset")),
         ("dida.client.membership._ask", Unavailable("not finished", object={"pending": True})),
-        ("dida.security.machine.MachineFolder.store", UserError("cannot write")),
+        ("dida.cluster.folder.MachineFolder.store", UserError("cannot write")),
         ("dida.cli.cluster.on_joined", Unavailable("lost the connection")),
     ],
 )

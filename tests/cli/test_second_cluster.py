@@ -6,14 +6,15 @@ from types import SimpleNamespace
 import pytest
 
 from dida.blobs.store import prepare
-from dida.cli import founding, supervisor
-from dida.cli.member import Member
-from dida.cli.settings import settings
-from dida.cli.store_owner import Claim
+from dida.cluster import registrar
+from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError, Unreachable, UserError
 from dida.protocols.clock import utc
-from dida.security import registrar
-from dida.security.machine import MachineFolder
+from dida.supervisor import founding
+from dida.supervisor import pcs_process as supervisor
+from dida.supervisor.member import Member
+from dida.supervisor.settings import settings
+from dida.supervisor.store_owner import Claim
 from dida.wire.cluster import ClusterSettings, Ports
 from dida.wire.messages import Error, Ok
 from tests.support.buckets import FakeS3

@@ -3,12 +3,12 @@
 import pytest
 
 from dida.addresses import Address
-from dida.cli.control import START, Control
-from dida.cli.layout import Node
-from dida.client.project import Project, load
 from dida.errors import Unavailable, UserError
 from dida.pcs.client import NodeTable
 from dida.pcs.messages import NodeEntry
+from dida.project.config import Project, load
+from dida.supervisor.control import START, Control
+from dida.supervisor.layout import Node
 from dida.wire.app import App
 
 WORKER = Node("worker", "w1", Address("localhost", 1))
@@ -21,7 +21,7 @@ class SlowWorker(Control):
         super().__init__(WORKER.address, "", lambda text: None)
         self.now = 0.0
         self._seconds = seconds
-        monkeypatch.setattr("dida.cli.control.monotonic", lambda: self.now)
+        monkeypatch.setattr("dida.supervisor.control.monotonic", lambda: self.now)
 
     def table(self, after=None, seconds=2.0):
         self.now += seconds

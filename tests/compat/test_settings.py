@@ -10,10 +10,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dida.cli.config import ROLES, node_options
-from dida.cli.founding import settings_of
 from dida.client.declared import Declared
-from dida.client.project import Project, load
+from dida.project.config import Project, load
+from dida.supervisor.founding import settings_of
+from dida.supervisor.node_options import ROLES, node_options
 
 RELEASED = sorted(Path(__file__).with_name("settings").glob("*.toml"))
 

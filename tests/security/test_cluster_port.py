@@ -12,15 +12,16 @@ from twisted.logger import capturedLogs
 
 from dida.addresses import Address
 from dida.client import membership
+from dida.cluster import registrar
+from dida.cluster.folder import Machine, MachineFolder
+from dida.cluster.registrar import Registrar
 from dida.errors import BadRequest, DidaError, Forbidden
 from dida.pcs import cluster
 from dida.pcs.backups import BackupPort
 from dida.pcs.cluster import ClusterPort
 from dida.protocols.clock import utc
-from dida.security import authority, registrar
+from dida.security import authority
 from dida.security.credentials import Credentials
-from dida.security.machine import Machine, MachineFolder
-from dida.security.registrar import Registrar
 from dida.wire.cluster import ClusterSettings, Ports
 from dida.wire.messages import Error, Ok
 from tests.security.test_membership import HOUR

@@ -7,10 +7,11 @@ from functools import reduce
 import pytest
 from msgspec.structs import replace
 
+from dida.cluster import registrar
+from dida.cluster.folder import TOKENS, Machine, MachineFolder
 from dida.errors import DidaError, Forbidden
 from dida.permissions import Permission
-from dida.security import authority, registrar, tokens
-from dida.security.machine import TOKENS, Machine, MachineFolder
+from dida.security import authority, tokens
 from dida.wire.cluster import ClusterSettings, Member, Ports, Roster
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

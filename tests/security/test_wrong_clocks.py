@@ -6,10 +6,11 @@ import msgspec
 import pytest
 
 from dida.addresses import Address
-from dida.cli import upkeep
 from dida.client import membership
-from dida.security import authority, registrar
-from dida.security.machine import MachineFolder
+from dida.cluster import registrar
+from dida.cluster.folder import MachineFolder
+from dida.security import authority
+from dida.supervisor import upkeep
 from dida.wire.cluster import ClusterSettings, Ports
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)

@@ -18,9 +18,9 @@ import yaml
 
 from dida.addresses import Address
 from dida.client.sockets import Connection
+from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError
 from dida.security.client import Access
-from dida.security.machine import MachineFolder
 from tests.support.machines import DIDA, Machine
 from tools.harness.nodes import ROOT, free_port, until
 

@@ -10,10 +10,10 @@ from click.testing import CliRunner
 import dida
 from dida.cli import queues, runs
 from dida.client.declared import Declared
-from dida.client.project import Project
 from dida.http import api, exchange, openapi
 from dida.ledger.rows import Job
 from dida.ledger.table import Table
+from dida.project.config import Project
 from dida.testing import local_client
 from dida.wire import grammar
 from dida.wire.runs import Run

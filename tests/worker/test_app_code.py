@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from dida.client.project import Project, load, resolved
 from dida.errors import UserError
+from dida.project.config import Project, load, resolved
 from dida.runner.code.app import AppCode
 from dida.runner.code.loading import AmbiguousOperator, NoSuchOperator
 from dida.runner.code.source import file_variables

@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 from twisted.logger import capturedLogs, formatEvent
 
 from dida.addresses import Address
-from dida.cli.control import Control
+from dida.supervisor.control import Control
 from dida.wire.runs import Drain
 from dida.worker.server.departure import Draining
 

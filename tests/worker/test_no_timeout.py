@@ -6,8 +6,8 @@ import pytest_twisted
 from msgspec.structs import replace
 
 from dida.chains.messages import Ended
-from dida.cli.config import node_options
-from dida.client.project import Project, load
+from dida.project.config import Project, load
+from dida.supervisor.node_options import node_options
 from tests.support.engines import LocalEngine
 from tests.worker.test_node import PLAIN, Stage
 

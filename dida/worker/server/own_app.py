@@ -15,9 +15,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from dida.chains.worker.effects import StepFailed
-from dida.client.project import Project, load, located, resolved
 from dida.client.shipping import app_files
 from dida.errors import UserError
+from dida.project.config import Project, load, located, resolved
 from dida.runner.code.source import CodeSource, search_path
 from dida.runner.code.watch import Watch
 from dida.runner.failures import lacking

@@ -13,8 +13,8 @@ from time import sleep
 
 import httpx
 
+from dida.cluster.folder import MachineFolder
 from dida.protocols.clock import time_of_day
-from dida.security.machine import MachineFolder
 from tests.support.buckets import FakeS3
 from tests.support.clocks import Clocks
 from tests.support.machines import machines_on

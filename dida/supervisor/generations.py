@@ -1,4 +1,4 @@
-"""What `dida up` and `dida join` do about recoveries. `dida.security.generations` has the rules."""
+"""What `dida up` and `dida join` do about recoveries. `dida.cluster.generations` has the rules."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from threading import Lock
 from dida import decoding
 from dida.addresses import Address
 from dida.cli.output import report, say
-from dida.cli.state import LAST_DATA
-from dida.client.locate import MEMBERSHIP, STATE
 from dida.client.membership import TIMEOUT
 from dida.client.sockets import Connection, Connections
+from dida.cluster.folder import ROSTER, TOKENS, MachineFolder
+from dida.cluster.generations import Generations
 from dida.disk.folder import put_aside
 from dida.errors import DidaError, Forbidden, UnknownVerb, UserError
+from dida.project.locate import MEMBERSHIP, STATE
+from dida.project.state import LAST_DATA
 from dida.protocols.clock import sleep
 from dida.security.client import Access
 from dida.security.files import alone_in
-from dida.security.generations import Generations
-from dida.security.machine import ROSTER, TOKENS, MachineFolder
 from dida.wire.backups import ExchangeGeneration, Generation
 from dida.wire.messages import expect_ok
 
@@ -130,7 +130,7 @@ class Exchange:
 
 def must_rejoin(folder: MachineFolder, server: Address) -> bool:
     """Return True if a recovery has left out this member: a former server, or one that joined after the backup."""
-    from dida.security.registrar import renew_request
+    from dida.cluster.registrar import renew_request
 
     with suppress(DidaError):
         access = Access.by((folder.path / "ca.pem").read_text(), "")  # its own certificate may have expired

@@ -17,26 +17,27 @@ from dida.backup import former, restoring
 from dida.backup.encryption import PASSPHRASE, decrypt
 from dida.backup.progress import Progress
 from dida.backup.repository import Manifest, Repository, sequence_of
-from dida.backup.schedule import current_plan
 from dida.backup.summary import age, contents
-from dida.cli import founding, recovered_identity
-from dida.cli.generations import RECOVERING, node_folders
 from dida.cli.output import say, warn
-from dida.cli.recovered_settings import Target, is_elsewhere, target_of
-from dida.cli.settings import settings
-from dida.cli.state import claim
-from dida.client.locate import MEMBERSHIP
-from dida.client.project import CONFIG
+from dida.cluster.folder import MachineFolder
+from dida.cluster.generations import Generations, generation_of
 from dida.disk import archive
 from dida.disk.folder import owner_id, put_aside, sync_folder, wait_for_folder
 from dida.errors import Damaged, DidaError, UserError, plain, shown
 from dida.file_modes import PRIVATE_DIRECTORY
 from dida.pcs.backups import SCHEDULE_STATE, system_name
+from dida.project.config import CONFIG
+from dida.project.locate import MEMBERSHIP
+from dida.project.state import claim
 from dida.protocols.clock import utc
 from dida.replication.recovery import Ghost
 from dida.security.files import write
-from dida.security.generations import Generations, generation_of
-from dida.security.machine import MachineFolder
+from dida.supervisor import founding
+from dida.supervisor.backups import current_plan
+from dida.supervisor.generations import RECOVERING, node_folders
+from dida.supervisor.recovery import identity as recovered_identity
+from dida.supervisor.recovery.settings import Target, is_elsewhere, target_of
+from dida.supervisor.settings import settings
 from dida.wire.backups import Generation, Secrets, Setup
 
 STAGING = "recovery.new"

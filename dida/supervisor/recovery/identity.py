@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dida.cli import founding
 from dida.cli.output import say, warn
-from dida.cli.recovered_settings import Target
-from dida.client.locate import MEMBERSHIP
+from dida.cluster.folder import TOKENS, MachineFolder
+from dida.cluster.generations import Generations
 from dida.file_modes import PRIVATE_DIRECTORY
+from dida.project.locate import MEMBERSHIP
 from dida.protocols.clock import utc
 from dida.security.files import write
-from dida.security.generations import Generations
-from dida.security.machine import TOKENS, MachineFolder
+from dida.supervisor import founding
+from dida.supervisor.recovery.settings import Target
 from dida.wire.backups import Generation, Secrets, Setup
 from dida.wire.cluster import Roster
 
@@ -28,7 +28,7 @@ def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secr
             if secrets.roster.tokens:
                 write(folder / "tls" / TOKENS, "".join(f"{line}\n" for line in secrets.roster.tokens).encode(), 0o600)
         return 1
-    from dida.security import registrar
+    from dida.cluster import registrar
 
     membership = MachineFolder(folder / MEMBERSHIP)
     settings = target.cluster.with_only_server(target.name, new.rank)

@@ -12,12 +12,11 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 
 from dida.addresses import Address, is_loopback
-from dida.cli.control import Control
-from dida.cli.layout import Node
 from dida.cli.output import report
 from dida.client.health import KEEPS_DYING
 from dida.client.membership import CONNECT_TIMEOUT, TIMEOUT
 from dida.client.sockets import Connection
+from dida.cluster.folder import Machine, MachineFolder
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.file_modes import PRIVATE_DIRECTORY, private
 from dida.pcs.kept_table import KeptTable
@@ -27,7 +26,8 @@ from dida.pcs.messages import NodeEntry
 from dida.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
 from dida.security.client import Access
-from dida.security.machine import Machine, MachineFolder
+from dida.supervisor.control import Control
+from dida.supervisor.layout import Node
 from dida.wire.cluster import ProbeMachine
 from dida.wire.messages import DRAIN, Ping, Status
 from dida.wire.servers import MAX_SERVERS
@@ -168,7 +168,7 @@ def _answers(machine: Machine, folder: MachineFolder) -> bool:
 
 def _answers_others(machine: Machine, folder: MachineFolder) -> bool:
     """Ask the servers if the machine's name means loopback here, as on Debian, and so cannot lead to the original."""
-    from dida.cli.founding import address_of
+    from dida.supervisor.founding import address_of
 
     def is_seen_by(server: Address) -> bool:
         with suppress(DidaError, OSError):

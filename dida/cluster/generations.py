@@ -52,16 +52,16 @@ class Generations:
 
     def begin(self, generation: Generation) -> None:
         """Sign a new generation with the authority's key, and adopt it."""
+        from dida.cluster.invitations import sign
         from dida.security.authority import load_key
-        from dida.security.invitations import sign
 
         signature = sign(load_key(self._folder / "ca.key"), _PURPOSE, _signed_part(generation))
         self.adopt(msgspec.structs.replace(generation, signature=signature))
 
     def hear(self, generation: Generation) -> None:
         """Remember another machine's generation if it is the highest so far. Raises Forbidden if it is forged."""
+        from dida.cluster.invitations import has_signed
         from dida.security.authority import load
-        from dida.security.invitations import has_signed
 
         if generation.rank <= self.highest().rank:
             return

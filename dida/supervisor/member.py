@@ -8,18 +8,18 @@ from typing import Any
 
 from msgspec import structs
 
-from dida.cli import founding
-from dida.cli.layout import Layout, in_cluster
 from dida.cli.output import report, warn
-from dida.cli.settings import OF_ONE_MACHINE, REMEMBERED
-from dida.cli.store_owner import check_unclaimed
-from dida.client.locate import MEMBERSHIP
 from dida.client.membership import Removed, renew
-from dida.client.project import CONFIG, Project
+from dida.cluster.folder import Machine, MachineFolder
+from dida.cluster.registrar import REMOVED
 from dida.errors import UserError
+from dida.project.config import CONFIG, Project
+from dida.project.locate import MEMBERSHIP
 from dida.security.client import Access
-from dida.security.machine import Machine, MachineFolder
-from dida.security.registrar import REMOVED
+from dida.supervisor import founding
+from dida.supervisor.layout import Layout, in_cluster
+from dida.supervisor.settings import OF_ONE_MACHINE, REMEMBERED
+from dida.supervisor.store_owner import check_unclaimed
 from dida.wire.cluster import ClusterSettings
 
 

@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 
 from dida import decoding
 from dida.addresses import entry_address
-from dida.client.project import CONFIG, NonEmpty, Project, load
 from dida.errors import UserError
+from dida.project.config import CONFIG, NonEmpty, Project, load
 from dida.security.client import TLS
 
 FOLDER = ".dida"
@@ -75,7 +75,7 @@ def of_cluster(root: Path | None) -> Location | None:
     """Return the cluster that a project's directory has joined, with this machine's own nodes first."""
     if root is None or not os.path.isdir(path := root / FOLDER / MEMBERSHIP):
         return None
-    from dida.security.machine import MachineFolder
+    from dida.cluster.folder import MachineFolder
 
     if (machine := (folder := MachineFolder(path)).read()) is None:
         return None
@@ -97,7 +97,7 @@ def of_profile(path: Path) -> Location | None:
 
 def _with_current_servers(urls: list[str], membership: Path) -> list[str]:
     """Apply the changes to the list of servers that a client has learned since its profile was written."""
-    from dida.security.machine import MachineFolder
+    from dida.cluster.folder import MachineFolder
 
     machine = MachineFolder(membership).read()
     if machine is None or not machine.settings.numbered:

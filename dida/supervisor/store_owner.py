@@ -5,8 +5,8 @@ from __future__ import annotations
 from dida.blobs.files import Directory, Files, check_mounted
 from dida.blobs.objects import Bucket
 from dida.cli.output import warn
+from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError, UserError
-from dida.security.machine import MachineFolder
 from dida.text import escape_controls
 
 OWNER = "dida-cluster"

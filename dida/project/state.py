@@ -6,8 +6,8 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 from typing import IO
 
-from dida.client.locate import FOLDER, STATE, project_root, read_state
 from dida.errors import UserError
+from dida.project.locate import FOLDER, STATE, project_root, read_state
 
 __all__ = [
     "FOLDER",

@@ -15,12 +15,12 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_public_key
 
+from dida.cluster.folder import KEY, Machine, MachineFolder
+from dida.cluster.invitations import Invitation, has_signed, invite, sign
 from dida.errors import BadRequest, Forbidden, UserError, shown
 from dida.security import authority
 from dida.security.files import write
 from dida.security.identity import Identity
-from dida.security.invitations import Invitation, has_signed, invite, sign
-from dida.security.machine import KEY, Machine, MachineFolder
 from dida.wire.cluster import (
     MAX_MEMBERS,
     WITH_NODES,

@@ -7,10 +7,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from dida.cli.output import warn
-from dida.client.locate import FOLDER, MEMBERSHIP, project_root
-from dida.client.project import CONFIG, Project, located, looks_like_no_directory
+from dida.cluster.folder import MachineFolder
 from dida.errors import UserError
-from dida.security.machine import MachineFolder
+from dida.project.config import CONFIG, Project, located, looks_like_no_directory
+from dida.project.locate import FOLDER, MEMBERSHIP, project_root
 from dida.wire.app import APP
 
 
@@ -25,7 +25,7 @@ def review(project: Project, config: Path) -> None:
     if looks_like_no_directory(project.data or ""):
         _warn_of_directory("data", config)
     if project.backup is not None:
-        from dida.backup.schedule import plan_of
+        from dida.supervisor.backups import plan_of
 
         plan_of(
             project.backup, project.cluster is not None or (config.parent / FOLDER / MEMBERSHIP).is_dir(), str(config)

@@ -7,14 +7,14 @@ from contextlib import suppress
 from threading import Thread
 
 from dida.addresses import Address
-from dida.cli.generations import Exchange, check_startable
 from dida.cli.output import report
-from dida.cli.store_owner import Claim
 from dida.client.membership import ListSync, Removed, RosterSync, renew
+from dida.cluster.folder import MachineFolder
+from dida.cluster.registrar import REMOVED
 from dida.errors import DidaError, plain
 from dida.protocols.clock import sleep, time_of_day
-from dida.security.machine import MachineFolder
-from dida.security.registrar import REMOVED
+from dida.supervisor.generations import Exchange, check_startable
+from dida.supervisor.store_owner import Claim
 
 INTERVAL = 1.0
 """Seconds between two looks at the certificates, and at each server's roster."""

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from attrs import frozen
 
 from dida.addresses import Address, NodeAddress, StorageAddress
-from dida.client.project import Project
 from dida.errors import UserError
 from dida.pcs.launch import node_option
 from dida.pcs.messages import Start
+from dida.project.config import Project
 from dida.wire.cluster import ClusterSettings, Role
 
 PORTS = {"storage": 5001, "worker": 4001, "scheduler": 2000, "http": 8080, "pcs": 10_000}

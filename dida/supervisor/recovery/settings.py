@@ -13,15 +13,15 @@ from msgspec import json, structs
 from dida.addresses import Address
 from dida.backup.repository import Manifest
 from dida.blobs.objects import Bucket
-from dida.cli import founding
-from dida.cli.state import LAST_DATA
-from dida.client.locate import MEMBERSHIP
-from dida.client.project import CLUSTER_DATA, CONFIG, Project, load
+from dida.cluster.folder import MachineFolder
 from dida.disk.folder import put_beside
 from dida.errors import UserError
 from dida.pcs.data_root import check_data_root
+from dida.project.config import CLUSTER_DATA, CONFIG, Project, load
+from dida.project.locate import MEMBERSHIP
+from dida.project.state import LAST_DATA
 from dida.security.client import require_tls
-from dida.security.machine import MachineFolder
+from dida.supervisor import founding
 from dida.wire.backups import Setup
 from dida.wire.cluster import ClusterSettings, Ports
 

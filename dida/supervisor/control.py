@@ -8,14 +8,14 @@ from contextlib import suppress
 from typing import Any
 
 from dida.addresses import Address
-from dida.cli.layout import Layout, Node
-from dida.cli.progress import showing_progress
 from dida.client.sockets import Connections
 from dida.errors import DidaError, TimedOut, Unavailable, plain
 from dida.pcs.client import NodeTable, stop_error
 from dida.pcs.messages import STOP_DEADLINE, STOP_ORDER, NodeEntry, Output, Stop, Tell, WatchNodes
 from dida.protocols.clock import monotonic
 from dida.security.client import Access
+from dida.supervisor.layout import Layout, Node
+from dida.supervisor.progress import showing_progress
 from dida.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout
 from dida.wire.grammar import structure
 from dida.wire.messages import Request, expect_ok

@@ -18,28 +18,28 @@ from msgspec import json
 
 import dida
 from dida.backup.encryption import PASSPHRASE
-from dida.cli.control import START, start_timeout
 from dida.cli.down import DISCARDED
-from dida.cli.layout import Layout, issue_certificates
 from dida.cli.output import report, warn
-from dida.cli.progress import showing_progress
 from dida.cli.queues import warn_of_missing
-from dida.cli.scripted import Puppetmaster
-from dida.cli.settings import fixed_part
-from dida.cli.state import LAST_DATA, STOP_ERRORS
-from dida.cli.supervisor import Supervisor
 from dida.client.declared import Declared
-from dida.client.locate import FOLDER, STATE, SystemState
-from dida.client.project import CONFIG, Project
+from dida.cluster.folder import TOKENS
+from dida.cluster.generations import generation_of
 from dida.errors import DidaError, TimedOut, Unavailable, plain
 from dida.pcs.messages import HURRIED
+from dida.project.config import CONFIG, Project
+from dida.project.locate import FOLDER, STATE, SystemState
+from dida.project.state import LAST_DATA, STOP_ERRORS
 from dida.protocols.clock import sleep
 from dida.security.files import write
-from dida.security.generations import generation_of
-from dida.security.machine import TOKENS
+from dida.supervisor.control import START, start_timeout
+from dida.supervisor.layout import Layout, issue_certificates
+from dida.supervisor.pcs_process import Supervisor
+from dida.supervisor.progress import showing_progress
+from dida.supervisor.scripted import Puppetmaster
+from dida.supervisor.settings import fixed_part
 
 if TYPE_CHECKING:
-    from dida.cli.member import Member
+    from dida.supervisor.member import Member
 
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STORAGE_PATIENCE = 8.0
@@ -115,7 +115,7 @@ class Running:
             supervisor.watch(lambda: None, lambda: self._declare_in_background(state))
 
     def _as_member(self, member: Member, words: list[str], browser: bool) -> None:
-        from dida.cli.upkeep import Upkeep
+        from dida.supervisor.upkeep import Upkeep
 
         layout, folder, machine = member.layout, member.folder, member.save()
         certificate, upkeep = str(folder.certificate(machine.client_id)), Upkeep(folder)
@@ -244,7 +244,7 @@ class Running:
             report(f"warning: {self._warnings.pop(0)}", error=True)
 
     def _start_backups(self, state: SystemState) -> None:
-        from dida.backup.schedule import Schedule
+        from dida.supervisor.backups import Schedule
 
         table = self._project.backup
         if table and not state.pcs:

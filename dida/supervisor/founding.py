@@ -12,14 +12,14 @@ from typing import Any
 from msgspec import structs
 
 from dida.addresses import Address, is_loopback
-from dida.cli.layout import Layout, is_free
 from dida.cli.output import report, warn
-from dida.cli.state import LAST_DATA, stopped_cleanly
-from dida.client.project import CONFIG, Project
+from dida.cluster.folder import MachineFolder
 from dida.errors import BadRequest, UserError, shown
+from dida.project.config import CONFIG, Project
+from dida.project.state import LAST_DATA, stopped_cleanly
 from dida.protocols.clock import utc
 from dida.security.files import write
-from dida.security.machine import MachineFolder
+from dida.supervisor.layout import Layout, is_free
 from dida.wire.cluster import ClusterSettings, Ports, is_host_name
 from dida.wire.settings import parse_duration
 
@@ -163,8 +163,8 @@ def mark(data: Path, machine: MachineFolder) -> None:
 
 def found(machine: MachineFolder, name: str, settings: ClusterSettings, project: Project) -> None:
     """Make this machine a cluster of its own, with the records of any system that has run here before."""
+    from dida.cluster import registrar
     from dida.disk.shrinking import prepare_founding
-    from dida.security import registrar
 
     assert project.data is not None
     cluster = str(project.storage.get("cluster", "dida"))

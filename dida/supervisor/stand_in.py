@@ -12,13 +12,13 @@ from pathlib import Path
 from attrs import define
 
 from dida.addresses import Address
-from dida.cli.control import Control
-from dida.cli.layout import FreePorts, Layout, Node, in_cluster, issue_certificates
-from dida.client.locate import MEMBERSHIP
-from dida.client.project import Project
+from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError, plain
 from dida.pcs.messages import NodeEntry
-from dida.security.machine import MachineFolder
+from dida.project.config import Project
+from dida.project.locate import MEMBERSHIP
+from dida.supervisor.control import Control
+from dida.supervisor.layout import FreePorts, Layout, Node, in_cluster, issue_certificates
 
 
 def may_stand_in(id: str, entries: Sequence[NodeEntry], project: Project) -> bool:

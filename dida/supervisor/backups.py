@@ -20,16 +20,16 @@ from dida.backup.progress import Progress
 from dida.backup.pruning import prune
 from dida.backup.repository import Repository
 from dida.backup.source import Source
-from dida.client.locate import MEMBERSHIP, SystemState
-from dida.client.project import CONFIG, Backup, Project, load
 from dida.client.sockets import Connections
+from dida.cluster.folder import MachineFolder
+from dida.cluster.generations import generation_of
 from dida.errors import DidaError, UserError, plain
 from dida.pcs.backups import SCHEDULE_STATE, ScheduleState, schedule_state, system_name
+from dida.project.config import CONFIG, Backup, Project, load
+from dida.project.locate import MEMBERSHIP, SystemState
 from dida.protocols.clock import monotonic, sleep, time_of_day
 from dida.security.client import Access
 from dida.security.files import write
-from dida.security.generations import generation_of
-from dida.security.machine import MachineFolder
 from dida.wire.messages import Status
 from dida.wire.settings import parse_duration
 

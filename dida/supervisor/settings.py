@@ -10,12 +10,12 @@ from typing import Any
 import click
 from msgspec import structs
 
-from dida.cli.config import ROLES, node_options
-from dida.client.locate import FOLDER
-from dida.client.project import CLUSTER_DATA, CONFIG, Project, load, resolved
+from dida.cluster.folder import Machine
+from dida.cluster.generations import generation_of
 from dida.errors import UserError
-from dida.security.generations import generation_of
-from dida.security.machine import Machine
+from dida.project.config import CLUSTER_DATA, CONFIG, Project, load, resolved
+from dida.project.locate import FOLDER
+from dida.supervisor.node_options import ROLES, node_options
 
 OF_ONE_MACHINE = ("storage_nodes", "scheduler_nodes")
 """Settings that the list of servers replaces."""

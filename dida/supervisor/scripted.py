@@ -14,9 +14,9 @@ import click
 
 from dida.cli.down import STOP_TIMEOUT
 from dida.cli.inputs import read_input
-from dida.cli.layout import Layout
 from dida.console.data_files import MAX_SIZE
 from dida.errors import DidaError, UserError
+from dida.supervisor.layout import Layout
 
 PUPPETMASTER = (sys.executable, "-c", "from twisted.scripts.twistd import run; run()", "-n", "puppetmaster")
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from dida.client.project import Project, known_settings
 from dida.errors import UserError
+from dida.project.config import Project, known_settings
 from dida.wire.app import APP, App
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}

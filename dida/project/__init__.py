@@ -1,0 +1,1 @@
+"""A project's directory: its `dida.toml`, its state in `.dida`, and the system that it belongs to."""

@@ -1,0 +1,1 @@
+"""Recovers a system in a project's directory, from a backup or from a surviving server."""
