@@ -55,3 +55,8 @@ def test_a_shard_can_lose_a_spare_node_unless_that_is_ahead():
     staying = [copy(1, "1", shard="1 of 2"), copy(2, "23", shard="2 of 2")]
     assert plan_shrinking([*staying, copy(3, "23", shard="2 of 2")], BOTH, 2, True) == Plan()
     assert "s3 has updates" in plan_shrinking([*staying, copy(3, "3", 2, shard="2 of 2")], BOTH, 2, True).reason
+
+
+def test_a_shard_loses_no_node_after_an_unclean_stop():
+    copies = [copy(1, "1", shard="1 of 2"), copy(2, "23", shard="2 of 2"), copy(3, "23", shard="2 of 2")]
+    assert "did not stop cleanly" in plan_shrinking(copies, BOTH, 2, False).reason

@@ -1,5 +1,7 @@
 """A commit is urgent exactly if a client, a flow or a free thread or process is waiting for it."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from dida.ledger.effects import Acknowledge, Changed, Launch, Release, ResultStored
@@ -35,3 +37,21 @@ def test_what_is_urgent(effect, is_pool_busy, expected):
         machine.results._readers["read"] = {}
         ledger.table.effects.append(effect)
         assert machine.urgency.is_urgent(ledger) == expected
+
+
+def test_a_runnable_flow_is_urgent():
+    with local_client() as client:
+        machine, ledger = client.system.durable.machine, client.system.durable.ledger
+        assert not machine.urgency.is_urgent(ledger)
+        ledger.jobs.flows.runnable[Job("flow", "", ("a",))] = None
+        assert machine.urgency.is_urgent(ledger)
+
+
+def test_a_start_in_a_rate_limited_queue_is_urgent_although_the_pool_is_busy():
+    with local_client() as client:
+        machine, ledger = client.system.durable.machine, client.system.durable.ledger
+        machine.urgency._would_wait_for_process = lambda job: True
+        ledger.table.effects.append(Launch(POOLED, POOLED.child))
+        for rate in (0, 10):
+            ledger.jobs.backlogs[POOLED.queue] = SimpleNamespace(settings=SimpleNamespace(rate=rate))
+            assert machine.urgency.is_urgent(ledger) == bool(rate)
