@@ -79,6 +79,7 @@ class _Rest(Struct):
     """False in older files, whose sums are of `repr`: that differs between releases of Python."""
     highest_deleted_row: int = 0
     transactions: bool = False
+    version_floor: int = 0
 
 
 def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
@@ -176,6 +177,7 @@ class Checkpoint:
         state.highest_deleted = rest.highest_deleted
         state.held = {(record.stream, record.seq): record for record in rest.held}
         state.highest_deleted_row, state.transactions = rest.highest_deleted_row, rest.transactions
+        state.version_floor = rest.version_floor
         state.set_prepared(rest.prepared)
 
     def load_all(self) -> None:
@@ -324,6 +326,7 @@ class Checkpoint:
             self._text_of is ascii,
             state.highest_deleted_row,
             state.transactions,
+            state.version_floor,
         )
         value = grammar.encode_object(rest).decode()
         rows = {"rest": value, "crc": crc32(value.encode())}

@@ -99,6 +99,8 @@ class ReplicaState:
     """The highest number of a tombstone that is collected: the first version of a record has a higher one."""
     highest_deleted_row: int = 0
     """The same for the ledger, whose deletions must not show in users' version numbers."""
+    version_floor: int = 0
+    """New versions of users' records have higher numbers. Only a recovery sets it, to skip those of lost updates."""
     recent: Recent = field(factory=Recent)
     """The newest updates, for clients that wait for changes."""
     memory_short_until: float = float("-inf")
@@ -311,6 +313,8 @@ class ReplicaState:
         number = base.number if base is not None else 0
         if self.store.newest(key) is None:
             number = max(number, self.highest_deleted_row if key.startswith(LEDGER) else self.highest_deleted)
+        if number < self.version_floor and not key.startswith(LEDGER):
+            number = self.version_floor
         return number + 1
 
     def _collect_rows(self) -> None:

@@ -359,11 +359,15 @@ class Requests:
             after = merged(after, {stream: count for stream, count in newest.ts.items() if is_commit(stream)})
         if key in self.state.checked:  # or it could overtake that commit, and end it where it is only prepared
             after = merged(after, self.state.checked[key])
+        if newest is None or newest.number < self.state.version_floor:
+            number = self.state.next_number(key, newest.version if newest is not None else None)
+        else:
+            number = newest.number + 1
         return self.state.next_record(
             self.context.incarnation,
             after,
             key,
-            1 + newest.number if newest is not None else self.state.next_number(key, None),
+            number,
             self.context.me.replica,
             value,
             id,

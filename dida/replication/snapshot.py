@@ -36,6 +36,8 @@ def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = No
         "deleted_row": state.highest_deleted_row,
         "transactions": state.transactions,
     }
+    if state.version_floor:
+        end["version_floor"] = state.version_floor
     return chain(
         dropped,
         ({"records": some} for some in batches(state.store.dump(changed), _bytes_of_versions)),
@@ -61,6 +63,7 @@ class Snapshot:
     highest_deleted: int = 0
     highest_deleted_row: int = 0
     transactions: bool = False
+    version_floor: int = 0
 
     @classmethod
     def for_state(cls, state: ReplicaState) -> Snapshot:
@@ -80,6 +83,7 @@ class Snapshot:
             self.highest_deleted = part.get("deleted", 0)
             self.highest_deleted_row = part.get("deleted_row", 0)
             self.transactions = part.get("transactions", False)
+            self.version_floor = part.get("version_floor", 0)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
         """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
@@ -109,6 +113,7 @@ class Snapshot:
         state.recent = Recent(before=dict(self.value_ts))
         state.highest_deleted_row = max(state.highest_deleted_row, self.highest_deleted_row)
         state.transactions = self.transactions
+        state.version_floor = max(state.version_floor, self.version_floor)
         state.set_prepared(())
         state.log.restart(self.have)
         state.apply_held(now)
