@@ -79,6 +79,7 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     from dida.disk import archive, history_backup
     from dida.disk.folder import owner_id
     from dida.pcs.launch import data_folder
+    from dida.protocols.clock import time_of_day
 
     root, scheduler = _project_data(folder), history_backup.scheduler_of(file)
     if root is not None and os.path.realpath(root) == os.path.realpath(folder):
@@ -90,6 +91,7 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
         named = folder.name if root is not None and re.fullmatch(r"sc\d+", folder.name) else None
         id = id or owner_id(folder, "scheduler") or named or scheduler
         say(f"{folder} has {history_backup.restore(file, folder, id):,} archived runs, for scheduler {id}")
+        history_backup.note_recovery(folder, time_of_day())
         if root is not None and os.path.realpath(folder) != os.path.realpath(expected := data_folder(root, id)):
             say(_next_step(folder, Path(expected)))
         return

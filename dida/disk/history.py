@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from itertools import count
+from math import inf
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
@@ -40,6 +41,8 @@ MAX_CALLS = 5000
 """The most calls on one level of flows that are deleted at once."""
 NEWEST = 100
 """Successes that stay in an archive which is full of failures, so that listings still show what is happening."""
+RECOVERY_GRACE = 7 * 86_400.0
+"""Seconds after a recovery in which the runs that ended before it are kept, whatever their age."""
 
 _SCHEMA = f"""
 BEGIN;
@@ -88,7 +91,8 @@ _RANGE = "FROM terms t WHERE term = ? AND ending = ? AND (place, id) <= (?, ?) A
 _ALSO = " AND EXISTS (SELECT 1 FROM terms WHERE term = ? AND ending = t.ending AND place = t.place AND id = t.id)"
 _ENTRY = "json_array(id, place, ending, generation, ended, json(terms), summary, {})"
 _DROP = """
-DELETE FROM runs WHERE number IN (SELECT number FROM runs WHERE ending = ? AND ended <= ? ORDER BY ended LIMIT ?)
+DELETE FROM runs
+WHERE number IN (SELECT number FROM runs WHERE ending = ? AND ended BETWEEN ? AND ? ORDER BY ended LIMIT ?)
 """
 
 _decode_entries = msgspec.json.Decoder(list[Entry]).decode
@@ -96,6 +100,13 @@ _decode_entries = msgspec.json.Decoder(list[Entry]).decode
 
 def _json(value: object) -> str:
     return msgspec.json.encode(value).decode()
+
+
+def _last_recovery(db: sqlite3.Connection) -> float:
+    """Return the time of the last recovery, or 0. Only archives that have seen one have the table."""
+    if not db.execute("SELECT 1 FROM sqlite_master WHERE name = 'recoveries'").fetchone():
+        return 0.0
+    return float(db.execute("SELECT coalesce(max(time), 0) FROM recoveries").fetchone()[0])
 
 
 def _check_sqlite() -> None:
@@ -118,8 +129,8 @@ def _check_sqlite() -> None:
 class Archive:
     """The archive in a directory. `max_age` is in seconds.
 
-    Its methods block, and raise Unavailable if the file cannot be used. `open`, `put`, `trim` and `close` belong to one
-    thread; the others only read, in any thread, once it is open.
+    Its methods block, and raise Unavailable if the file cannot be used. `open`, `put`, `note_recovery`, `trim` and
+    `close` belong to one thread; the others only read, in any thread, once it is open.
     """
 
     def __init__(self, folder: Path, max_age: float, max_bytes: int) -> None:
@@ -197,17 +208,26 @@ class Archive:
                 db.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log still has the pages of the deleted runs
         return msgspec.json.decode(found, type=dict[str, int])
 
+    def note_recovery(self, time: float) -> None:
+        """Keep the runs that ended before `time`, in seconds since 1970, until RECOVERY_GRACE after it."""
+        db = self.open()
+        with self._errors(), db:
+            db.execute("CREATE TABLE IF NOT EXISTS recoveries (time REAL PRIMARY KEY)")
+            db.execute("INSERT OR IGNORE INTO recoveries VALUES (?)", (time,))
+
     def trim(self, now: float) -> None:
         """Drop what is too old. While the archive is too large, drop successes, then cancelled and failed runs."""
         db = self.open()
 
-        def drop(ending: int, until: int, most: int) -> int:
+        def drop(ending: int, until: int, most: int, since: float = -inf) -> int:
             with db:  # one transaction for all would need as much free space as it drops
-                return db.execute(_DROP, (ending, until, most)).rowcount
+                return db.execute(_DROP, (ending, since, until, most)).rowcount
 
         with self._errors():
+            recovered = _last_recovery(db)
+            since = recovered * 1000 if recovered and now < recovered + RECOVERY_GRACE else -inf
             for ending in range(DELETED + 1):
-                drop(ending, round((now - self._max_age) * 1000), AT_ONCE)
+                drop(ending, round((now - self._max_age) * 1000), AT_ONCE, since)
             newest = "SELECT ended FROM runs WHERE ending = 0 ORDER BY ended DESC LIMIT 1 OFFSET ?"
             (spared,) = db.execute(newest, (NEWEST,)).fetchone() or (0,)
             for ending, until in ((0, spared), *((ending, 2**62) for ending in (1, 2, 0, DELETED))):
@@ -297,7 +317,10 @@ class Archive:
             return dict(db.execute("SELECT * FROM cursors ORDER BY rowid DESC LIMIT 100"))
 
     def changes(self, reader: str, cursors: Mapping[str, int]) -> dict[str, Any]:
-        """Return the next page of `entries` for the archive `reader`, its new `cursor`, and if there are `more`."""
+        """Return the next page of `entries` for the archive `reader`, its new `cursor`, and if there are `more`.
+
+        After a recovery, the page has its time as `recovered`, so that the reader keeps old runs equally long.
+        """
         query = f"""
         SELECT number, CASE WHEN source = ? THEN '' ELSE {_ENTRY.format("detail")} END
         FROM runs WHERE number > ? ORDER BY number
@@ -312,4 +335,6 @@ class Archive:
                     cursor = number
                     break
             entries = _decode_entries(f"[{','.join(page)}]")
-        return {"archive": self.name, "entries": entries, "cursor": cursor, "more": cursor < end}
+            recovered = _last_recovery(db)
+        reply = {"archive": self.name, "entries": entries, "cursor": cursor, "more": cursor < end}
+        return reply | {"recovered": recovered} if recovered else reply

@@ -9,11 +9,12 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from contextlib import closing, suppress
+from math import inf
 from pathlib import Path
 
 from dida.disk.archive import explained
 from dida.disk.folder import sync_folder, wait_for_folder
-from dida.disk.history import FILE
+from dida.disk.history import FILE, Archive
 from dida.errors import UserError
 from dida.file_modes import PRIVATE_FILE, prepare_private
 from dida.fsync import sync_file
@@ -71,6 +72,13 @@ def backup(folder: Path, id: str, file: Path) -> int:
         finally:
             new.unlink(missing_ok=True)
         return _count(file)
+
+
+def note_recovery(folder: Path, now: float) -> None:
+    """Keep the runs in a stopped scheduler's archive from expiring as soon as it starts. Raises Unavailable."""
+    if (folder / FILE).exists():
+        with closing(Archive(folder, inf, 0)) as archive:
+            archive.note_recovery(now)
 
 
 def restore(file: Path, folder: Path, id: str) -> int:

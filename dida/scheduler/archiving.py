@@ -220,6 +220,8 @@ class Archiver:
                     if page["more"] and page["entries"]:
                         self._copied.setdefault(other, False)
                     if page["cursor"] != request.cursors.get(page["archive"], 0):
+                        if "recovered" in page:
+                            await self._in(self._writer, self.archive.note_recovery, page["recovered"])
                         entries = grammar.structure({"entries": page["entries"]}, PushHistory).entries
                         await self.put(entries, page["archive"], page["cursor"])
                     if not page["more"]:

@@ -1,18 +1,22 @@
 """When a scheduler lets blobs and archived runs expire."""
 
 import os
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 from twisted.internet.defer import maybeDeferred
 from twisted.internet.task import Clock
 
+from dida.addresses import Address
 from dida.blobs.store import prepare, store_at
 from dida.disk.history import Archive
 from dida.ledger.leadership import TAKEOVER
 from dida.protocols.clock import time_of_day
 from dida.scheduler import archiving, blobs
 from dida.scheduling.ended import Ended
+from dida.wire.grammar import unstructure
+from dida.wire.messages import Ok
 from tools.harness.history import order
 
 DAY, YEAR = 86_400.0, 365 * 86_400.0
@@ -70,6 +74,28 @@ def archived(dida_client, clock, tmp_path, monkeypatch):
 
     yield is_kept
     archive.close()
+
+
+def test_a_standby_keeps_a_recovered_history_for_the_same_week(dida_client, clock, tmp_path, monkeypatch):
+    (tmp_path / "standby").mkdir()
+    recovered, copy = (Archive(folder, 30 * DAY, 2**31) for folder in (tmp_path, tmp_path / "standby"))
+    entry = order(1, clock.wall() - 35 * DAY)
+
+    async def ask(host, port, request, timeout):
+        return Ok((), unstructure(recovered.changes(request.archive, request.cursors)))
+
+    monkeypatch.setattr(archiving, "deferToThreadPool", lambda reactor, pool, *call: maybeDeferred(*call))
+    monkeypatch.setattr(archiving, "ConnectionPool", lambda reactor: SimpleNamespace(ask=ask))
+    ended = Ended(dida_client.system.durable.machine)
+    ended.wall = clock.wall
+    standby = archiving.Archiver(clock, copy, ended, lambda: [Address("leader", 1)])
+    with closing(recovered), closing(copy):
+        recovered.put([entry])
+        recovered.note_recovery(clock.wall())
+        for days, is_kept in ((1, True), (5, True), (2, False)):
+            clock.advance(days * DAY)
+            standby.tick(clock.seconds())
+            assert (copy.get(entry.id) is not None) == is_kept
 
 
 def test_the_history_survives_a_clock_that_is_wrong_for_a_while(archived, clock):
