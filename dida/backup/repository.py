@@ -19,7 +19,7 @@ import os
 import re
 import sqlite3
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from hashlib import sha256
 from secrets import token_hex
@@ -34,7 +34,7 @@ from dida.blobs.files import Directory, Files
 from dida.blobs.objects import Bucket
 from dida.blobs.reader import CHUNK
 from dida.blobs.store import HOLD_SECONDS, is_content
-from dida.errors import Damaged, StorageFull, Unavailable, UserError, shown
+from dida.errors import Damaged, StorageFull, Unavailable, UserError, plain, shown
 from dida.file_modes import PRIVATE_DIRECTORY
 from dida.project.config import looks_like_no_directory
 from dida.wire.backups import Setup
@@ -42,6 +42,8 @@ from dida.wire.backups import Setup
 FORMAT = 1
 WHAT = "backup destination"
 OWN_FILE = re.compile(r"([0-9]{6,}-[0-9a-f]{6})\.(json|records-[0-9]+|history|blobs|open|pruning)")
+_REFUSED_OBJECT = re.compile(r"InvalidObjectState|AccessDenied|403 Forbidden")
+"""The replies with which S3 refuses a single object, for example an archived one."""
 
 
 class Group(Struct, frozen=True):
@@ -73,11 +75,22 @@ class Manifest(Struct, frozen=True, kw_only=True):
     runs: int = 0
     blobs: int = 0
     blob_bytes: int = 0
+    vanished_blobs: int = 0
+    """The number of blobs that the store had lost. Those that the destination had were carried forward."""
+    vanished_example: str = ""
 
     @property
     def records(self) -> int:
         """The number of users' records."""
         return sum(group.records for group in self.groups)
+
+
+class LostBlob(Struct, frozen=True):
+    """A file of the blob store whose copy in a backup is absent, unreadable or changed."""
+
+    name: str
+    size: int
+    reason: str
 
 
 class _Envelope(Struct):
@@ -135,7 +148,7 @@ class Repository:
     def manifest(self, name: str) -> Manifest:
         """Return the manifest of a backup. Raises Damaged."""
         try:
-            envelope = decoding.decode(b"".join(chunks_in(self.files, f"{name}.json")), type=_Envelope)
+            envelope = decoding.decode(b"".join(_stored_chunks(self.files, f"{name}.json")), type=_Envelope)
             if envelope.format != FORMAT:
                 raise Damaged(f"the backup {name} has the format of a later release")
             manifest = decoding.decode(envelope.manifest, type=Manifest)
@@ -145,13 +158,25 @@ class Repository:
             pass
         raise Damaged(f"{self.where}/{name}.json is damaged")
 
-    def newest_first(self) -> Iterator[Manifest]:
-        """Yield the manifests that can be read."""
+    def newest_first(self, warn: Callable[[str], None] = lambda problem: None) -> Iterator[Manifest]:
+        """Yield the manifests that can be read, and call `warn` for each of the others."""
         for name in reversed(self.names()):
             try:
                 yield self.manifest(name)
-            except Damaged:
-                continue
+            except Damaged as problem:
+                warn(plain(problem))
+
+    def select(self, at: str | None) -> list[str]:
+        """Return the backup with the name or number `at`, or else all, oldest first. Raises UserError for none."""
+        names = self.names()
+        if not names:
+            raise UserError(f"there are no backups in {self.where}: give the DEST of dida backup create")
+        if at is None:
+            return names
+        matching = [name for name in names if at == name or at.lstrip("0") == str(sequence_of(name))]
+        if len(matching) != 1:
+            raise UserError(f"there is no backup {shown(at)} in {self.where}: give a name from dida backup list")
+        return matching
 
     def commit(self, manifest: Manifest) -> None:
         """Make a backup exist, once all its files are written."""
@@ -180,19 +205,38 @@ class Repository:
 
     def verify(self, manifest: Manifest, progress: Progress) -> None:
         """Read every byte of a backup. Raises Damaged."""
+        for blob in self.missing_blobs(manifest, progress):
+            raise Damaged(blob.reason)
+
+    def missing_blobs(self, manifest: Manifest, progress: Progress, intact: set[str] | None = None) -> list[LostBlob]:
+        """Read every byte of a backup, and return the blobs that it cannot restore. Raises Damaged for other files.
+
+        `intact` collects the hashes of verified contents, so that those which backups share are read only once.
+        """
 
         def check(files: Files, name: str, digest: str) -> None:
-            if hash_of(progress.counted(chunks_in(files, name))) != digest:
+            if hash_of(progress.counted(_stored_chunks(files, name))) != digest:
                 raise Damaged(f"{files.where}/{name} is damaged")
 
-        with progress.stage("verifying the backup"):
+        missing = []
+        with progress.stage(f"verifying the backup {manifest.name}"):
             for extension, digest in manifest.hashes.items():
                 check(self.files, f"{manifest.name}.{extension}", digest)
             for name, digest, size in self.read_lines(f"{manifest.name}.blobs"):
                 if not (is_content(name) and is_content(digest)):
                     raise Damaged(f"{self.where}/{manifest.name}.blobs names a file that is not a blob")
-                if size:
+                if not size or digest in (intact or ()):
+                    continue
+                try:
                     check(self.contents, digest, digest)
+                except Damaged as problem:
+                    missing.append(LostBlob(name, size, plain(problem)))
+                    continue
+                if intact is not None:
+                    intact.add(digest)
+        if missing:
+            self.manifest(manifest.name)  # The blobs are not to blame if the mount or the credentials have gone.
+        return missing
 
 
 def _compressed(lines: Iterable[bytes]) -> Iterator[bytes]:
@@ -222,6 +266,17 @@ def chunks_in(files: Files, name: str) -> Iterator[bytes]:
     """Yield the content of a file. Raises MissingFile."""
     with _opened(files, name) as stream:
         yield from iter(lambda: stream.read(CHUNK), b"")
+
+
+def _stored_chunks(files: Files, name: str) -> Iterator[bytes]:
+    """Yield a file of a backup. Raises Damaged if that file cannot be read, and Unavailable if its server is down."""
+    try:
+        yield from chunks_in(files, name)
+    except Unavailable as problem:
+        reason = plain(problem).partition(files.where)[2].partition(": ")[2] or plain(problem)
+        if isinstance(files, Bucket) and not _REFUSED_OBJECT.search(reason):
+            raise
+        raise Damaged(f"{files.where}/{name} cannot be read ({reason})") from None
 
 
 def hash_of(chunks: Iterable[bytes]) -> str:

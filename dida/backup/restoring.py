@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 from math import inf
 from pathlib import Path
+from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -13,21 +15,26 @@ import msgspec
 from dida import decoding
 from dida.backup.progress import Progress
 from dida.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of
+from dida.blobs.references import digests_in
 from dida.blobs.store import LEASE, prepare, store_at
 from dida.disk import archive
 from dida.disk.folder import DataFolder
 from dida.disk.history import Archive
 from dida.errors import Damaged
+from dida.ledger.history import History
 from dida.ledger.leadership import Leader
-from dida.ledger.rows import DEFAULT_QUEUE, RUNNING, Job, Queue, Schedule
+from dida.ledger.rows import DEFAULT_QUEUE, ENDED, QUEUED, RUNNING, Job, Postponed, Queue, Schedule
 from dida.ledger.table import LEADER, STAGED, Table, Writes
 from dida.replication.config import Config
 from dida.replication.gossip import ReplicaState
-from dida.replication.keys import LEDGER
+from dida.replication.keys import LEDGER, client_key
 from dida.replication.recovery import Ghost, Recovery
 from dida.replication.snapshot import Snapshot
 from dida.replication.store import Entry
 from dida.wire import history
+
+PLAUSIBLE_MICROSECONDS = range(2**50, 2**52)
+"""The years 2005 to 2112. Version numbers may be twice as high."""
 
 
 def load_records(repository: Repository, manifest: Manifest, group: int) -> Ghost:
@@ -83,6 +90,54 @@ def pause(state: ReplicaState) -> int:
     return sum(job.phase == RUNNING for job in table[Job].values())
 
 
+def skip_lost_versions(state: ReplicaState, now: float, random: Random) -> None:
+    """Make future versions differ from all that were assigned after this state was saved. Existing ones stay.
+
+    Numbers continue from the time in microseconds. No record is updated that often, so this is also beyond the numbers
+    of an earlier recovery from the same backup. If the clock is evidently wrong, a random leap takes its place.
+    """
+    numbers = (state.store.versions(key)[0].number for key in state.store)
+    highest = max(state.version_floor, state.highest_deleted, max(numbers, default=0))
+    floor = int(now * 1_000_000)
+    if floor <= highest or floor not in PLAUSIBLE_MICROSECONDS:
+        floor = highest + random.randrange(2**40, 2**44)
+    state.version_floor = floor
+
+
+def overdue_timers(state: ReplicaState, now: float) -> int:
+    """Return the number of sleeps, timeouts, delayed starts, retries and schedules whose time has passed."""
+    table = Table(_rows(state))
+    times = [schedule.next for schedule in table[Schedule].values()]
+    for job in table[Job].values():
+        if job.phase in ENDED:
+            continue
+        if job.flow:
+            times += [wait.until for wait in History(table, job.id).open.values()]
+        elif job.id in table[Postponed]:
+            times.append(table[Postponed][job.id].until)
+        elif job.phase == QUEUED and not job.began:
+            times.append(job.not_before)
+    return sum(time <= now for time in times if time)
+
+
+def blob_users(state: ReplicaState, digests: Collection[str]) -> Iterator[tuple[str, str]]:
+    """Yield the hash and a description for each record or row of the ledger that refers to one of these blobs."""
+    for key in state.store if digests else ():
+        for digest in digests_in(state.store.versions(key)[0].value or ""):
+            if digest in digests:
+                yield digest, _described(key)
+
+
+def _described(key: str) -> str:
+    name = client_key(key)
+    if not key.startswith(LEDGER):
+        return f"record {name}"
+    if name.startswith("+"):  # a further part of a long row
+        name = name.partition("/")[2]
+    tag, _, id = name.partition("/")
+    return f"{tag.lower()} {id}" if tag in ("Schedule", "Result") else f"run {id.partition('/')[0]}"
+
+
 def write_storage(ghost: Ghost, folder: Path, owner: dict[str, Any]) -> None:
     """Create the directory of a storage node that begins a new lineage alone."""
     with archive.explained(folder), TemporaryDirectory(dir=folder.parent) as between:
@@ -97,8 +152,11 @@ def write_history(repository: Repository, manifest: Manifest, folder: Path) -> N
             runs.put(decoding.convert(page, list[history.Entry]))
 
 
-def write_blobs(repository: Repository, manifest: Manifest, place: str, progress: Progress) -> None:
-    """Add the backup's blobs to a store, unless it has them intact."""
+def write_blobs(
+    repository: Repository, manifest: Manifest, place: str, progress: Progress, skipped: Collection[str] = ()
+) -> set[str]:
+    """Add the backup's blobs to a store, unless it has them intact. Return the `skipped` ones that it lacks."""
+    lost = set()
     store = store_at(prepare(place)).files
     with progress.stage("restoring blobs", manifest.blob_bytes):
         for name, digest, size in repository.read_lines(f"{manifest.name}.blobs"):
@@ -107,6 +165,10 @@ def write_blobs(repository: Repository, manifest: Manifest, place: str, progress
             with suppress(MissingFile):
                 if hash_of(progress.counted(chunks_in(store, name))) == digest:
                     continue
+            if name in skipped:
+                lost.add(name)
+                continue
             chunks = chunks_in(repository.contents, digest) if size else ()
             if not copy_checked(progress.counted(chunks), store, name, digest):
                 raise Damaged(f"{repository.contents.where}/{digest} has changed since it was verified: try again")
+    return lost

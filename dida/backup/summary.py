@@ -23,16 +23,17 @@ def age(time: float) -> str:
         return f"{moment(time)}, which is in the future by this machine's clock"
     units = ((86_400, "day"), (3600, "hour"), (60, "minute"))
     length, unit = next((each for each in units if seconds >= 2 * each[0]), (1, "second"))
-    return f"{moment(time)}, {_counted(int(seconds / length), unit)} ago"
+    return f"{moment(time)}, {counted(int(seconds / length), unit)} ago"
 
 
-def _counted(number: int, noun: str) -> str:
+def counted(number: int, noun: str) -> str:
+    """Return a number with its noun in the singular or plural."""
     return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def contents(it: Manifest) -> str:
     """Return in words how much a backup has."""
-    return f"{_counted(it.records, 'record')}, {_counted(it.runs, 'archived run')}, {_counted(it.blobs, 'blob')}"
+    return f"{counted(it.records, 'record')}, {counted(it.runs, 'archived run')}, {counted(it.blobs, 'blob')}"
 
 
 def members(manifest: Manifest) -> dict[str, Any]:

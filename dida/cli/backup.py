@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from dida.cli import connection, data
-from dida.cli.output import as_table, emit, warn
-from dida.errors import Damaged, plain
+from dida.cli.output import CONSOLE, as_table, emit, warn
+from dida.errors import Damaged
 
 
 class _Backup(click.Group):
@@ -28,7 +28,7 @@ class _Backup(click.Group):
 
 @click.group(cls=_Backup, subcommand_metavar="COMMAND DEST | FOLDER FILE")
 def backup() -> None:
-    """Back up the whole system, or list its backups.
+    """Back up the whole system, or list or verify its backups.
 
     dida backup FOLDER FILE saves only the data FOLDER of one storage node, or the history of one scheduler.
     """
@@ -76,13 +76,7 @@ def list_backups(dest: str, form: str) -> None:
     from dida.backup.repository import Repository
     from dida.backup.summary import members, moment
 
-    repository = Repository(dest)
-    manifests = []
-    for name in repository.names():
-        try:
-            manifests.append(repository.manifest(name))
-        except Damaged as problem:
-            warn(plain(problem))
+    manifests = list(Repository(dest).newest_first(warn))[::-1]
     rows = [("NAME", "TIME", "RECORDS", "RUNS", "BLOBS", "KEYS", "MADE", "SYSTEM")]
     for it in manifests:
         counts = f"{it.records:,}", f"{it.runs:,}", f"{it.blobs:,}"
@@ -92,26 +86,52 @@ def list_backups(dest: str, form: str) -> None:
     emit(form, found, as_table(rows, right=(2, 3, 4)), [it.name for it in manifests], rows="backups")
 
 
+@backup.command()
+@click.argument("dest")
+@click.option("--at", metavar="NAME", help="the backup to verify (default: all)")
+@connection.with_form
+def verify(dest: str, at: str | None, form: str) -> None:
+    """Read every byte of the backups in DEST; exit status 1 if one cannot be recovered whole.
+
+    If DIDA_BACKUP_PASSPHRASE is set, it must open their keys.
+    """
+    from dida.backup.encryption import PASSPHRASE
+    from dida.backup.progress import Progress
+    from dida.backup.repository import Repository
+    from dida.backup.verification import verify_backups
+    from dida.text import escape_controls
+
+    verdicts = list(verify_backups(Repository(dest), at, os.environ.get(PASSPHRASE, ""), Progress(show_progress)))
+    lines = [escape_controls(line) for verdict in verdicts for line in verdict.lines()]
+    intact = [verdict.name for verdict in verdicts if verdict.ok]
+    emit(form, {"backups": verdicts}, lambda page: lines, intact, rows="backups")
+    if len(intact) < len(verdicts):
+        what = f"{len(verdicts) - len(intact)} of {len(verdicts)} backups in {dest} cannot be recovered whole"
+        raise Damaged(f"{what}: bring their files back, or delete the damaged ones and make a new backup")
+
+
 @click.command()
 @click.argument("dest", required=False)
 @click.option("--at", metavar="NAME", help="the backup to use (default: the newest)")
 @click.option("--host", help="this machine's name in the cluster (default: its host name)")
 @click.option("--new-cluster", is_flag=True, help="make a separate system with new keys, for a drill or after a theft")
-def recover(dest: str | None, at: str | None, host: str | None, new_cluster: bool) -> None:
+@click.option("--skip-missing-blobs", is_flag=True, help="do without the blobs that cannot be read, and name them")
+def recover(dest: str | None, at: str | None, host: str | None, new_cluster: bool, skip_missing_blobs: bool) -> None:
     """Recover a system from a backup in DEST, or from its last server.
 
     Run it in an empty directory or a stopped project, and then dida up. Existing data is set aside.
     """
-    from dida.backup.progress import Progress
     from dida.errors import UserError
     from dida.project.state import FOLDER, refuse_second_system
     from dida.supervisor.recovery.steps import from_backup, from_survivor
 
     if dest is None and (at is not None or new_cluster):
         raise UserError("--at and --new-cluster need a backup: give its directory or bucket, as in dida recover DEST")
+    if dest is None and skip_missing_blobs:
+        raise UserError("--skip-missing-blobs needs a backup: give its directory or bucket, as in dida recover DEST")
     folder = Path(FOLDER).absolute()
     refuse_second_system(folder)
     if dest is None:
-        from_survivor(folder, host)
+        from_survivor(folder, host, CONSOLE)
     else:
-        from_backup(folder, dest, at, host, new_cluster, Progress(show_progress))
+        from_backup(folder, dest, CONSOLE, at=at, host=host, is_new=new_cluster, skip_missing_blobs=skip_missing_blobs)

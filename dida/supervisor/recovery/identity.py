@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dida.cli.output import say, warn
 from dida.cluster.folder import TOKENS, MachineFolder
 from dida.cluster.generations import Generations
 from dida.file_modes import PRIVATE_DIRECTORY
@@ -13,6 +12,7 @@ from dida.protocols.clock import utc
 from dida.security.files import write
 from dida.supervisor import founding
 from dida.supervisor.recovery.settings import Target
+from dida.supervisor.reporter import Reporter
 from dida.wire.backups import Generation, Secrets, Setup
 from dida.wire.cluster import Roster
 
@@ -52,21 +52,23 @@ def _write_authority(folder: Path, setup: Setup, secrets: Secrets) -> None:
     write(folder / "ca.key", secrets.authority_key.encode(), 0o600)
 
 
-def describe(target: Target, setup: Setup, secrets: Secrets | None) -> None:
+def describe(target: Target, setup: Setup, secrets: Secrets | None, reporter: Reporter) -> None:
     """Say who has access to the recovered system."""
     if secrets is None:
         if setup.authority:
-            say("keys     there is a new authority: every machine and client must join again, and needs new tokens")
+            reporter.say(
+                "keys     there is a new authority: every machine and client must join again, and needs new tokens"
+            )
         return
     members = sorted(f"{it.name} ({it.role})" for it in secrets.roster.active().values() if it.role != "server")
     lines = (line.split() for line, is_valid in secrets.roster.tokens.items() if is_valid)
     tokens = sorted(f"{name} ({role})" for _, role, name, _ in lines)
     if setup.cluster is not None:
-        say(f"members  {', '.join([f'{target.name} (server)', *members])}")
+        reporter.say(f"members  {', '.join([f'{target.name} (server)', *members])}")
     where = f"; they are in .dida/tls/{TOKENS}" if tokens and setup.cluster is None else ""
-    say(f"tokens   {', '.join(tokens) or 'none'}{where}")
-    say("         repeat any later revocation, with dida remove or dida token revoke")
+    reporter.say(f"tokens   {', '.join(tokens) or 'none'}{where}")
+    reporter.say("         repeat any later revocation, with dida remove or dida token revoke")
     if setup.cluster is not None and target.name not in setup.cluster.servers:
         known = ", ".join(setup.cluster.servers)
         how = f"run dida join {target.name}:{setup.cluster.ports.pcs} on each, or add a server under such a name"
-        warn(f"the members look for the cluster at {known}: {how}")
+        reporter.warn(f"the members look for the cluster at {known}: {how}")

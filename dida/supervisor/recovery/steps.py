@@ -10,88 +10,108 @@ import os
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
+from random import SystemRandom
 from secrets import token_hex
 
 from dida.backup import former, restoring
 from dida.backup.encryption import PASSPHRASE, decrypt
 from dida.backup.progress import Progress
-from dida.backup.repository import Manifest, Repository, sequence_of
-from dida.backup.summary import age, contents
-from dida.cli.output import say, warn
+from dida.backup.repository import Manifest, Repository
+from dida.backup.summary import age, contents, counted
 from dida.cluster.folder import MachineFolder
 from dida.cluster.generations import Generations, generation_of
-from dida.disk import archive
+from dida.disk import archive, history_backup
 from dida.disk.folder import owner_id, put_aside, sync_folder, wait_for_folder
-from dida.errors import Damaged, DidaError, UserError, plain, shown
+from dida.errors import Damaged, DidaError, UserError, plain
 from dida.file_modes import PRIVATE_DIRECTORY
 from dida.pcs.backups import SCHEDULE_STATE, system_name
 from dida.project.config import CONFIG
 from dida.project.locate import MEMBERSHIP
 from dida.project.state import claim
-from dida.protocols.clock import utc
+from dida.protocols.clock import time_of_day, utc
 from dida.replication.recovery import Ghost
 from dida.security.files import write
 from dida.supervisor import founding
 from dida.supervisor.backups import current_plan
 from dida.supervisor.generations import RECOVERING, node_folders
-from dida.supervisor.recovery import identity as recovered_identity
+from dida.supervisor.recovery import choice, identity
+from dida.supervisor.recovery.lost_blobs import LostBlobs
 from dida.supervisor.recovery.settings import Target, is_elsewhere, target_of
+from dida.supervisor.reporter import Reporter
 from dida.supervisor.settings import settings
 from dida.wire.backups import Generation, Secrets, Setup
 
 STAGING = "recovery.new"
+LONG_AGO = 86_400.0
+"""The age of the recovered data, in seconds, beyond which its effects are pointed out."""
 
 
-def from_backup(folder: Path, dest: str, at: str | None, host: str | None, is_new: bool, progress: Progress) -> None:
-    """Recover into the project whose `.dida` is `folder`. Raises DidaError."""
+def from_backup(
+    folder: Path,
+    dest: str,
+    reporter: Reporter,
+    *,
+    at: str | None = None,
+    host: str | None = None,
+    is_new: bool = False,
+    skip_missing_blobs: bool = False,
+) -> None:
+    """Recover into the project whose `.dida` is `folder`, as a separate system if `is_new`. Raises DidaError."""
     repository = Repository(dest)
+    progress = Progress(partial(reporter.warn, prefix=""))
     with _suggesting_another():
-        manifest = repository.manifest(_chosen(repository, at))
+        manifest, backups = choice.choose(repository, at, system_name(folder), reporter)
     setup = manifest.setup
-    setups = [each.setup for each in repository.newest_first()]
-    known = [each for each in setups if each.system == setup.system]
-    if at is None and len(known) < len(setups) and setup.system != system_name(folder):
-        raise UserError(f"{dest} has backups of several systems: see dida backup list, and choose one with --at")
+    known = [each.setup for each in backups]
     secrets = None
     if manifest.secrets and not is_new:
         secrets = decrypt(manifest.secrets, os.environ.get(PASSPHRASE, ""), setup.authority)
     target = target_of(folder, manifest, host, is_new, keeps_identity=secrets is not None)
     if not is_new:
         former.check_stopped(setup, secrets, manifest.groups, known)
+    for warning in choice.alternatives(manifest, backups, wants_keys=not is_new):
+        reporter.warn(warning)
     with _suggesting_another():
-        repository.verify(manifest, progress)
-    say(f"backup   {manifest.name} is verified: {contents(manifest)}")
-    say(f"age      it was made at {age(manifest.time)}")
-    say("         later changes are lost, and steps that finished later will run again")
+        lost = LostBlobs(repository.missing_blobs(manifest, progress))
+    if not skip_missing_blobs:
+        lost.refuse()
+    exception = f", except for {counted(len(lost.by_name), 'blob')}" if lost.by_name else ""
+    reporter.say(f"backup   {manifest.name} is verified{exception}: {contents(manifest)}")
+    reporter.say(f"age      it was made at {age(manifest.time)}")
+    _say_consequences(manifest.time, reporter)
     if is_new:
         generation = _next_generation(target, token_hex(6), [], [])
     else:
         heard = former.check_stopped(setup, secrets, manifest.groups, known)  # verifying may have taken hours
         heard += [generation_of(folder), Generations(folder / MEMBERSHIP).highest()]
         generation = _next_generation(target, setup.system, heard, known if secrets else [])
-    with _replacing(folder, target.data, node_folders(target.data)) as (new_keys, new_data):
-        number = recovered_identity.create(new_keys, new_data, target, setup, secrets, generation)
+    with _replacing(folder, target.data, node_folders(target.data), reporter) as (new_keys, new_data):
+        number = identity.create(new_keys, new_data, target, setup, secrets, generation)
         for index, group in enumerate(manifest.groups, 1):
             with progress.stage("restoring the records"):
                 ghost = restoring.load_records(repository, manifest, index)
                 replica = group.replica if len(manifest.groups) > 1 else number
-                _write_storage(ghost, new_data, target, replica, group.shard, is_new)
+                _write_storage(ghost, new_data, target, replica, group.shard, is_new, reporter)
+                lost.find_users(ghost.state)
         with progress.stage("restoring the history"):
             restoring.write_history(repository, manifest, new_data / f"sc{number}")
+            _keep_history(new_data / f"sc{number}", reporter)
         if target.blobs:
             is_in_data = Path(target.blobs) == target.data / "blobs" and not is_elsewhere(Path(target.blobs))
             place = str(new_data / "blobs") if is_in_data else target.blobs
-            restoring.write_blobs(repository, manifest, place, progress)
-            say(f"blobs    are in {target.blobs}")
+            absent = restoring.write_blobs(repository, manifest, place, progress, lost.by_name)
+            reporter.say(f"blobs    are in {target.blobs}")
+            lost.report(absent, reporter)
         if target.config and not Path(CONFIG).exists():
             write(Path(CONFIG).absolute(), target.config.encode())
-            say(f"settings are in {CONFIG}; a backup has deployed code, but not the project's own files")
-    recovered_identity.describe(target, setup, secrets)
+            reporter.say(f"settings are in {CONFIG}; a backup has deployed code, but not the project's own files")
+    identity.describe(target, setup, secrets, reporter)
     if is_new:
-        say("paused   all queues and schedules: see dida queue resume and dida schedule resume")
-        say("paused   scheduled backups, until [backup] names another destination")
-    _say_next(target)
+        reporter.say("paused   all queues and schedules: see dida queue resume and dida schedule resume")
+        reporter.say("paused   scheduled backups, until [backup] names another destination")
+    _say_next(target, reporter)
 
 
 @contextmanager
@@ -102,19 +122,7 @@ def _suggesting_another() -> Iterator[None]:
         raise Damaged(f"{plain(problem)}, so nothing was recovered: choose another backup with --at") from None
 
 
-def _chosen(repository: Repository, at: str | None) -> str:
-    names = repository.names()
-    if not names:
-        raise UserError(f"there are no backups in {repository.where}: give the DEST of dida backup create")
-    if at is None:
-        return names[-1]
-    matching = [name for name in names if at == name or at.lstrip("0") == str(sequence_of(name))]
-    if len(matching) != 1:
-        raise UserError(f"there is no backup {shown(at)} in {repository.where}: give a name from dida backup list")
-    return matching[0]
-
-
-def from_survivor(folder: Path, host: str | None) -> None:
+def from_survivor(folder: Path, host: str | None, reporter: Reporter) -> None:
     """Make this server a cluster of its own, with the records that it has. Raises DidaError."""
     membership = MachineFolder(folder / MEMBERSHIP)
     machine = membership.read()
@@ -141,35 +149,40 @@ def from_survivor(folder: Path, host: str | None) -> None:
     last_served = archive.last_served(storage)
     if not ghost.state.store.bytes and older:
         raise UserError(f"{storage} has no records, since {older}: use another server, or {instead}")
-    say(f"records  {machine.name} has {len(ghost.state.store):,} records, and last served at {age(last_served)}")
-    say("         later changes are lost, and steps that finished later will run again")
+    reporter.say(
+        f"records  {machine.name} has {len(ghost.state.store):,} records, and last served at {age(last_served)}"
+    )
+    _say_consequences(last_served, reporter)
     if older:
-        warn(f"its records may be out of date: {older}")
-    _compare_with_backups(folder, setup.system, last_served)
+        reporter.warn(f"its records may be out of date: {older}")
+    _compare_with_backups(folder, setup.system, last_served, reporter)
     replaced = own.replaced if own.server in ("", machine.name) else {**own.replaced, "data": {}}  # another server's
     target = Target(project, data, "", "", machine.name, machine.settings, replaced, own.paused_backups)
     generation = _next_generation(target, setup.system, heard, [setup])
-    with _replacing(folder, data, [storage]) as (new_keys, new_data):
-        number = recovered_identity.create(new_keys, new_data, target, setup, secrets, generation)
-        _write_storage(ghost, new_data, target, number, "1 of 1", pause=False)
-    recovered_identity.describe(target, setup, secrets)
-    _say_next(target)
+    with _replacing(folder, data, [storage], reporter) as (new_keys, new_data):
+        number = identity.create(new_keys, new_data, target, setup, secrets, generation)
+        _write_storage(ghost, new_data, target, number, "1 of 1", pause=False, reporter=reporter)
+        _keep_history(data / f"sc{number}", reporter)
+    identity.describe(target, setup, secrets, reporter)
+    _say_next(target, reporter)
 
 
-def _compare_with_backups(folder: Path, system: str, last_served: float) -> None:
+def _compare_with_backups(folder: Path, system: str, last_served: float, reporter: Reporter) -> None:
     try:
         plan = current_plan(folder)
-        backups = Repository(plan.to).newest_first() if plan else ()
+        backups = Repository(plan.to).newest_first(reporter.warn) if plan else ()
         newest: Manifest | None = next((each for each in backups if each.setup.system == system), None)
     except DidaError as problem:
-        warn(f"cannot tell whether a backup is newer: {plain(problem)}")
+        reporter.warn(f"cannot tell whether a backup is newer: {plain(problem)}")
         return
     if plan is None:
-        say("backup   there is no [backup] table: see whether dida backup list DEST shows a newer one")
+        reporter.say("backup   there is no [backup] table: see whether dida backup list DEST shows a newer one")
     elif newest is None or newest.time <= last_served:
-        say(f"backup   none in {plan.to} is newer")
+        reporter.say(f"backup   none in {plan.to} is newer")
     else:
-        warn(f"the backup {newest.name} is newer ({age(newest.time)}): to use it instead, run dida recover {plan.to}")
+        reporter.warn(
+            f"the backup {newest.name} is newer ({age(newest.time)}): to use it instead, run dida recover {plan.to}"
+        )
 
 
 def _next_generation(target: Target, system: str, heard: Sequence[Generation], known: Sequence[Setup]) -> Generation:
@@ -182,18 +195,31 @@ def _next_generation(target: Target, system: str, heard: Sequence[Generation], k
     return Generation(number, token_hex(8), target.name, others, system, target.replaced, target.paused_backups)
 
 
-def _write_storage(ghost: Ghost, data: Path, target: Target, replica: int, shard: str, pause: bool) -> None:
+def _write_storage(
+    ghost: Ghost, data: Path, target: Target, replica: int, shard: str, pause: bool, reporter: Reporter
+) -> None:
     restoring.replace_leader(ghost.state, target.scheduler)
+    restoring.skip_lost_versions(ghost.state, time_of_day(), SystemRandom())
     running = restoring.pause(ghost.state) if pause else 0
     if running:
-        warn(f"dida up repeats the steps that were under way ({running:,}): keep it away from live services")
+        reporter.warn(f"dida up repeats the steps that were under way ({running:,}): keep it away from live services")
+    overdue = restoring.overdue_timers(ghost.state, time_of_day())
+    if overdue:
+        reporter.say(f"timers   {overdue:,} overdue: sleeps, timeouts, delayed runs and schedules are due at dida up")
     cluster = str(target.project.storage.get("cluster", "dida"))
     owner = {"id": f"s{replica}", "replica": replica, "cluster": cluster, "shard": shard}
     restoring.write_storage(ghost, data / f"s{replica}", owner)
 
 
+def _keep_history(scheduler: Path, reporter: Reporter) -> None:
+    try:
+        history_backup.note_recovery(scheduler, time_of_day())
+    except DidaError as problem:  # A damaged history must not prevent the recovery of the records.
+        reporter.warn(plain(problem))
+
+
 @contextmanager
-def _replacing(folder: Path, data: Path, old: list[Path]) -> Iterator[tuple[Path, Path]]:
+def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) -> Iterator[tuple[Path, Path]]:
     """Yield two empty directories, whose entries then move into `.dida` and the data directory."""
     with ExitStack() as stack, archive.explained(data):
         stack.enter_context(claim(folder))
@@ -219,9 +245,16 @@ def _replacing(folder: Path, data: Path, old: list[Path]) -> Iterator[tuple[Path
         (folder / RECOVERING).unlink()
         sync_folder(folder)
     if aside:
-        say(f"kept     what was here, as {', '.join(map(os.path.relpath, aside))}")
+        reporter.say(f"kept     what was here, as {', '.join(map(os.path.relpath, aside))}")
 
 
-def _say_next(target: Target) -> None:
+def _say_consequences(saved: float, reporter: Reporter) -> None:
+    reporter.say("         later changes are lost, and steps that finished later will run again")
+    if time_of_day() - saved > LONG_AGO:
+        reporter.say("         timers that ran out since then are overdue, and fire as soon as the system starts")
+        reporter.say("history  is kept for a week from now, even if it is older than history-days")
+
+
+def _say_next(target: Target, reporter: Reporter) -> None:
     more = ", and add servers with dida invite --role server" if target.cluster else ""
-    say(f"recovered: run dida up{more}")
+    reporter.say(f"recovered: run dida up{more}")

@@ -1,0 +1,55 @@
+"""Chooses the backup to recover, and points out others that the operator may prefer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from dida.backup.repository import Manifest, Repository
+from dida.backup.summary import contents, counted, moment
+from dida.errors import UserError
+from dida.supervisor.reporter import Reporter
+
+
+def choose(
+    repository: Repository, at: str | None, own_system: str, reporter: Reporter
+) -> tuple[Manifest, list[Manifest]]:
+    """Return the backup to recover, and all backups of its system, newest first. Raises DidaError.
+
+    Among several systems, the newest backup is the default only if it is this directory's, and that system was there
+    first. A younger one may be an empty server that was started after the disaster.
+    """
+    chosen = repository.manifest(repository.select(at)[-1])
+    manifests = list(repository.newest_first(reporter.warn))
+    systems: dict[str, list[Manifest]] = {}
+    for manifest in manifests:
+        systems.setdefault(manifest.setup.system, []).append(manifest)
+    if len(systems) > 1:
+        for system, backups in systems.items():
+            label = (system or "without a name") + (" (this directory)" if system == own_system else "")
+            newest = backups[0]
+            reporter.say(f"system   {label} has {counted(len(backups), 'backup')} since {moment(backups[-1].time)}")
+            reporter.say(f"         the newest is {newest.name}, of {moment(newest.time)}: {contents(newest)}")
+        if at is None and not own_system == chosen.setup.system == manifests[-1].setup.system:
+            raise UserError(f"{repository.where} has backups of several systems: choose a backup with --at NAME")
+    return chosen, systems.get(chosen.setup.system, [chosen])
+
+
+def alternatives(chosen: Manifest, backups: Sequence[Manifest], wants_keys: bool) -> Iterator[str]:
+    """Yield a warning for what the chosen backup lacks and another has. `backups` are its system's, newest first."""
+    with_keys = next((each for each in backups if each.secrets), None)
+    if wants_keys and with_keys and not chosen.secrets:
+        yield (
+            f"the backup {chosen.name} has no keys, but that of {moment(with_keys.time)} has them: to keep the members"
+            f" and tokens, recover with --at {with_keys.name}"
+        )
+    earlier = (each for each in backups if each.name < chosen.name and each.setup.generation == chosen.setup.generation)
+    before_loss = next((each for each in earlier if _lineages(each) != _lineages(chosen)), None)
+    if before_loss and before_loss.records > chosen.records:
+        yield (
+            f"the storage began afresh after the backup of {moment(before_loss.time)} ({contents(before_loss)}): if it"
+            f" had lost its data, recover with --at {before_loss.name}"
+        )
+
+
+def _lineages(manifest: Manifest) -> list[str]:
+    return [group.lineage for group in manifest.groups]
