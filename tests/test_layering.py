@@ -29,7 +29,8 @@ TIME_OF_DAY = {
     "dida.supervisor.backups",
     "dida.pcs.backups",
     "dida.cli.runs",
-    "dida.supervisor.upkeep",  # certificates are due for renewal at a time of day
+    "dida.supervisor.duties",
+    "dida.supervisor.running",  # certificates are due for renewal at a time of day
     "dida.client.membership",
     "dida.scheduler.node",
     "dida.services.node",  # status has it, so that clocks can be compared

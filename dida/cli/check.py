@@ -11,7 +11,7 @@ import click
 
 from dida.cli.inputs import read_input
 from dida.cli.local import check_script
-from dida.cli.output import say, warn
+from dida.cli.output import CONSOLE, say, warn
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import BadRequest, UserError
 from dida.project.config import CONFIG, Project, config_around, load, located, resolved
@@ -59,7 +59,7 @@ def _check_project(file: Path) -> None:
     from dida.services.stock import stock_folder
 
     project = load(file, Project)
-    review(project, file)
+    review(project, file, CONSOLE)
     if project.cluster is not None:
         from dida.supervisor.founding import settings_of
         from dida.supervisor.settings import for_cluster
@@ -166,7 +166,7 @@ def _imported(
     app = declared and resolved(declared, folder, str(config))
     here = () if app else (str(directory.resolve()),)  # as twistd has it
     source = CodeSource(str(folder.resolve()), app, search_path=(*here, *search_path(app)))
-    with showing_progress(app, lambda: "the import of the application"):
+    with showing_progress(app, lambda: "the import of the application", CONSOLE):
         found = check_code(source, Check(file, inputs), import_timeout(app, IMPORT_TIMEOUT), str(directory))
     if isinstance(found, str):
         raise UserError(located(found, str(config)) if config else found)

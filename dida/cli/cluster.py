@@ -18,9 +18,8 @@ from msgspec import json
 from dida import decoding
 from dida.addresses import Address
 from dida.cli import connection, local
-from dida.cli.down import stop_system
 from dida.cli.join_token import cleaned
-from dida.cli.output import emit, say, warn
+from dida.cli.output import CONSOLE, emit, say, warn
 from dida.client import membership
 from dida.client.sockets import Connections
 from dida.cluster.folder import Machine, MachineFolder
@@ -44,6 +43,7 @@ from dida.supervisor import founding
 from dida.supervisor.generations import must_rejoin, on_joined
 from dida.supervisor.layout import in_cluster
 from dida.supervisor.settings import REMEMBERED, given_flags, options_of, settings
+from dida.supervisor.stopping import stop_system
 from dida.supervisor.unfinished_join import joining
 from dida.wire.cluster import ROLES, WITH_NODES, ClusterSettings, LeaveCluster, RemoveMember, Role, UnlistServer
 from dida.wire.messages import Ok, Ping, Request, System, expect_ok
@@ -333,7 +333,7 @@ def leave() -> None:
                 _one_success(_ask_servers(folder, Ping()))
     if machine.role in WITH_NODES and running_pid(folder.path.parent) is not None:
         _drain(folder)
-        stop_system(folder.path.parent)
+        stop_system(folder.path.parent, CONSOLE)
     if not machine.removed:
         with suppress(Forbidden):
             try:

@@ -11,7 +11,7 @@ import click
 from msgspec.structs import replace
 
 from dida.cli.connection import asks, system
-from dida.cli.output import as_table, emit, warn
+from dida.cli.output import CONSOLE, as_table, emit, warn
 from dida.cli.queues import warn_of_missing
 from dida.errors import UserError
 from dida.project.config import CONFIG, app_config, config_around, project_around
@@ -54,7 +54,7 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
             declared.check(d)
         if code:
             app = project_around(code).app if app_config(code) else None
-            with showing_progress(app, lambda: "the workers to prepare and import the application"):
+            with showing_progress(app, lambda: "the workers to prepare and import the application", CONSOLE):
                 now = d.deploy(code, progress=_show_progress)
         else:
             now = d.rollback() if rollback else d.clear_deployment()

@@ -1,64 +1,105 @@
-"""Moves `dida up --detach` into the background."""
+"""Runs `dida up --detach` in the background.
+
+The command starts itself again in a new interpreter, since a fork would inherit locks without the threads that hold
+them. The new process makes all checks, so a refusal leaves the log of an earlier system alone. Once it holds the
+directory, it switches its output to the log, which the command shows until the system is ready.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any, NoReturn
 
 import click
 
+from dida.errors import Unavailable
 from dida.file_modes import private
-from dida.project.locate import STATE
-from dida.protocols.clock import monotonic, sleep
+from dida.project.files import StateFolder
+from dida.protocols.clock import sleep
 
-THREADS = "/proc/self/task"
-THREAD_EXIT_TIMEOUT = 5.0
-"""Seconds to wait for other threads to exit."""
-THREAD_EXIT_PAUSE = 0.2
-"""Seconds to give them on a system that does not list them."""
+IN_BACKGROUND = "_DIDA_IN_BACKGROUND"
+"""The environment variable that marks the new process."""
+SWITCHED = b"\0\n"
+"""The last line of the new process before its output goes to the log."""
 
 
-def go_on_in_background(folder: Path) -> None:
-    """Return in a new process of a new session. This one prints what that prints, and ends when its system is ready."""
-    log = folder / "up.log"
+def up_arguments(flags: Mapping[str, Any], script: Path | None) -> list[str]:
+    """Return the arguments of `dida up` that give these flags."""
+    words = []
+    for name, value in flags.items():
+        flag = name.replace("_", "-")
+        if isinstance(value, bool):
+            words.append(f"--{flag}" if value else f"--no-{flag}")
+        else:
+            words += [f"--{flag}={each}" for each in (value if isinstance(value, tuple) else [value])]
+    return words if script is None else [*words, "--", str(script)]
+
+
+def continue_in_background(flags: Mapping[str, Any], script: Path | None, browser: bool) -> None:
+    """Return only in the background process. The command itself exits when that is ready or has failed."""
+    if os.environ.pop(IN_BACKGROUND, ""):
+        return
+    words = ["up", "--detach", *["--open"] * browser, *up_arguments(flags, script)]
+    child = subprocess.Popen(  # noqa: S603
+        [sys.executable, "-m", "dida.cli.main", *words],
+        stdout=subprocess.PIPE,
+        env={**os.environ, IN_BACKGROUND: "1"},
+        start_new_session=True,
+        close_fds=False,  # the script may be a pipe of the shell, such as /dev/fd/63
+    )
+    if _await_switch(child):
+        _follow_log(child, StateFolder.of_project(Path()))
+    else:
+        child.wait()
+    _exit_with(child.returncode or 0)
+
+
+def switch_to_log(folder: Path) -> None:
+    """Release the command's standard streams. The background process calls this once it holds that `.dida`."""
     sys.stdout.flush()
-    _await_other_threads()
-    with open(log, "wb", opener=private) as output:
-        if (child := os.fork()) == 0:
-            os.setsid()
-            with open(os.devnull, "rb") as nothing:
-                os.dup2(nothing.fileno(), 0)
-            os.dup2(output.fileno(), 1)
-            os.dup2(output.fileno(), 2)
-            return
-    status = 0
+    with open(StateFolder(folder).up_log, "wb", opener=private) as log, open(os.devnull, "rb") as nothing:
+        os.write(1, SWITCHED)
+        os.dup2(nothing.fileno(), 0)
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
+
+
+def _await_switch(child: subprocess.Popen[bytes]) -> bool:
+    """Pass on the child's output until it goes to the log. Return False if the child ends before that."""
+    assert child.stdout is not None
+    try:
+        with child.stdout as output:
+            for line in output:
+                if line == SWITCHED:
+                    return True
+                click.echo(line, nl=False)
+    except KeyboardInterrupt:
+        child.terminate()
+        raise
+    return False
+
+
+def _follow_log(child: subprocess.Popen[bytes], files: StateFolder) -> None:
     is_over = False
-    with log.open("rb") as file:
-        unshown = b""
+    unshown = b""
+    with files.up_log.open("rb") as log:
         while not is_over:
             sleep(0.05)  # a file can't be awaited
-            ended, status = os.waitpid(child, os.WNOHANG)
-            is_over = bool(ended) or (folder / STATE).exists()
-            *lines, unshown = (unshown + file.read()).split(b"\n")
+            is_over = child.poll() is not None or files.system.exists()
+            *lines, unshown = (unshown + log.read()).split(b"\n")
             for line in lines:
                 _pass_on(line.decode(errors="replace"))
-    sys.exit(os.waitstatus_to_exitcode(status))
 
 
-def _await_other_threads() -> None:
-    """Wait until the threads that have finished their work are gone.
-
-    `Thread.join` can return while the thread still runs OpenSSL's exit handler, which holds a global lock. A child that
-    is forked then inherits the locked lock, and freezes as soon as one of its threads uses TLS.
-    """
-    if not os.path.isdir(THREADS):
-        sleep(THREAD_EXIT_PAUSE)
-        return
-    deadline = monotonic() + THREAD_EXIT_TIMEOUT
-    while len(os.listdir(THREADS)) > 1 and monotonic() < deadline:
-        sleep(0.005)
+def _exit_with(status: int) -> NoReturn:
+    if status < 0:
+        raise Unavailable(f"the system was ended by signal {-status} before it was ready: run dida up again")
+    sys.exit(status)
 
 
 def _pass_on(line: str) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,26 +11,22 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dida.addresses import Address
 from dida.cli.connection import system
-from dida.cli.output import say, warn
-from dida.errors import DidaError, Unavailable, UserError, plain
+from dida.cli.output import CONSOLE, say, warn
+from dida.errors import DidaError, Unavailable, plain
 from dida.project.state import FOLDER, STOP_ERRORS, no_system_error, read_state, running_pid
 from dida.protocols.clock import monotonic, sleep
+from dida.supervisor.stopping import DISCARDED, stop_system
 
 if TYPE_CHECKING:
     from dida.client.results import Phase, RunInfo
     from dida.client.sync import Client
-    from dida.supervisor.control import Control
 
-STOP_TIMEOUT = 120.0
-"""Seconds for a system to stop: longer than its nodes and its PCS may take, one after the other."""
 QUERY_TIMEOUT = 3.0
 """Seconds for the scheduler to list its runs."""
 MAX_LISTED = 20
 """Interrupted runs that are named; the rest are counted."""
 MAX_COUNTED = 10_000
-DISCARDED = "this system was memory-only: its records and runs are discarded"
 
 
 @click.command()
@@ -63,7 +57,7 @@ def down(wait: float) -> None:
             raise Unavailable(f"cannot wait for runs ({plain(problem)}): leave out --wait to stop anyway") from None
         if state is not None:
             warn(f"cannot tell which runs are interrupted: {plain(problem)}")
-    stop_system(folder)
+    stop_system(folder, CONSOLE)
     click.echo("stopped")
     if state is not None and state.memory_only:
         warn(DISCARDED)
@@ -159,51 +153,3 @@ def _list_runs(runs: list[RunInfo]) -> None:
         say(f"  {run['run']}  {' '.join(run['operators'])}{why}")
     if len(runs) > MAX_LISTED:
         click.echo(f"  and {len(runs) - MAX_LISTED} more")
-
-
-def _control_of(folder: Path) -> Control | None:
-    from dida.supervisor.control import Control
-
-    with suppress(DidaError, UserError, OSError):
-        state = read_state(folder)
-        if state is not None and state.pcs:
-            return Control(Address.parse(state.pcs), state.tls, say)
-    return None
-
-
-def _is_cluster_member(folder: Path) -> bool:
-    with suppress(DidaError, UserError, OSError):
-        state = read_state(folder)
-        return state is not None and bool(state.fixed.get("[cluster]"))
-    return False
-
-
-def _must_finish(control: Control, is_hurried: bool) -> bool:
-    """Return True while the system waits for its workers' steps, and say so."""
-    with suppress(DidaError):
-        workers = [each for each in control.table().nodes if each.role == "worker" and each.state == "ready"]
-        return sum(control.is_finishing(each, is_hurried) for each in workers) > 0
-    return False
-
-
-def stop_system(folder: Path) -> None:
-    """End the `dida up` that holds a directory, and wait for that."""
-    control = _control_of(folder)
-    is_hurried = not _is_cluster_member(folder)
-    signalled = False
-    give_up = monotonic() + STOP_TIMEOUT
-    next_look = monotonic() + 1
-    while (pid := running_pid(folder)) is not None:
-        if control is not None and monotonic() > next_look:
-            if _must_finish(control, is_hurried):
-                give_up = monotonic() + STOP_TIMEOUT
-            next_look = monotonic() + 1
-        if monotonic() > give_up:
-            raise Unavailable(f"process {pid} has not ended after {STOP_TIMEOUT:g} s")
-        if pid and not signalled:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
-            signalled = True
-        sleep(0.05)  # it is not our child, so we cannot wait for it
-    if control is not None:
-        control.close()

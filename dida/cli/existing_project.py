@@ -7,13 +7,17 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from math import inf
 from pathlib import Path
 
+from dida.cli.output import warn
 from dida.client.own_package import project_name
 from dida.client.shipping import is_environment
 from dida.errors import UserError
+from dida.project.config import CONFIG, Project
+from dida.project.locate import project_root
 from dida.runner.code.modules import is_imported
 from dida.wire.app import App
 
@@ -150,3 +154,16 @@ def _modules_in(directory: Path, package: tuple[str, ...] = (), depth: float = i
 def _is_source(path: Path) -> bool:
     """Return False for what lies beside the application at the top of a project."""
     return is_imported(path.stem) and path.stem not in (*_NOT_THE_APPLICATION, "__init__")
+
+
+def warn_of_missing_config(project: Project) -> None:
+    """Warn if `dida up` is about to start without the code that the user probably means it to run."""
+    if os.path.exists(CONFIG) or project.operators or os.path.isdir("operators"):
+        return
+    root = project_root(Path.cwd().parent)
+    if root is not None and os.path.isfile(root / CONFIG):
+        warn(f"warning: this is a separate system: for that of the project, run dida up in {root}")
+        return
+    with suppress(OSError):
+        if is_existing_project(Path()):
+            warn(f"warning: there is no {CONFIG}, so the workers lack this project's code: run dida init first")

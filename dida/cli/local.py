@@ -10,8 +10,9 @@ from typing import Any
 
 import click
 
+from dida.cli.detach import continue_in_background, switch_to_log
 from dida.cli.inputs import read_input
-from dida.cli.output import report
+from dida.cli.output import CONSOLE, report
 from dida.cluster.folder import MachineFolder
 from dida.console.data_files import MAX_SIZE
 from dida.errors import UserError
@@ -20,7 +21,7 @@ from dida.project.locate import FOLDER, MEMBERSHIP
 from dida.project.state import claim, refuse_second_system, stopped_cleanly
 from dida.security.client import require_tls
 from dida.supervisor.layout import FreePorts, on_one_machine
-from dida.supervisor.review import check_blob_store, review, warn_of_missing_config
+from dida.supervisor.review import check_blob_store, review
 from dida.supervisor.scripted import PUPPETMASTER, check_after_nodes
 from dida.supervisor.settings import given_flags, options_of, replication_factor, settings
 from dida.supervisor.unfinished_join import refuse_unfinished_join
@@ -59,12 +60,15 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
 
     State and logs are kept in .dida.
     """
-    from dida.cli.detach import go_on_in_background
+    if detach:
+        continue_in_background(given_flags(given), script, browser)
+
+    from dida.cli.existing_project import warn_of_missing_config
     from dida.disk import shrinking
     from dida.pcs.data_root import check_data_root
     from dida.supervisor.generations import check_startable
     from dida.supervisor.pcs_process import end_leftovers, refuse_copy
-    from dida.supervisor.running import Running
+    from dida.supervisor.running import Supervisor
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
     refuse_second_system(folder)
@@ -73,7 +77,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     if machine is None:
         refuse_unfinished_join(folder)
     project = settings(flags, machine)
-    review(project, Path(CONFIG))
+    review(project, Path(CONFIG), CONSOLE)
     if machine is None:
         warn_of_missing_config(project)
     check_data_root(project.data)
@@ -87,8 +91,8 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
         member = Member(folder, project, flags)
     if script is not None and (in_cluster or flags.get("restart") == "on-failure"):
         raise UserError("the nodes of a script are not restarted and form no cluster: start them without SCRIPT")
-    running = Running(
-        folder, project, flags, options_of(project, folder.parent, in_cluster, member.listen if member else "")
+    running = Supervisor(
+        folder, project, flags, options_of(project, folder.parent, in_cluster, member.listen if member else ""), CONSOLE
     )
     own_data = Path(project.data) if project.data and not in_cluster else None
     factor = replication_factor(project)
@@ -105,11 +109,11 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     free = FreePorts(project.ports, [project.http or 0])
     layout = member.with_free_ports() if member else on_one_machine(project, free)
     if script is not None:
-        check_after_nodes(script, layout)
+        check_after_nodes(script, read_input(str(script), MAX_SIZE), layout)
     if own_data:
         shrinking.shrink(own_data, project.storage_nodes, factor, is_clean, lambda text: report(f"data     {text}"))
     if detach:
-        go_on_in_background(folder)
+        switch_to_log(folder)
     print(os.getpid(), file=lock, flush=True)  # for dida down
     if free.taken:
         click.echo(f"ports    in use: {' '.join(map(str, free.taken))}; using the next free ones")

@@ -162,8 +162,10 @@ def set_schedule(
 
 def warn_of_missing(d: Client, operators: set[str]) -> None:
     """Warn if no worker has one of a schedule's operators."""
-    if operators and (missing := operators - {each.operator for each in d.operators() if each.workers}):
-        warn(f"warning: no worker has {', '.join(sorted(missing))} now: see dida operators")
+    from dida.client.declared import missing_operators_warning
+
+    if warning := missing_operators_warning(d, operators):
+        warn(warning)
 
 
 @schedule.command("list")

@@ -86,6 +86,13 @@ class Declared:
         return created + [f"queue    {name}" for name in self.queues] + [f"schedule {name}" for name in self.schedules]
 
 
+def missing_operators_warning(client: Client, operators: set[str]) -> str:
+    """Return a warning if no worker has one of a schedule's operators."""
+    if operators and (missing := operators - {each.operator for each in client.operators() if each.workers}):
+        return f"warning: no worker has {', '.join(sorted(missing))} now: see dida operators"
+    return ""
+
+
 def _checked_schedule(name: str, input: Any, **settings: Any) -> ChangeSchedule:
     options = to_members({key: settings.pop(key, None) for key in sent(ScheduleOptions)}, ScheduleOptions)
     spec = build(ChangeSchedule, action="set", name=name, input=encode(input, "input"), **settings, **options)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from typing import Protocol
 
 import msgspec
 
@@ -18,7 +19,7 @@ from dida.errors import DidaError, Forbidden, Unavailable, UnknownOutcome, Unrea
 from dida.protocols.clock import time_of_day, utc
 from dida.security.client import Access, require_tls
 from dida.wire.cluster import WITH_NODES, Authority, Enrolment, JoinCluster, Ports, Roster, ShowRoster
-from dida.wire.messages import Request, System, expect_ok
+from dida.wire.messages import Reply, Request, System, expect_ok
 from dida.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList
 from dida.wire.whole import KnownNodes
 
@@ -213,39 +214,53 @@ def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
                 ) from None
 
 
+class Peers(Protocol):
+    """The nodes that a machine can ask. Tests answer from memory."""
+
+    def ask(self, address: Address, request: Request, timeout: float, /) -> Reply:
+        """Return a node's reply. Raises DidaError if there is none."""
+
+
+def peers_of(folder: MachineFolder, kind: str = "pcs") -> Connections:
+    """Return connections to the nodes of one kind, which show the machine's own certificate."""
+    access = Access.given(folder.certificate(folder.machine.own_id))
+    access.kinds = (kind,)
+    access.token = None
+    return Connections(access)
+
+
 class ListSync:
     """Copies the committed list of servers from a server's own storage node."""
 
-    def __init__(self, folder: MachineFolder) -> None:
+    def __init__(self, folder: MachineFolder, peers: Peers | None = None) -> None:
         machine = folder.machine
         self._folder = folder
         self._storage = Address(machine.name, machine.settings.ports.storage)
-        access = Access.given(folder.certificate(machine.own_id))
-        access.token = None
-        self._connections = Connections(access)
+        self._peers = peers or peers_of(folder, "storage")
 
     def pull(self) -> None:
         """Raises DidaError unless the node is serving."""
-        reply = expect_ok(self._connections.ask(self._storage, ChangeServers(), TIMEOUT))
+        reply = expect_ok(self._peers.ask(self._storage, ChangeServers(), TIMEOUT))
         self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
 
 
 class RosterSync:
     """Copies the roster from one server, unless that has been removed and does not know it yet."""
 
-    def __init__(self, folder: MachineFolder, server: Address) -> None:
+    def __init__(self, folder: MachineFolder, server: Address, peers: Peers | None = None) -> None:
         self._folder = folder
         self._server = server
         self._digest = ""
-        access = Access.given(folder.certificate(folder.machine.own_id))
-        access.kinds, access.token = ("pcs",), None
-        self._connections = Connections(access)
+        self._peers = peers or peers_of(folder)
 
-    def pull(self) -> None:
-        """Merge what the server knows into this machine's copy. Raises Removed, and other DidaErrors."""
+    def pull(self, may_merge: Callable[[], bool] = lambda: True) -> None:
+        """Merge what the server knows into this machine's copy. Raises Removed, and other DidaErrors.
+
+        `may_merge` is called while the roster is locked, since a recovery may become known during the request.
+        """
         request = ShowRoster(self._digest, self._folder.machine.settings.server_list)
         try:
-            reply = expect_ok(self._connections.ask(self._server, request, TIMEOUT))
+            reply = expect_ok(self._peers.ask(self._server, request, TIMEOUT))
         except DidaError as problem:
             if problem.object.get("removed"):
                 self._check_server(self._folder.roster())
@@ -255,8 +270,8 @@ class RosterSync:
             self._check_server(theirs := decoding.convert(reply.object, Roster))
             if "servers" in reply.object:
                 self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
-            self._folder.update_roster(lambda roster: roster.merged(theirs))
-        self._digest = reply.words[0]
+            self._folder.update_roster(lambda roster: roster.merged(theirs) if may_merge() else roster)
+        self._digest = reply.words[0] if may_merge() else ""
 
     def _check_server(self, roster: Roster) -> None:
         """Raise Forbidden if this machine has revoked every key that the server has in that roster."""

@@ -92,6 +92,8 @@ class PcsNode(NodeCommands):
             self.vocabulary = {verb: kind for verb, kind in PCS.items() if kind not in CLUSTER}
         self.backups: BackupPort | None = None
         """Set if it belongs to the project of a `dida up`."""
+        self.supervisor_problems: list[str] = []
+        """The lasting errors of the supervisor's duties."""
         self.id = id
         self.url = url
         self.table = table
@@ -109,7 +111,10 @@ class PcsNode(NodeCommands):
     def cmd_status(self, request: Status) -> Answer:
         entries = self.table.entries()
         gateways = [each.id for each in entries if each.role == "http" and each.state == "ready"]
+        of_project = self.backups.status() if self.backups is not None else {}
         optional = {
+            **of_project,
+            "problems": [*of_project.get("problems", ()), *self.supervisor_problems],
             "gateways": {id: self.table.gateway_status(id) for id in gateways},
             "failed": grammar.unstructure(
                 [each for each in entries if each.state == "ended" or (each.failures and each.state != "ready")]
@@ -128,7 +133,6 @@ class PcsNode(NodeCommands):
             restarts=sum(entry.restarts for entry in entries),
             **{name: value for name, value in optional.items() if value},
             **(self._cluster.status() if self._cluster is not None else {}),
-            **(self.backups.status() if self.backups is not None else {}),
             serves=self.serves if self._owners or not self._was_owned else "",
             logs=self.table.logs,
             operators=self.table.operators,

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import IO
 
 from dida.errors import UserError
+from dida.project.files import StateFolder
 from dida.project.locate import FOLDER, STATE, project_root, read_state
 
 __all__ = [
@@ -57,7 +58,8 @@ def refuse_second_system(folder: Path) -> None:
 
 def stopped_cleanly(folder: Path) -> bool:
     """Return False if the last system here was killed, or failed while stopping. `claim` erases the evidence."""
-    return not any((folder / each).exists() for each in (STATE, STOP_ERRORS))
+    files = StateFolder(folder)
+    return not files.system.exists() and not files.stop_errors.exists()
 
 
 def claim(folder: Path) -> IO[str]:
@@ -69,6 +71,7 @@ def claim(folder: Path) -> IO[str]:
     except BlockingIOError:
         raise UserError(RUNNING) from None
     lock.truncate(0)
-    for stale in (STATE, STOP_ERRORS):
-        (folder / stale).unlink(missing_ok=True)
+    files = StateFolder(folder)
+    for stale in (files.system, files.stop_errors, files.workers):
+        stale.unlink(missing_ok=True)
     return lock

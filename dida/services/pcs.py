@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from twisted.internet.error import ReactorNotRunning
-from twisted.internet.protocol import Protocol
+from twisted.protocols.basic import LineReceiver
 from twisted.python import usage
 from twisted.python.failure import Failure
 
+from dida import decoding
 from dida.addresses import Address, node_id
 from dida.errors import UserError
 from dida.file_modes import PRIVATE_DIRECTORY
@@ -32,17 +33,29 @@ from dida.pcs.log_folder import LogFolder
 from dida.pcs.node import PcsNode
 from dida.pcs.processes import LineWriter
 from dida.pcs.table import Processes
+from dida.project.files import StateFolder
 from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import NodeOptions, NodeService, default_reactor, number
 from dida.services.ports import fail
 from dida.wire.messages import DRAIN
 
 
-class _Attached(Protocol):
-    """Standard input of a PCS whose parent process holds the other end."""
+class _Attached(LineReceiver):
+    """Standard input of a PCS whose parent holds the other end. Each line is a JSON list of the parent's problems."""
 
-    def __init__(self, reactor: Any) -> None:
+    delimiter = b"\n"
+    MAX_LENGTH = 2**20
+
+    def __init__(self, reactor: Any, node: PcsNode) -> None:
         self.reactor = reactor
+        self._node = node
+
+    def lineReceived(self, line: bytes) -> None:
+        with suppress(ValueError):  # a parent other than the supervisor may write anything
+            self._node.supervisor_problems = decoding.decode(line, type=list[str])
+
+    def lineLengthExceeded(self, line: bytes) -> None:
+        """Drop the line, since closing the input would stop the PCS."""
 
     def connectionLost(self, reason: Failure | None = None) -> None:
         with suppress(ReactorNotRunning):
@@ -149,8 +162,6 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         shared=_shared(options),
         node_options=options["node-option"],
     )
-    if options["attached"]:
-        _attach(reactor)
     cluster = None
     if options["cluster"] is not None:
         from dida.pcs.cluster import ClusterPort  # it needs the packages for TLS
@@ -160,16 +171,18 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         except UserError as problem:
             fail(options.command, str(problem))
     node = PcsNode(options["id"], processes, options["serves"], options.address, cluster)
+    if options["attached"]:
+        _attach(reactor, node)
     if options["project"]:
         from dida.pcs.backups import BackupPort
 
-        node.backups = BackupPort(Path(options["project"], ".dida"))
+        node.backups = BackupPort(StateFolder.of_project(Path(options["project"])).path)
     if options["vanished"]:
         node.table.data_loss.on_vanished(options["vanished"], options.address.host)
     return NodeService(node, options, reactor)
 
 
-def _attach(reactor: Any) -> None:
+def _attach(reactor: Any, node: PcsNode) -> None:
     from twisted.internet.stdio import StandardIO
 
-    reactor.callWhenRunning(StandardIO, _Attached(reactor), reactor=reactor)
+    reactor.callWhenRunning(StandardIO, _Attached(reactor, node), reactor=reactor)

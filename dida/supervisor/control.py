@@ -9,13 +9,14 @@ from typing import Any
 
 from dida.addresses import Address
 from dida.client.sockets import Connections
-from dida.errors import DidaError, TimedOut, Unavailable, plain
+from dida.errors import DidaError, TimedOut, Unavailable, Unreachable, plain
 from dida.pcs.client import NodeTable, stop_error
-from dida.pcs.messages import STOP_DEADLINE, STOP_ORDER, NodeEntry, Output, Stop, Tell, WatchNodes
-from dida.protocols.clock import monotonic
+from dida.pcs.messages import STOP_DEADLINE, STOP_ORDER, NodeEntry, Output, Start, Stop, Tell, WatchNodes
+from dida.protocols.clock import monotonic, sleep
 from dida.security.client import Access
 from dida.supervisor.layout import Layout, Node
 from dida.supervisor.progress import showing_progress
+from dida.supervisor.reporter import Reporter
 from dida.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout
 from dida.wire.grammar import structure
 from dida.wire.messages import Request, expect_ok
@@ -28,6 +29,8 @@ LONG_DRAIN = 1.0
 """Seconds after which a stopping worker counts as held up by its steps."""
 GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
+BUSY_TIMEOUT = 45.0
+"""Seconds for a PCS on a busy machine to reply, where giving up would fail a start or a restart."""
 
 
 def start_timeout(app: App | None) -> float:
@@ -38,10 +41,10 @@ def start_timeout(app: App | None) -> float:
 class Control:
     """A client of one PCS. Its methods raise DidaError."""
 
-    def __init__(self, pcs: Address, certificate: str, say: Callable[[str], None]) -> None:
+    def __init__(self, pcs: Address, certificate: str, reporter: Reporter) -> None:
         self._pcs = pcs
         self._connections = Connections(Access.given(certificate) if certificate else Access())
-        self._say = say
+        self._reporter = reporter
         self._warned: set[str] = set()
         self.awaited: dict[int, list[str]] = {}
         """The steps that cannot run again, by the pid of each worker whose stop is waiting for any steps."""
@@ -50,14 +53,33 @@ class Control:
         """Return the object of the PCS's reply."""
         return dict(expect_ok(self._connections.ask(self._pcs, request, request.deadline + GRACE)).object)
 
-    def table(self, after: int | None = None, seconds: float = 2.0) -> NodeTable:
-        """Return the table of nodes, once its number differs from `after` or the time is up."""
-        return structure(self.ask(WatchNodes(after, deadline=seconds)), NodeTable)
+    def _ask_patiently(self, request: Start | WatchNodes) -> dict[str, Any]:
+        """Like `ask`, but outlast a stall of the PCS. A request to start a node is never delivered twice."""
+        give_up = monotonic() + BUSY_TIMEOUT
+        while True:
+            try:
+                timeout = max(give_up - monotonic(), request.deadline + GRACE)
+                return dict(expect_ok(self._connections.ask(self._pcs, request, timeout)).object)
+            except Unreachable as problem:
+                if not isinstance(problem.__context__, TimeoutError) or monotonic() >= give_up:
+                    raise
+            except TimedOut:
+                if isinstance(request, Start) or monotonic() >= give_up:
+                    raise
+            sleep(0.1)
+
+    def table(self, after: int | None = None, seconds: float = 2.0, patient: bool = True) -> NodeTable:
+        """Return the table of nodes, once its number differs from `after` or the time is up.
+
+        A caller that polls, and must not be held up by a stalled PCS, is not `patient`.
+        """
+        request = WatchNodes(after, deadline=seconds)
+        return structure(self._ask_patiently(request) if patient else self.ask(request), NodeTable)
 
     def start(self, layout: Layout, nodes: Iterable[Node], options: Sequence[str]) -> None:
         """Start nodes without waiting for them."""
         for node in nodes:
-            self.ask(layout.request(node, options))
+            self._ask_patiently(layout.request(node, options))
 
     def await_ready(
         self, nodes: Sequence[Node], optional: Collection[str] = (), patience: float = 0.0, app: App | None = None
@@ -76,7 +98,7 @@ class Control:
             workers = [node.id for node in nodes if node.role == "worker" and node.id in waiting]
             return f"{', '.join(workers)} to import the application" if workers else ""
 
-        with showing_progress(app, awaited):
+        with showing_progress(app, awaited, self._reporter):
             self._remove_ready(waiting, seconds, optional, patience)
         if late := [node for node in waiting.values() if node.role not in optional]:
             entry = next(entry for entry in self.table().nodes if entry.id == late[0].id)
@@ -95,7 +117,9 @@ class Control:
             for entry in (entry for entry in table.nodes if entry.id in waiting):
                 if entry.state == "ready":
                     node, seconds = waiting.pop(entry.id), monotonic() - began
-                    self._say(f"ready    {node.id:<{width}} {node.role:<10} {node.address!s:<22} {seconds:6.2f} s")
+                    self._reporter.say(
+                        f"ready    {node.id:<{width}} {node.role:<10} {node.address!s:<22} {seconds:6.2f} s"
+                    )
                 elif entry.state == "ended" or entry.failures:
                     raise Unavailable(f"{entry.id} cannot start ({entry.last_failure or entry.ended}): see {entry.log}")
             if not rest_is_ready and (rest_is_ready := all(node.role in optional for node in waiting.values())):
@@ -180,14 +204,14 @@ class Control:
         seconds = 0 if is_hurried else status.get("drain_left", 0)
         if seconds and worker.pid not in self.awaited:
             advice = "to allow more time, raise drain under [worker] in dida.toml"
-            self._say(f"waiting  {worker.id} interrupts the steps that can run again in {seconds} s; {advice}")
+            self._reporter.say(f"waiting  {worker.id} interrupts the steps that can run again in {seconds} s; {advice}")
         known = self.awaited.get(worker.pid, [])
         if names or seconds:
             self.awaited[worker.pid] = names
         for name in names:
             if name not in known:
                 advice = f"a second signal forces it: kill {worker.pid}"
-                self._say(f"waiting  {worker.id} is finishing {name}, which cannot run again; {advice}")
+                self._reporter.say(f"waiting  {worker.id} is finishing {name}, which cannot run again; {advice}")
         return bool(names or seconds)
 
     def stop_all(self, hurry: float | None) -> list[str]:

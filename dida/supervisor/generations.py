@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 from threading import Lock
 
 from dida import decoding
 from dida.addresses import Address
-from dida.cli.output import report, say
-from dida.client.membership import TIMEOUT
-from dida.client.sockets import Connection, Connections
+from dida.cli.output import say
+from dida.client.membership import TIMEOUT, Peers, peers_of
+from dida.client.sockets import Connection
 from dida.cluster.folder import ROSTER, TOKENS, MachineFolder
 from dida.cluster.generations import Generations
 from dida.disk.folder import put_aside
 from dida.errors import DidaError, Forbidden, UnknownVerb, UserError
-from dida.project.locate import MEMBERSHIP, STATE
+from dida.project.files import StateFolder
+from dida.project.locate import MEMBERSHIP
 from dida.project.state import LAST_DATA
-from dida.protocols.clock import sleep
 from dida.security.client import Access
 from dida.security.files import alone_in
+from dida.supervisor.duties import Duty
 from dida.wire.backups import ExchangeGeneration, Generation
 from dida.wire.messages import expect_ok
 
@@ -57,26 +55,15 @@ def node_folders(data: Path) -> list[Path]:
 class Exchange:
     """Compares this machine's generation with those of servers. Several threads may use it."""
 
-    def __init__(self, folder: MachineFolder) -> None:
+    def __init__(self, folder: MachineFolder, peers: Peers) -> None:
         self._folder = folder
         self._generations = Generations(folder.path)
         self._is_server = folder.machine.role == "server"
-        access = Access.given(folder.certificate(folder.machine.own_id))
-        access.kinds = ("pcs",)
-        access.token = None
-        self._connections = Connections(access)
+        self._peers = peers
         self._lock = Lock()
         self._roster_of = self._generations.own().rank
 
-    def tasks(self) -> list[Callable[[], object]]:
-        """Return what must be repeated, each in a thread of its own."""
-        return [self._follow, *(partial(self.ask, server) for server in self._former_servers())]
-
-    def guarding(self, server: Address, pull: Callable[[], object]) -> Callable[[], object]:
-        """Return a task that calls `pull` only if that server is of the current generation."""
-        return lambda: self._is_current(server) and pull()
-
-    def _former_servers(self) -> list[Address]:
+    def former_servers(self) -> list[Address]:
         """Return the servers of earlier generations. They may not know where this one is, so it must call them."""
         machine = self._folder.machine
         names = self._generations.own().former if self._is_server else ()
@@ -86,46 +73,73 @@ class Exchange:
         """Tell a server of the highest generation. Return the highest that it knows, and whether that is its own."""
         try:
             request = ExchangeGeneration(self._generations.highest())
-            reply = expect_ok(self._connections.ask(server, request, TIMEOUT)).object
+            reply = expect_ok(self._peers.ask(server, request, TIMEOUT)).object
         except UnknownVerb:  # an earlier release
             return Generation(), True
         theirs = decoding.convert(reply["highest"], Generation)
         self._generations.hear(theirs)
         return theirs, not reply["behind"]
 
-    def _is_current(self, server: Address) -> bool:
-        """Return True if this machine may copy a server's roster. Those of two generations revoke each other's keys."""
+    def is_highest(self, generation: Generation) -> bool:
+        """Return True if this machine knows of no other generation that is as new."""
+        return generation.rank == self._generations.highest().rank
+
+    def shared_generation(self, server: Address) -> Generation | None:
+        """Return a server's generation if its roster may be copied. Two generations revoke each other's keys."""
         theirs, is_own = self.ask(server)
-        if not is_own or theirs.rank != self._generations.highest().rank:
-            return False
+        if not is_own or not self.is_highest(theirs):
+            return None
         if self._is_server:
-            return not self._generations.is_behind()
+            return None if self._generations.is_behind() else theirs
         with self._lock:
             if self._roster_of < theirs.rank:
                 with alone_in(self._folder.path):
                     (self._folder.path / TOKENS).write_bytes(b"")
                     (self._folder.path / ROSTER).unlink(missing_ok=True)
                 self._roster_of = theirs.rank
-        return True
+        return theirs
 
-    def _follow(self) -> None:
-        """Restart a worker machine's nodes for a new generation, whose leader's term they might otherwise refuse."""
-        state = self._folder.path.parent
+
+class NotifyFormerServer(Duty):
+    """Tells a server of an earlier generation that it has been superseded, should it ever come back."""
+
+    def __init__(self, exchange: Exchange, server: Address) -> None:
+        self.name = f"compare its generation with that of {server.host}"
+        self._exchange = exchange
+        self._server = server
+
+    def run_once(self, now: float) -> None:
+        try:
+            self._exchange.ask(self._server)
+        except UserError:  # this machine's own files
+            raise
+        except DidaError:
+            return  # a former server is usually gone for good
+
+
+class FollowRecovery(Duty):
+    """Restarts a worker machine's nodes for a new generation, whose leader's term they might otherwise refuse."""
+
+    name = "restart its workers for the recovered cluster"
+    grace = 0.0
+    timeout = RESTART_TIMEOUT
+
+    def __init__(self, folder: MachineFolder, restart_workers: Callable[[], None]) -> None:
+        self._folder = folder
+        self._generations = Generations(folder.path)
+        self._restart_workers = restart_workers
+
+    def run_once(self, now: float) -> None:
+        if not self._generations.is_behind():
+            return
         newest = self._generations.highest()
         has_its_servers = self._folder.machine.settings.version[:2] == newest.rank
-        if self._is_server or not (self._generations.is_behind() and has_its_servers and (state / STATE).exists()):
-            return
-        report(f"cluster  was recovered on {newest.server}: restarting this machine's nodes")
-        command = [sys.executable, "-m", "dida.cli.main", "restart", "workers"]
-        ended = subprocess.run(command, cwd=state.parent, timeout=RESTART_TIMEOUT, check=False)  # noqa: S603
-        if ended.returncode == 0:
+        has_started = StateFolder(self._folder.path.parent).system.exists()
+        if has_its_servers and has_started:
+            self.interval = RESTART_PAUSE  # it stays in effect if the restart fails
+            self._restart_workers()
             self._generations.adopt(newest)
-        else:
-            sleep(RESTART_PAUSE)
-
-    def close(self) -> None:
-        """Close the connections."""
-        self._connections.close()
+            self.interval = Duty.interval
 
 
 def must_rejoin(folder: MachineFolder, server: Address) -> bool:
@@ -145,8 +159,8 @@ def must_rejoin(folder: MachineFolder, server: Address) -> bool:
 
 def on_joined(new: MachineFolder, old: MachineFolder, server: Address, data: Path) -> None:
     """Give a machine that has just joined its server's generation, and set aside the data of any other."""
-    with closing(Exchange(new)) as exchange:
-        generation, _ = exchange.ask(server)
+    with closing(peers_of(new)) as peers:
+        generation, _ = Exchange(new, peers).ask(server)
     if not generation.number:
         return
     Generations(new.path).adopt(generation)

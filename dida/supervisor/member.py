@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import structs
 
-from dida.cli.output import report, warn
+from dida.cli.output import CONSOLE, report, warn
 from dida.client.membership import Removed, renew
 from dida.cluster.folder import Machine, MachineFolder
 from dida.cluster.registrar import REMOVED
@@ -38,7 +38,7 @@ class Member:
             self._settings = structs.replace(self._settings, servers=self._settings.servers or (self.name,))
             founding.check_founder(self.name, self._settings, self._data, folder)
             if project.blobs and project.cluster is not None:
-                check_unclaimed(project.blobs, lists_servers=bool(project.cluster.servers))
+                check_unclaimed(project.blobs, lists_servers=bool(project.cluster.servers), reporter=CONSOLE)
         else:
             self.name = machine.name
             self._settings = self._updated(machine)

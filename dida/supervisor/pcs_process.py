@@ -1,4 +1,4 @@
-"""The process of `dida up`: it keeps a PCS running, which keeps the nodes running, and it reports what happens."""
+"""The supervisor's PCS, which keeps the nodes running: it is started, watched and replaced here."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from contextlib import closing, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 
+from msgspec import json
+
 from dida.addresses import Address, is_loopback
-from dida.cli.output import report
-from dida.client.health import KEEPS_DYING
+from dida.client.health import KEEPS_DYING, MAX_REASONS
 from dida.client.membership import CONNECT_TIMEOUT, TIMEOUT
 from dida.client.sockets import Connection
 from dida.cluster.folder import Machine, MachineFolder
@@ -28,6 +29,7 @@ from dida.protocols.clock import monotonic, sleep
 from dida.security.client import Access
 from dida.supervisor.control import Control
 from dida.supervisor.layout import Node
+from dida.supervisor.reporter import Reporter
 from dida.wire.cluster import ProbeMachine
 from dida.wire.messages import DRAIN, Ping, Status
 from dida.wire.servers import MAX_SERVERS
@@ -38,15 +40,23 @@ PCS_END = DRAIN + 8.0
 """Seconds for a PCS to end its nodes and itself."""
 RETRY_AFTER = 2.0
 """Seconds between two attempts to replace a PCS."""
+MAX_PROBLEM_LENGTH = 2000
 
 
-class Supervisor:
-    """The PCS ends, with its nodes, when this process does. If it dies, the next one takes the nodes over."""
+class PcsProcess:
+    """A PCS that ends, with its nodes, when this process does. If it dies, the next one takes the nodes over."""
 
     def __init__(
-        self, pcs: Node, logs: Path, words: Sequence[str], environment: dict[str, str], certificate: str
+        self,
+        pcs: Node,
+        logs: Path,
+        words: Sequence[str],
+        environment: dict[str, str],
+        certificate: str,
+        reporter: Reporter,
     ) -> None:
-        self.control = Control(pcs.address, certificate, report)
+        self.control = Control(pcs.address, certificate, reporter)
+        self._reporter = reporter
         self._node = pcs
         self._logs = logs
         self._words = ["dida-pcs", f"--id={pcs.id}", f"--url=http://{pcs.address}", f"--logs={logs}", *words]
@@ -54,6 +64,8 @@ class Supervisor:
         self._process: subprocess.Popen[bytes] | None = None
         self._has_answered = False
         """True once the PCS at that address has turned out to be this one's own process."""
+        self._published: Sequence[str] = []
+        self._unsent = b""
 
     def start_pcs(self) -> None:
         """Start the PCS and wait until it answers. Raises Unavailable."""
@@ -66,6 +78,8 @@ class Supervisor:
             process = self._process = subprocess.Popen(  # noqa: S603
                 arguments, stdin=subprocess.PIPE, stdout=output, stderr=output, env=self._environment
             )
+        self._published = []
+        self._unsent = b""
         ends, why = monotonic() + PCS_START, ""
         while process.poll() is None and monotonic() < ends:
             sleep(0.03)
@@ -82,6 +96,23 @@ class Supervisor:
         process.kill()
         raise Unavailable(f"the PCS cannot start at {self._node.address}: {why or f'see {log}'}")
 
+    def publish(self, problems: Sequence[str]) -> None:
+        """Have the PCS show these problems in its status. The next call sends whatever it cannot take now.
+
+        They go through its standard input, because a file could not report that the disk is full or read-only.
+        """
+        pipe = self._process.stdin if self._process else None
+        if pipe is None or pipe.closed:
+            return
+        if not self._unsent and problems != self._published:
+            self._published = problems
+            texts = [text[:MAX_PROBLEM_LENGTH].encode(errors="replace").decode() for text in problems[:MAX_REASONS]]
+            self._unsent = json.encode(texts) + b"\n"
+        if self._unsent:
+            with suppress(BlockingIOError, BrokenPipeError):  # the PCS is stalled, or is about to be replaced
+                os.set_blocking(pipe.fileno(), False)
+                self._unsent = self._unsent[os.write(pipe.fileno(), self._unsent) :]
+
     def watch(self, each_turn: Callable[[], None], on_data_loss: Callable[[], object]) -> None:
         """Report the nodes that end and come back, until this is interrupted or `each_turn` raises an error."""
         number: int | None = None
@@ -92,7 +123,7 @@ class Supervisor:
             each_turn()
             try:
                 self._replace_dead_pcs()
-                if (table := self.control.table(number, 1.0)).number == number:
+                if (table := self.control.table(number, 1.0, patient=False)).number == number:
                     continue
                 number, status = table.number, self.control.ask(Status())
             except (DidaError, OSError):
@@ -103,13 +134,13 @@ class Supervisor:
                 if entry.state == "ended" and ended.get(entry.id) != entry.pid:
                     ended[entry.id] = entry.pid
                     down.add(entry.id)
-                    _report_end(entry)
+                    _report_end(entry, self._reporter)
                 elif entry.state == "ready" and entry.id in down and entry.failures <= KEEPS_DYING:
                     down.remove(entry.id)
-                    report(f"ready    {entry.id} is back")
+                    self._reporter.say(f"ready    {entry.id} is back")
             if (before := losses) < (losses := status.get("data_losses", 0)):
                 for line in status["data_loss"][before - losses :]:
-                    report(line, error=True)
+                    self._reporter.warn(line)
                 on_data_loss()
 
     def _replace_dead_pcs(self) -> None:
@@ -120,9 +151,11 @@ class Supervisor:
             raise SystemExit(0)
         try:
             self.start_pcs()
-            report("pcs      had died, and was started again")
+            self._reporter.say("pcs      had died, and was started again")
         except (DidaError, OSError) as problem:
-            report(plain(problem) if isinstance(problem, DidaError) else f"the PCS cannot start: {problem}", error=True)
+            self._reporter.warn(
+                plain(problem) if isinstance(problem, DidaError) else f"the PCS cannot start: {problem}"
+            )
             sleep(RETRY_AFTER)
 
     def _close_input(self) -> None:
@@ -186,14 +219,14 @@ def _answers_others(machine: Machine, folder: MachineFolder) -> bool:
         return any(threads.map(is_seen_by, servers))
 
 
-def _report_end(entry: NodeEntry) -> None:
+def _report_end(entry: NodeEntry, reporter: Reporter) -> None:
     if not entry.failures:
-        report(f"stopped  {entry.id}")
+        reporter.say(f"stopped  {entry.id}")
     elif entry.failures == KEEPS_DYING:
-        report(f"ended    {entry.id} keeps dying, last with {entry.last_failure}; see {entry.log}")
+        reporter.say(f"ended    {entry.id} keeps dying, last with {entry.last_failure}; see {entry.log}")
     elif entry.failures < KEEPS_DYING:
         then = "it will be restarted" if entry.restarting else "dida restart starts it again"
-        report(f"ended    {entry.id} ({entry.last_failure}); {then}")
+        reporter.say(f"ended    {entry.id} ({entry.last_failure}); {then}")
 
 
 def end_leftovers(logs: Path) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from threading import Event, Thread
 
-from dida.cli.output import warn
 from dida.protocols.clock import monotonic
+from dida.supervisor.reporter import Reporter
 from dida.wire.app import App
 
 INTERVAL = 15.0
@@ -17,7 +17,7 @@ EARLY = 2.0
 
 
 @contextmanager
-def showing_progress(app: App | None, awaited: Callable[[], str]) -> Iterator[None]:
+def showing_progress(app: App | None, awaited: Callable[[], str], reporter: Reporter) -> Iterator[None]:
     """Print a line now and then while the block runs. `awaited` returns what it waits for, or an empty string."""
     began = monotonic()
     ended = Event()
@@ -30,8 +30,7 @@ def showing_progress(app: App | None, awaited: Callable[[], str]) -> Iterator[No
             pause = min(2 * pause, INTERVAL)
             what = awaited()
             if what:
-                with suppress(OSError):
-                    warn(f"waiting  for {what} ({monotonic() - began:.0f} s so far{limit})", prefix="")
+                reporter.warn(f"waiting  for {what} ({monotonic() - began:.0f} s so far{limit})", prefix="")
 
     thread = Thread(target=show, daemon=True)
     if app is not None:

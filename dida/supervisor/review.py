@@ -6,24 +6,24 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dida.cli.output import warn
 from dida.cluster.folder import MachineFolder
 from dida.errors import UserError
-from dida.project.config import CONFIG, Project, located, looks_like_no_directory
-from dida.project.locate import FOLDER, MEMBERSHIP, project_root
+from dida.project.config import Project, located, looks_like_no_directory
+from dida.project.locate import FOLDER, MEMBERSHIP
+from dida.supervisor.reporter import Reporter
 from dida.wire.app import APP
 
 
-def review(project: Project, config: Path) -> None:
+def review(project: Project, config: Path, reporter: Reporter) -> None:
     """Print notes and warnings about a project. Raises UserError if its `blobs` or `[backup]` is invalid."""
     blobs = project.blobs or ""
     if looks_like_no_directory(blobs) and not (blobs.startswith("s3://") and "$" not in blobs):
         if "://" in blobs or not os.path.isdir(config.parent / os.path.expanduser(blobs)):
             advice = "write a directory or s3://BUCKET/PREFIX, without variables"
             raise UserError(f"{config}: invalid blobs: {advice}")
-        _warn_of_directory("blobs", config)  # an earlier release has stored blobs there
+        _warn_of_directory("blobs", config, reporter)  # an earlier release has stored blobs there
     if looks_like_no_directory(project.data or ""):
-        _warn_of_directory("data", config)
+        _warn_of_directory("data", config, reporter)
     if project.backup is not None:
         from dida.supervisor.backups import plan_of
 
@@ -32,22 +32,7 @@ def review(project: Project, config: Path) -> None:
         )
     if project.app and project.app.env_file:
         with suppress(UserError):  # the import reports it
-            _review_env_file(project.app.env_file, config)
-
-
-def warn_of_missing_config(project: Project) -> None:
-    """Warn if `dida up` is about to start without the code that the user probably means it to run."""
-    from dida.cli.existing_project import is_existing_project
-
-    if os.path.exists(CONFIG) or project.operators or os.path.isdir("operators"):
-        return
-    root = project_root(Path.cwd().parent)
-    if root is not None and os.path.isfile(root / CONFIG):
-        warn(f"warning: this is a separate system: for that of the project, run dida up in {root}")
-        return
-    with suppress(OSError):
-        if is_existing_project(Path()):
-            warn(f"warning: there is no {CONFIG}, so the workers lack this project's code: run dida init first")
+            _review_env_file(project.app.env_file, config, reporter)
 
 
 def check_blob_store(project: Project, membership: MachineFolder) -> None:
@@ -63,16 +48,18 @@ def check_blob_store(project: Project, membership: MachineFolder) -> None:
             check_same_store(str(scheduler), os.path.expanduser(project.blobs or os.path.join(project.data, "blobs")))
 
 
-def _warn_of_directory(setting: str, config: Path) -> None:
-    warn(f"warning: {config}: {setting} is taken for a directory of exactly that name, not for a URL or a variable")
+def _warn_of_directory(setting: str, config: Path, reporter: Reporter) -> None:
+    reporter.warn(
+        f"warning: {config}: {setting} is taken for a directory of exactly that name, not for a URL or a variable"
+    )
 
 
-def _review_env_file(name: str, config: Path) -> None:
+def _review_env_file(name: str, config: Path, reporter: Reporter) -> None:
     from dida.runner.code.env_file import EnvFile
 
     file = EnvFile(str(config.parent), name)
     if not file.exists:
         note = f"{APP} env-file: there is no file {name}, so the code gets only the variables of the environment"
-        warn(f"note: {located(note, str(config))}")
+        reporter.warn(f"note: {located(note, str(config))}")
     for text in file.differences():
-        warn(f"warning: {text}")
+        reporter.warn(f"warning: {text}")

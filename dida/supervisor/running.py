@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import signal
+import socket
 import sys
 import webbrowser
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,47 +14,55 @@ from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING, Any, NoReturn
 
-import click
 from msgspec import json
 
-import dida
 from dida.backup.encryption import PASSPHRASE
-from dida.cli.down import DISCARDED
-from dida.cli.output import report, warn
-from dida.cli.queues import warn_of_missing
 from dida.client.declared import Declared
-from dida.cluster.folder import TOKENS
-from dida.cluster.generations import generation_of
-from dida.errors import DidaError, TimedOut, Unavailable, plain
+from dida.client.membership import peers_of
+from dida.cluster.folder import TOKENS, Machine, MachineFolder
+from dida.cluster.generations import Generations, generation_of
 from dida.pcs.messages import HURRIED
-from dida.project.config import CONFIG, Project
-from dida.project.locate import FOLDER, STATE, SystemState
-from dida.project.state import LAST_DATA, STOP_ERRORS
-from dida.protocols.clock import sleep
+from dida.project.config import CONFIG, Project, load
+from dida.project.files import StateFolder
+from dida.project.locate import SystemState
+from dida.project.state import LAST_DATA
+from dida.protocols.clock import sleep, time_of_day
 from dida.security.files import write
-from dida.supervisor.control import START, start_timeout
+from dida.supervisor.certificates import RenewCertificates
+from dida.supervisor.control import start_timeout
+from dida.supervisor.declaring import Declare, declare
+from dida.supervisor.duties import Duties
 from dida.supervisor.layout import Layout, issue_certificates
-from dida.supervisor.pcs_process import Supervisor
+from dida.supervisor.pcs_process import PcsProcess
 from dida.supervisor.progress import showing_progress
+from dida.supervisor.reporter import Reporter
+from dida.supervisor.restarting import restart_workers
+from dida.supervisor.roster import CopyServerList
 from dida.supervisor.scripted import Puppetmaster
 from dida.supervisor.settings import fixed_part
+from dida.supervisor.stopping import DISCARDED
+from dida.supervisor.store_owner import Claim
 
 if TYPE_CHECKING:
     from dida.supervisor.member import Member
+    from dida.supervisor.upkeep import Upkeep
 
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STORAGE_PATIENCE = 8.0
 """Seconds that a server waits for its storage node, which may need other machines, before it counts as started."""
-DECLARED = "declared"
-"""The file in a machine's directory with the queues and schedules that it has applied last."""
 
 
-class Running:
-    """Creating it checks the project's queues and schedules."""
+class Supervisor:
+    """Starts this machine's nodes and keeps them running. Raises UserError for an invalid queue or schedule."""
 
-    def __init__(self, folder: Path, project: Project, flags: Mapping[str, Any], options: Sequence[str]) -> None:
+    def __init__(
+        self, folder: Path, project: Project, flags: Mapping[str, Any], options: Sequence[str], reporter: Reporter
+    ) -> None:
         self._folder = folder
-        self._logs = folder / "logs"
+        self._files = StateFolder(folder)
+        self._logs = self._files.logs
+        self._reporter = reporter
+        self._duties = Duties(socket.gethostname(), reporter)
         self._project = project
         self._flags = dict(flags)
         self._options = options
@@ -68,19 +77,21 @@ class Running:
     def with_script(self, layout: Layout, script: Path, browser: bool, detached: bool) -> NoReturn:
         """Have a puppetmaster start the nodes and play a script, and end with it."""
         project, certificate = self._project, self._certificates(layout)
-        _warn_of_vanished_data(project.data, self._folder)
+        _warn_of_vanished_data(project.data, self._folder, self._reporter)
         words = ["--metrics", "0", "--logs", str(self._logs), "--deadline", str(start_timeout(project.app))]
         words += ["--operators", project.operators] if project.operators else []
         words += ["--data", project.data] if project.data else []
         words += [f"--node-option={option}" for option in self._options]
         with self._until_interrupted(lambda: puppetmaster.stop(self._logs)) as interruptible:
-            puppetmaster = Puppetmaster(script, layout, words, _environment(certificate))
+            puppetmaster = Puppetmaster(script, layout, words, _environment(certificate), self._reporter)
             interruptible()
-            with showing_progress(project.app, lambda: "the workers to import the application"):
+            with showing_progress(project.app, lambda: "the workers to import the application", self._reporter):
                 state = self._state(layout, certificate, puppetmaster.await_ready())
             self._declare(state, len(layout.schedulers) > 1)
             if detached:
-                click.echo(f"script   continues in the background; its results go to {FOLDER}/up.log")
+                self._reporter.say(
+                    f"script   continues in the background; its results go to {os.path.relpath(self._files.up_log)}"
+                )
             self._announce(state, browser)
             sys.exit(puppetmaster.wait())
 
@@ -88,7 +99,7 @@ class Running:
         """Start the nodes through a PCS, and keep them running."""
         project = self._project
         own_storage = layout.of_role("storage")
-        has_vanished = bool(own_storage) and _warn_of_vanished_data(project.data, self._folder)
+        has_vanished = bool(own_storage) and _warn_of_vanished_data(project.data, self._folder, self._reporter)
         words = [
             f"--metrics={'url' if member else 0}",
             f"--restart={project.restart}",
@@ -103,60 +114,99 @@ class Running:
             self._as_member(member, words, browser)
             return
         certificate = self._certificates(layout)
-        supervisor = Supervisor(layout.pcs, self._logs, words, _environment(certificate), certificate)
-        with self._until_interrupted(lambda: _stop(supervisor, HURRIED)) as interruptible:
+        pcs = PcsProcess(layout.pcs, self._logs, words, _environment(certificate), certificate, self._reporter)
+        with self._until_interrupted(lambda: _stop(pcs, HURRIED, self._reporter)) as interruptible:
             interruptible()
-            self._start(supervisor, layout)
-            supervisor.control.await_ready(layout.nodes, app=project.app)
-            self._warnings = supervisor.control.check_imports(layout.nodes, project.app)
+            self._start(pcs, layout)
+            pcs.control.await_ready(layout.nodes, app=project.app)
+            self._warnings = pcs.control.check_imports(layout.nodes, project.app)
             state = self._state(layout, certificate)
             self._declare(state, len(layout.schedulers) > 1)
             self._announce(state, browser)
-            supervisor.watch(lambda: None, lambda: self._declare_in_background(state))
+            self._duties.start()
+            pcs.watch(
+                lambda: pcs.publish(self._duties.problems()),
+                lambda: self._declare_in_background(state, self._reload_declared),
+            )
 
     def _as_member(self, member: Member, words: list[str], browser: bool) -> None:
-        from dida.supervisor.upkeep import Upkeep
-
         layout, folder, machine = member.layout, member.folder, member.save()
-        certificate, upkeep = str(folder.certificate(machine.client_id)), Upkeep(folder)
+        certificate = str(folder.certificate(machine.client_id))
         words += [f"--cluster={folder.path}", *([f"--listen={member.listen}"] if member.listen else [])]
         environment = {"DIDA_TLS": str(folder.path), "DIDA_TOKENS": str(folder.path / TOKENS)}
         state = self._state(layout, certificate)
-        is_certified = upkeep.certify(self._project.worker_nodes)
-        supervisor = Supervisor(layout.pcs, self._logs, words, environment, certificate)
-        with self._until_interrupted(lambda: _stop(supervisor, None)) as interruptible:
+        self._duties = Duties(machine.name, self._reporter)
+        renewal = RenewCertificates(folder, self._project.worker_nodes)
+        obstacle = renewal.prepare_start(time_of_day())
+        pcs = PcsProcess(layout.pcs, self._logs, words, environment, certificate, self._reporter)
+        with self._until_interrupted(lambda: _stop(pcs, None, self._reporter)) as interruptible:
             interruptible()
-            if not is_certified:
-                report("waiting  the nodes start as soon as a server renews this machine's certificates")
+            if obstacle:
+                self._reporter.warn(f"{obstacle}; trying again")
+                self._reporter.say("waiting  the nodes start as soon as a server renews this machine's certificates")
                 self._record(state)
-                while not upkeep.certify(self._project.worker_nodes):
-                    sleep(1)
-            upkeep.check()
-            upkeep.start(self._project.blobs)
-            self._start(supervisor, layout)
-            for node in supervisor.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app):
-                report(f"waiting  {node.id} serves once it has the records, and a majority of the servers is running")
+                while renewal.prepare_start(time_of_day()):
+                    sleep(renewal.interval)
+            upkeep = self._start_upkeep(folder, state)
+            self._start(pcs, layout)
+            for node in pcs.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app):
+                self._reporter.say(
+                    f"waiting  {node.id} serves once it has the records, and a majority of the servers is running"
+                )
             # A slow import must not stop this machine, which the others need.
-            self._warnings = supervisor.control.check_imports(layout.nodes, self._project.app, strict=False)
+            self._warnings = pcs.control.check_imports(layout.nodes, self._project.app, strict=False)
             upkeep.check()
-            applied = json.encode([self._project.queues, self._project.schedules], enc_hook=str)
-            is_founder = machine.name == machine.settings.servers[0] and not generation_of(self._folder).server
-            if not (note := folder.path / DECLARED).exists() and not is_founder:
-                write(note, applied)  # a machine that joins or was recovered must not undo what dida deploy has set
-            if not note.exists() or note.read_bytes() != applied:
-                self._declare_in_background(state, lambda: write(note, applied)).join(STORAGE_PATIENCE)
-            elif is_founder:  # the settings of a framework may name new queues
-                self._declared = Declared(Project(app=self._project.app))
-                self._declare_in_background(state).join(STORAGE_PATIENCE)
+            self._declare_changes(machine, state)
             joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
             self._announce(state, browser, [name for name in machine.settings.servers if name not in joined])
-            supervisor.watch(upkeep.check, lambda: None)
 
-    def _start(self, supervisor: Supervisor, layout: Layout) -> None:
-        report(f"starting {' '.join(node.id for node in layout.nodes)}; logs in {self._logs}")
-        supervisor.start_pcs()
-        report(f"pcs      started at {layout.pcs.address}")
-        supervisor.control.start(layout, layout.nodes, self._options)
+            def each_turn() -> None:
+                upkeep.check()
+                pcs.publish(self._duties.problems())
+
+            pcs.watch(each_turn, lambda: None)
+
+    def _start_upkeep(self, folder: MachineFolder, state: SystemState) -> Upkeep:
+        """Start the duties of a cluster's machine. Raises DidaError if it has been removed or superseded."""
+        from dida.supervisor.upkeep import Upkeep  # it needs the packages for TLS
+
+        def follow_recovery() -> None:
+            server = Generations(folder.path).highest().server
+            self._reporter.say(f"cluster  was recovered on {server}: restarting this machine's nodes")
+            restart_workers(self._folder, state, self._project, self._options, self._reporter)
+
+        upkeep = Upkeep(folder, peers_of(folder), self._duties, follow_recovery)
+        upkeep.check()
+        upkeep.add_duties()
+        self._duties.add(RenewCertificates(folder, on_removed=upkeep.on_removed))
+        if folder.machine.role == "server":
+            self._duties.add(CopyServerList(folder))
+            if self._project.blobs:
+                self._duties.add(Claim(folder, self._project.blobs))
+        self._duties.start()
+        return upkeep
+
+    def _declare_changes(self, machine: Machine, state: SystemState) -> None:
+        """Apply the queues and schedules if they have changed since this machine last did so."""
+        note = self._files.declared
+        applied = json.encode([self._project.queues, self._project.schedules], enc_hook=str)
+        is_founder = machine.name == machine.settings.servers[0] and not generation_of(self._folder).server
+        if not note.exists() and not is_founder:
+            write(note, applied)  # a machine that joins or was recovered must not undo what dida deploy has set
+        if not note.exists() or note.read_bytes() != applied:
+            duty = self._declare_in_background(state, self._reload_declared, lambda: write(note, applied))
+        elif is_founder:  # the settings of a framework may name new queues
+            self._declared = Declared(Project(app=self._project.app))
+            duty = self._declare_in_background(state, lambda: self._declared)
+        else:
+            return
+        duty.answered.wait(STORAGE_PATIENCE)
+
+    def _start(self, pcs: PcsProcess, layout: Layout) -> None:
+        self._reporter.say(f"starting {' '.join(node.id for node in layout.nodes)}; logs in {self._logs}")
+        pcs.start_pcs()
+        self._reporter.say(f"pcs      started at {layout.pcs.address}")
+        pcs.control.start(layout, layout.nodes, self._options)
 
     @contextmanager
     def _until_interrupted(self, stop: Callable[[], list[str]]) -> Iterator[Callable[[], None]]:
@@ -181,12 +231,13 @@ class Running:
             for number in (signal.SIGTERM, signal.SIGHUP):  # a second dida down must not release the lock early
                 signal.signal(number, signal.SIG_IGN)
             self._print_warnings()  # they may explain why the start has failed
-            (self._folder / STATE).unlink(missing_ok=True)
+            self._duties.stop()
+            self._files.system.unlink(missing_ok=True)
             errors = stop() if can_stop else []
             if self._started and not self._project.data:
-                report(DISCARDED, error=True)
+                self._reporter.warn(DISCARDED)
             if errors:
-                write(self._folder / STOP_ERRORS, "".join(f"{line}\n" for line in errors).encode())
+                write(self._files.stop_errors, "".join(f"{line}\n" for line in errors).encode())
                 sys.exit(1)
 
     def _certificates(self, layout: Layout) -> str:
@@ -194,7 +245,7 @@ class Running:
         if not self._project.tls:
             return ""
         others = ("puppetmaster", "puppetmaster"), ("admin", "me")
-        return str(issue_certificates(self._folder / "tls", [*layout.nodes, layout.pcs, *others]))
+        return str(issue_certificates(self._files.tls, [*layout.nodes, layout.pcs, *others]))
 
     def _state(self, layout: Layout, certificate: str, script_pcs: list[str] | None = None) -> SystemState:
         project = self._project
@@ -207,32 +258,33 @@ class Running:
 
     def _declare(self, state: SystemState, await_leader: bool = False) -> None:
         if not self._declared.is_empty or await_leader:
-            declare(self._declared, state)
+            declare(self._declared, state, self._reporter)
 
-    def _declare_in_background(self, state: SystemState, then: Callable[[], None] = lambda: None) -> Thread:
-        def keep_trying() -> None:
-            while True:
-                try:
-                    self._declare(state)
-                    return then()
-                except (Unavailable, TimedOut):
-                    sleep(1)
-                except DidaError as problem:
-                    return report(plain(problem), error=True)
+    def _declare_in_background(
+        self, state: SystemState, reload: Callable[[], Declared], then: Callable[[], None] = lambda: None
+    ) -> Declare:
+        def apply(declared: Declared) -> None:
+            if not declared.is_empty:
+                declare(declared, state, self._reporter)
+            then()
 
-        (thread := Thread(target=keep_trying, daemon=True)).start()
-        return thread
+        duty = Declare(self._declared, reload, apply)
+        self._duties.add(duty)
+        return duty
+
+    def _reload_declared(self) -> Declared:
+        return Declared(load(self._folder.parent / CONFIG, Project))
 
     def _announce(self, state: SystemState, browser: bool, absent: Sequence[str] | None = None) -> None:
         """Say what to do next, and record the system. `absent` are the servers of a cluster that have not joined."""
-        _report_data(self._project.data, self._folder)
-        report("")
-        report("Next, in another terminal in this folder:")
+        _report_data(self._project.data, self._folder, self._reporter)
+        self._reporter.say("")
+        self._reporter.say("Next, in another terminal in this folder:")
         for command, what in self._first_steps(state) if absent is None else _steps_in_cluster(state, absent):
-            report(f"  {command:32}  {what}")
+            self._reporter.say(f"  {command:32}  {what}")
         if state.http:
-            report(f"Dashboard: {state.http}")
-        report("Ctrl-C stops the system." if absent is None else "Ctrl-C stops this machine's nodes.")
+            self._reporter.say(f"Dashboard: {state.http}")
+        self._reporter.say("Ctrl-C stops the system." if absent is None else "Ctrl-C stops this machine's nodes.")
         self._print_warnings()
         self._start_backups(state)
         self._record(state)
@@ -241,19 +293,21 @@ class Running:
 
     def _print_warnings(self) -> None:
         while self._warnings:
-            report(f"warning: {self._warnings.pop(0)}", error=True)
+            self._reporter.warn(f"warning: {self._warnings.pop(0)}")
 
     def _start_backups(self, state: SystemState) -> None:
         from dida.supervisor.backups import Schedule
 
         table = self._project.backup
         if table and not state.pcs:
-            warn("[backup] has no effect on the system of a script: use dida backup create")
+            self._reporter.warn("[backup] has no effect on the system of a script: use dida backup create")
         if not (state.pcs and state.http):  # only servers have a gateway
             return
         if table and table.to in generation_of(self._folder).paused_backups:
-            warn(f"backups are paused, since {table.to} belongs to the original system: set another place in [backup]")
-        Thread(target=Schedule(self._folder, state, self._passphrase, report).run, daemon=True).start()
+            self._reporter.warn(
+                f"backups are paused, since {table.to} belongs to the original system: set another place in [backup]"
+            )
+        Thread(target=Schedule(self._folder, state, self._passphrase, self._reporter.say).run, daemon=True).start()
 
     def _first_steps(self, state: SystemState) -> list[tuple[str, str]]:
         url = state.http.removeprefix("http://")
@@ -271,17 +325,8 @@ class Running:
         ]
 
     def _record(self, state: SystemState) -> None:
-        write(self._folder / STATE, json.encode(state))
+        write(self._files.system, json.encode(state))
         self._started = True
-
-
-def declare(declared: Declared, state: SystemState) -> None:
-    """Apply a project's queues and schedules, as soon as the system has a leader."""
-    with dida.connect(*state.urls, tls=state.tls or None, deadline=START) as client:
-        client.queues()
-        for line in declared.apply(client):
-            report(line)
-        warn_of_missing(client, declared.operators)
 
 
 def _steps_in_cluster(state: SystemState, absent: Sequence[str]) -> Iterator[tuple[str, str]]:
@@ -296,10 +341,10 @@ def _environment(certificate: str) -> dict[str, str]:
     return {"DIDA_TLS": os.path.dirname(certificate)} if certificate else {}
 
 
-def _stop(supervisor: Supervisor, hurry: float | None) -> list[str]:
+def _stop(pcs: PcsProcess, hurry: float | None, reporter: Reporter) -> list[str]:
     def force(number: int, frame: object) -> None:
         """Pass a second signal on to the workers that are waiting for steps which cannot run again."""
-        workers = list(supervisor.control.awaited)
+        workers = list(pcs.control.awaited)
         for pid in workers:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)
@@ -308,32 +353,36 @@ def _stop(supervisor: Supervisor, hurry: float | None) -> list[str]:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, force)
-    errors = supervisor.stop(hurry)
+    errors = pcs.stop(hurry)
     for line in errors:
-        report(f"failed   {line}")
-    report("stopped")
+        reporter.say(f"failed   {line}")
+    reporter.say("stopped")
     return errors
 
 
-def _warn_of_vanished_data(data: str | None, folder: Path) -> bool:
+def _warn_of_vanished_data(data: str | None, folder: Path, reporter: Reporter) -> bool:
     """Warn and return True if the previous system's data directory is empty now, as when its disk is not mounted."""
     from dida.disk.folder import storage_folders
 
     record = folder / LAST_DATA
     if data and record.exists() and record.read_bytes() == os.fsencode(data) and not storage_folders(Path(data)):
         what = f"{data} has no records, although the previous system here used it"
-        report(f"{what}: if its disk is not mounted, run dida down and mount it", error=True)
+        reporter.warn(f"{what}: if its disk is not mounted, run dida down and mount it")
         return True
     return False
 
 
-def _report_data(data: str | None, folder: Path) -> None:
+def _report_data(data: str | None, folder: Path, reporter: Reporter) -> None:
     """Warn if the system keeps nothing, or does not use the data directory that it used before."""
     record = folder / LAST_DATA
     previous = os.fsdecode(record.read_bytes()) if record.exists() else ""
     if data:
         write(record, os.fsencode(data))
     else:
-        warn(f"this system is memory-only: records are lost when it stops; use --data DIR, or set data in {CONFIG}")
+        reporter.warn(
+            f"this system is memory-only: records are lost when it stops; use --data DIR, or set data in {CONFIG}"
+        )
     if os.path.isdir(previous) and not (data and os.path.realpath(data) == os.path.realpath(previous)):
-        warn(f"the previous system here used --data {previous}: those records are still there, but are not loaded")
+        reporter.warn(
+            f"the previous system here used --data {previous}: those records are still there, but are not loaded"
+        )

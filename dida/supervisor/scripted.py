@@ -10,13 +10,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from threading import Thread
 
-import click
-
-from dida.cli.down import STOP_TIMEOUT
-from dida.cli.inputs import read_input
-from dida.console.data_files import MAX_SIZE
 from dida.errors import DidaError, UserError
 from dida.supervisor.layout import Layout
+from dida.supervisor.reporter import Reporter
+from dida.supervisor.stopping import STOP_TIMEOUT
 
 PUPPETMASTER = (sys.executable, "-c", "from twisted.scripts.twistd import run; run()", "-n", "puppetmaster")
 
@@ -30,14 +27,14 @@ def node_lines(layout: Layout) -> list[str]:
     return lines
 
 
-def check_after_nodes(script: Path, layout: Layout) -> None:
+def check_after_nodes(script: Path, content: bytes, layout: Layout) -> None:
     """Raise UserError if the script has lines that cannot succeed after the lines that start the nodes."""
     from dida.puppetmaster import checking
     from dida.puppetmaster.script import parse_script
     from dida.services.stock import stock_folder
 
     lines = parse_script("\n".join(node_lines(layout)).encode())
-    lines += parse_script(read_input(str(script), MAX_SIZE), str(script))
+    lines += parse_script(content, str(script))
     if wrong := checking.check(lines, [stock_folder("pmscripts")], ()):
         raise UserError("\n".join(f"{line}: {problem}" for line, problem in wrong))
 
@@ -45,7 +42,10 @@ def check_after_nodes(script: Path, layout: Layout) -> None:
 class Puppetmaster:
     """One that stays after its script. What it prints is passed on."""
 
-    def __init__(self, script: Path, layout: Layout, words: Sequence[str], environment: dict[str, str]) -> None:
+    def __init__(
+        self, script: Path, layout: Layout, words: Sequence[str], environment: dict[str, str], reporter: Reporter
+    ) -> None:
+        self._reporter = reporter
         self._nodes = len(layout.nodes)
         self._process = subprocess.Popen(  # noqa: S603
             [*PUPPETMASTER, "--stay", *words, *(f"--first={line}" for line in node_lines(layout))],
@@ -65,7 +65,7 @@ class Puppetmaster:
         pcs: list[str] = []
         ready = 0
         for line in self._output:
-            click.echo(line, nl=False)
+            self._reporter.relay(line)
             if line.startswith("pcs "):
                 pcs.append(line.split()[-1])
             ready += line.startswith("ready ")
@@ -78,7 +78,7 @@ class Puppetmaster:
     def wait(self) -> int:
         """Return its exit status, once the script has quit or something has ended it."""
         for line in self._output:
-            click.echo(line, nl=False)
+            self._reporter.relay(line)
         return self._process.wait()
 
     def stop(self, logs: Path) -> list[str]:
@@ -99,4 +99,4 @@ class Puppetmaster:
         for line in self._output:
             if line.startswith(("failed ", "left ")):
                 errors.append(line.split(maxsplit=1)[1].rstrip("\n"))
-            click.echo(line, nl=False)
+            self._reporter.relay(line)

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import click
 from msgspec import structs
 
 from dida.cluster.folder import Machine
 from dida.cluster.generations import generation_of
 from dida.errors import UserError
 from dida.project.config import CLUSTER_DATA, CONFIG, Project, load, resolved
+from dida.project.files import StateFolder
 from dida.project.locate import FOLDER
 from dida.supervisor.node_options import ROLES, node_options
 
@@ -33,7 +33,7 @@ def given_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
 def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults: Mapping[str, Any] = {}) -> Project:
     """Return the settings that hold. `defaults` are those of a cluster that is being joined. Raises UserError."""
     if flags.get("memory") and flags.get("data"):
-        raise click.UsageError("--memory and --data are mutually exclusive")
+        raise UserError("--memory and --data are mutually exclusive")
     if machine is not None:
         flags, defaults = {**machine.flags, **flags}, machine.settings.defaults
     inherited = {key: value for key, value in defaults.items() if key not in (*ROLES, "backup")}
@@ -92,7 +92,8 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "")
         options.append(f"worker.workers-per-machine={max(1, project.worker_nodes)}")
     options += node_options(project, CONFIG, standby=in_cluster)
     options += [f"{role}.project={root}" for role in ("storage", "scheduler")]
-    if blobs := project.blobs or not in_cluster and os.path.join(project.data or root / FOLDER, "blobs"):
+    own_blobs = os.path.join(project.data, "blobs") if project.data else str(StateFolder.of_project(root).blobs)
+    if blobs := project.blobs or not in_cluster and own_blobs:
         options.append(f"scheduler.blobs={blobs if '://' in blobs else os.path.abspath(os.path.expanduser(blobs))}")
     if project.app is not None:
         resolved(project.app, Path(), CONFIG)

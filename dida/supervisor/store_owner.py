@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dida.blobs.files import Directory, Files, check_mounted
 from dida.blobs.objects import Bucket
-from dida.cli.output import warn
 from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError, UserError
+from dida.supervisor.duties import Duty
+from dida.supervisor.reporter import Reporter
 from dida.text import escape_controls
 
 OWNER = "dida-cluster"
@@ -18,15 +19,17 @@ def _files(place: str) -> Files:
     return Bucket(place) if "://" in place else Directory(place, "")
 
 
-class Claim:
-    """A server's note in the store at `place`."""
+class Claim(Duty):
+    """The duty that keeps a server's note in the store at `place` up to date."""
+
+    name = "mark the blob store as this cluster's"
 
     def __init__(self, folder: MachineFolder, place: str) -> None:
         self._folder = folder
         self._place = place
         self._written: tuple[str, ...] = ()
 
-    def update(self) -> None:
+    def run_once(self, now: float) -> None:
         """Write the note at first, and again when the servers have changed. Raises DidaError."""
         servers = self._folder.machine.settings.servers
         if servers == self._written:
@@ -37,7 +40,7 @@ class Claim:
         self._written = servers
 
 
-def check_unclaimed(place: str, lists_servers: bool) -> None:
+def check_unclaimed(place: str, lists_servers: bool, reporter: Reporter) -> None:
     """Raise DidaError if a cluster uses the store, or if that cannot be found out.
 
     A founder that lists its servers has found them all silent, and may be restoring by hand. It is only warned.
@@ -58,4 +61,6 @@ def check_unclaimed(place: str, lists_servers: bool) -> None:
             f"for a new cluster, choose other blobs, or remove {place.rstrip('/')}/{OWNER} to give up the old ones"
         )
         raise UserError(f"{what}: add this machine with dida join, or run dida recover if that is lost; {instead}")
-    warn(f"{what}: if that still exists, stop this new cluster, which deletes unknown blobs, and use dida join")
+    reporter.warn(
+        f"{what}: if that still exists, stop this new cluster, which deletes unknown blobs, and use dida join"
+    )

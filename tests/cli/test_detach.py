@@ -1,30 +1,16 @@
-"""`dida up --detach` forks, and a child inherits every lock that another thread holds at that moment."""
-
-import subprocess
-import sys
+"""`dida up --detach` hands its command line to a new interpreter."""
 
 import pytest
 
-from tools.harness.nodes import environment
-
-# The thread has a slow exit handler in C, where OpenSSL has one that takes a global lock.
-PROGRAM = """
-import ctypes, os, pathlib, threading
-from dida.cli.detach import go_on_in_background
-
-libc, key = ctypes.CDLL(None), ctypes.c_uint()
-libc.pthread_key_create(ctypes.byref(key), libc.usleep)
-thread = threading.Thread(target=libc.pthread_setspecific, args=(key, ctypes.c_void_p(300_000)))
-thread.start()
-thread.join()
-counts = []
-os.register_at_fork(before=lambda: counts.append(len(os.listdir("/proc/self/task"))))
-go_on_in_background(pathlib.Path())
-print("threads at the fork:", *counts)
-"""
+from dida.cli.detach import up_arguments
+from dida.cli.local import up
+from dida.supervisor.settings import given_flags
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="counts threads in /proc")
-def test_the_fork_waits_until_joined_threads_have_exited(tmp_path):
-    output = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=tmp_path, env=environment(), timeout=60)
-    assert output == b"threads at the fork: 1\n"
+@pytest.mark.parametrize("line", ["", "--no-tls --memory", "--tls --label a --label= --data=-d --http 80", "./-script"])
+def test_the_background_process_gets_the_same_arguments(line, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "-script").touch()
+    given = up.make_context("up", line.split()).params
+    flags = given_flags({name: value for name, value in given.items() if name not in ("script", "browser", "detach")})
+    assert up.make_context("up", up_arguments(flags, given["script"])).params == given

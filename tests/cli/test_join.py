@@ -18,6 +18,7 @@ from dida.project.state import LAST_DATA
 from dida.protocols.clock import utc
 from dida.supervisor.running import _warn_of_vanished_data
 from dida.wire.cluster import ClusterSettings, Ports
+from tests.support.reporter import RecordingReporter
 
 
 @pytest.fixture
@@ -118,4 +119,4 @@ def test_a_server_that_joins_again_is_not_told_to_mount_its_disk(server):
     archive.create(Path("data/s2"), "s2", 2, "dida")
     (server.path / LAST_DATA).write_text("data")
     cluster.founding.set_old_records_aside(Path("data"), server.path)
-    assert not _warn_of_vanished_data("data", server.path)
+    assert not _warn_of_vanished_data("data", server.path, RecordingReporter())

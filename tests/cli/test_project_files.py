@@ -19,7 +19,7 @@ APP = '[app]\nmodules = ["rounded"]\n'
 def dida(tmp_path, monkeypatch):
     """Run a command in a project. `dida up` ends where it would start its nodes."""
     monkeypatch.chdir(write(tmp_path, {"rounded.py": "import dida\n@dida.operator\ndef third(): ..."}))
-    monkeypatch.setattr("dida.supervisor.running.Running.supervised", lambda *given: None)
+    monkeypatch.setattr("dida.supervisor.running.Supervisor.supervised", lambda *given: None)
     monkeypatch.setattr("dida.cli.local.claim", lambda folder: None)
     return lambda *words: CliRunner().invoke(main, words)
 

@@ -49,7 +49,7 @@ def test_a_checkout_founds_no_cluster_on_the_store_of_another(first, store, caps
     check_founding(store)
     prepare(store)  # as a one-machine project does
     check_founding(store)
-    Claim(first, store).update()
+    Claim(first, store).run_once(0)
     with pytest.raises(UserError, match=r"host1, host2.*dida join.*dida recover"):
         check_founding(store)
     check_founding(store, 'servers = ["localhost"]')
@@ -59,7 +59,7 @@ def test_a_checkout_founds_no_cluster_on_the_store_of_another(first, store, caps
 def test_an_empty_mount_point_is_not_claimed(first):
     Path("mount").mkdir()
     with pytest.raises(DidaError):
-        Claim(first, "mount").update()
+        Claim(first, "mount").run_once(0)
     assert not list(Path("mount").iterdir())
 
 

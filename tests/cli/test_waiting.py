@@ -10,6 +10,7 @@ from dida.project.config import Project, load
 from dida.supervisor.control import START, Control
 from dida.supervisor.layout import Node
 from dida.wire.app import App
+from tests.support.reporter import RecordingReporter
 
 WORKER = Node("worker", "w1", Address("localhost", 1))
 
@@ -18,7 +19,7 @@ class SlowWorker(Control):
     """A PCS whose worker is ready after so many seconds, in virtual time."""
 
     def __init__(self, seconds, monkeypatch):
-        super().__init__(WORKER.address, "", lambda text: None)
+        super().__init__(WORKER.address, "", RecordingReporter())
         self.now = 0.0
         self._seconds = seconds
         monkeypatch.setattr("dida.supervisor.control.monotonic", lambda: self.now)

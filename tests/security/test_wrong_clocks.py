@@ -10,7 +10,7 @@ from dida.client import membership
 from dida.cluster import registrar
 from dida.cluster.folder import MachineFolder
 from dida.security import authority
-from dida.supervisor import upkeep
+from dida.supervisor.certificates import RenewCertificates
 from dida.wire.cluster import ClusterSettings, Ports
 
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
@@ -18,10 +18,9 @@ SETTINGS = ClusterSettings(("host1", "host2"), Ports(), 90 * 86_400)
 
 
 def certify_at(time, folder, monkeypatch):
-    for module in (upkeep, membership):
-        monkeypatch.setattr(module, "time_of_day", time.timestamp)
+    monkeypatch.setattr(membership, "time_of_day", time.timestamp)
     monkeypatch.setattr(membership, "utc", lambda: time)
-    return upkeep.Upkeep(folder).certify(1)
+    return not RenewCertificates(folder, 1).prepare_start(time.timestamp())
 
 
 def all_are_valid(folder):

@@ -10,6 +10,7 @@ from dida.addresses import Address
 from dida.supervisor.control import Control
 from dida.wire.runs import Drain
 from dida.worker.server.departure import Draining
+from tests.support.reporter import RecordingReporter
 
 
 @pytest.mark.parametrize("was_drained", [False, True])
@@ -32,8 +33,8 @@ def test_only_steps_that_cannot_run_again_outlast_the_limit(was_drained):
 def test_a_stop_names_drain_once_and_waits_for_as_long_as_it_lasts(monkeypatch):
     clock = Clock()
     draining = Draining(clock, "w1", None, lambda: False, lambda: 1, lambda: None)
-    said = []
-    control = Control(Address.parse("127.0.0.1:1"), "", said.append)
+    reporter = RecordingReporter()
+    control = Control(Address.parse("127.0.0.1:1"), "", reporter)
     monkeypatch.setattr(control, "ask", lambda request: draining.obstacles)
     worker = SimpleNamespace(id="w1", pid=7)
     draining.begin(Drain(within=600), ends=True)
@@ -43,7 +44,7 @@ def test_a_stop_names_drain_once_and_waits_for_as_long_as_it_lasts(monkeypatch):
         with capturedLogs() as events:
             clock.advance(300)
     assert not control.is_finishing(worker, is_hurried=False)
-    (line,) = said
+    (line,) = reporter.lines
     assert "in 600 s" in line
     assert "drain under [worker]" in line
     assert "--drain" in formatEvent(events[-1])

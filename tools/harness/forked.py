@@ -37,7 +37,7 @@ PROGRAMS = {
     "stub": ["-m", "tests.support.stub_node"],
     "rolling": ["-m", "tools.rolling"],
 }
-PARENTS = {"play", "puppetmaster", "dida-pcs", "tools.rolling"}
+PARENTS = {"up", "play", "puppetmaster", "dida-pcs", "tools.rolling"}
 """A program with one of these words starts nodes itself, and gets a template of its own."""
 ROLES = "storage", "worker", "scheduler", "pcs", "http", "puppetmaster"
 PRELOADED = ("twisted.scripts.twistd", "twisted.internet.default", *(f"dida.services.{role}" for role in ROLES))
@@ -169,7 +169,7 @@ def _fork_on_request(control: socket.socket) -> list[str]:
         with control:
             control.send(b"%d" % os.getpid())
         if PARENTS.isdisjoint(words):
-            template = Template(environment) if "up" in words else None  # `dida up --detach` forks first
+            template = None
             break
         ours, control = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork():

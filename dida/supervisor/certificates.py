@@ -1,0 +1,44 @@
+"""Renews a machine's certificates when half of their lifetime has passed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from attrs import define
+
+from dida.client.membership import Removed, renew
+from dida.cluster.folder import MachineFolder
+from dida.errors import DidaError
+from dida.supervisor.duties import Duty, describe
+
+
+@define
+class RenewCertificates(Duty):
+    """The duty that keeps the certificates valid, for at least `workers` workers. `renew` asks the servers."""
+
+    name = "renew its certificates"
+    advice = "correct that before they expire, and it is tried again"
+
+    _folder: MachineFolder
+    _workers: int = 0
+    _on_removed: Callable[[], None] = lambda: None
+    _renew: Callable[[MachineFolder, int], None] = renew
+
+    def run_once(self, now: float) -> None:
+        machine = self._folder.dated_machine()
+        if machine.is_due(now) or self._workers > machine.workers:
+            try:
+                self._renew(self._folder, max(self._workers, machine.workers))
+            except Removed:
+                self._on_removed()
+
+    def prepare_start(self, now: float) -> str:
+        """Renew the certificates if that is due. Return the error if the nodes cannot start with the old ones."""
+        machine = self._folder.dated_machine()
+        try:
+            self.run_once(now)
+        except (DidaError, OSError) as error:
+            are_valid = machine.valid_from <= now < machine.expires - self.interval
+            if not are_valid or self._workers > machine.workers:
+                return describe(error)
+        return ""

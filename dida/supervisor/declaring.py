@@ -1,0 +1,68 @@
+"""Applies the queues and schedules of `dida.toml` to a running system."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from threading import Event
+
+import dida
+from dida.client.declared import Declared, missing_operators_warning
+from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome
+from dida.project.config import CONFIG
+from dida.project.locate import SystemState
+from dida.protocols.clock import monotonic, sleep
+from dida.supervisor.control import START
+from dida.supervisor.duties import Duty
+from dida.supervisor.reporter import Reporter
+
+TRANSIENT = (Unavailable, TimedOut, UnknownOutcome)
+REFUSAL_PAUSE = 10.0
+"""The seconds between two attempts once the system has refused the settings."""
+
+
+def declare(declared: Declared, state: SystemState, reporter: Reporter) -> None:
+    """Apply a project's queues and schedules, as soon as the system has a leader. Raises DidaError."""
+    give_up = monotonic() + START
+    while True:
+        try:
+            return _apply(declared, state, reporter)
+        except TRANSIENT:
+            if monotonic() >= give_up:
+                raise
+        sleep(1)
+
+
+def _apply(declared: Declared, state: SystemState, reporter: Reporter) -> None:
+    with dida.connect(*state.urls, tls=state.tls or None, deadline=START) as client:
+        client.queues()
+        for line in declared.apply(client):
+            reporter.say(line)
+        if warning := missing_operators_warning(client, declared.operators):
+            reporter.warn(warning)
+
+
+class Declare(Duty):
+    """Applies queues and schedules once. If they are refused, it uses `reload` to pick up the user's correction."""
+
+    name = f"apply the queues and schedules of {CONFIG}"
+    timeout = 10 * START
+
+    def __init__(self, declared: Declared, reload: Callable[[], Declared], apply: Callable[[Declared], None]) -> None:
+        self._declared = declared
+        self._reload = reload
+        self._apply = apply
+        self.answered = Event()
+        """Set when the system has accepted or refused them."""
+
+    def run_once(self, now: float) -> None:
+        try:
+            self._apply(self._reload() if self.answered.is_set() else self._declared)
+        except TRANSIENT:
+            raise
+        except DidaError:
+            self.grace = 0.0
+            self.interval = REFUSAL_PAUSE
+            self.answered.set()
+            raise
+        self.is_finished = True
+        self.answered.set()

@@ -1,0 +1,198 @@
+"""Replaces this machine's nodes one at a time."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext
+from pathlib import Path
+
+from attrs import frozen
+from msgspec import Struct, json, structs
+
+from dida import decoding
+from dida.addresses import Address
+from dida.client.declared import Declared
+from dida.cluster.folder import MachineFolder
+from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
+from dida.file_modes import PRIVATE_DIRECTORY
+from dida.pcs.messages import NodeEntry
+from dida.project.config import CONFIG, Project
+from dida.project.files import StateFolder
+from dida.project.locate import SystemState, read_state
+from dida.project.state import no_system_error, running_pid
+from dida.security.files import alone_in, write
+from dida.supervisor.control import Control
+from dida.supervisor.declaring import declare
+from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
+from dida.supervisor.layout import in_cluster as cluster_layout
+from dida.supervisor.reporter import Reporter
+from dida.supervisor.review import review
+from dida.supervisor.settings import fixed_part, options_of, replication_factor, settings
+from dida.supervisor.stand_in import StandIn
+
+ORDER = ("storage", "scheduler", "worker", "http")
+STOP_AND_START = "run dida down and dida up"
+
+Guard = Callable[[str], AbstractContextManager[object]]
+"""Protects the time in which a node is down from interruptions. It gets the notice to show for one."""
+
+
+class WorkerSettings(Struct, frozen=True):
+    """The settings with which a machine's workers were last restarted."""
+
+    count: int
+    options: list[str]
+
+
+def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcontext) -> None:
+    """Restart one node, `workers` or `all` with the current `dida.toml`. Raises DidaError.
+
+    `folder` is the `.dida` of the working directory.
+    """
+    files = StateFolder(folder)
+    if running_pid(folder) is None or (state := read_state(folder)) is None:
+        raise no_system_error()
+    if not state.pcs:
+        raise UserError(f"this system was started with a script or by an earlier release: {STOP_AND_START}")
+    if not (os.path.isdir(state.project) and folder.parent.samefile(state.project)):
+        raise UserError(f"this directory has moved since its system started in {state.project}: {STOP_AND_START}")
+    machine = MachineFolder(files.membership).read()
+    project = settings(state.flags, machine)
+    fixed = fixed_part(project, in_cluster := machine is not None or project.cluster is not None)
+    if changed := [name for name, value in fixed.items() if name in state.fixed and state.fixed[name] != value]:
+        raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {STOP_AND_START}")
+    review(project, Path(CONFIG), reporter)
+    declared, control = Declared(project), Control(Address.parse(state.pcs), state.tls, reporter)
+    files.logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+    with alone_in(files.logs), closing(control):
+        entries = {entry.id: entry for entry in control.table().nodes}
+        if in_cluster:
+            from dida.supervisor.member import Member
+
+            member = Member(folder, project, state.flags)
+            layout, listen = member.layout, member.listen
+        else:
+            running = {id: Address.parse(entry.url) for id, entry in entries.items()}
+            running["pcs"] = Address.parse(state.pcs)
+            free = FreePorts(project.ports, [each.port for each in running.values()])
+            layout, listen = on_one_machine(project, free, running), ""
+        options = options_of(project, folder.parent, in_cluster, listen)
+        chosen = _chosen(what, layout, entries, project, state)
+        if in_cluster:
+            member.certify()
+        elif project.tls:
+            issue_certificates(files.tls, chosen)
+        replacer = Replacer(control, folder, project, layout, options, in_cluster, reporter)
+        for node in chosen:
+            replacer.replace(node, guard)
+        if what in ("all", "workers"):
+            _retire(control, layout, what, reporter)
+        if machine is not None and machine.role != "server":
+            write(files.workers, json.encode(WorkerSettings(project.worker_nodes, options)), 0o600)
+    if what == "all" and not declared.is_empty:
+        declare(declared, state, reporter)
+
+
+def restart_workers(
+    folder: Path, state: SystemState, project: Project, options: Sequence[str], reporter: Reporter
+) -> None:
+    """Restart a worker machine's nodes for its present list of servers, whatever `dida.toml` says by now.
+
+    `project` and `options` are those of the machine's start, which a `restart` may have replaced. Raises DidaError.
+    """
+    files = StateFolder(folder)
+    files.logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+    with alone_in(files.logs), closing(Control(Address.parse(state.pcs), state.tls, reporter)) as control:
+        if files.workers.exists():
+            saved = decoding.decode(files.workers.read_bytes(), type=WorkerSettings)
+            project = structs.replace(project, worker_nodes=saved.count)
+            options = saved.options
+        machine = MachineFolder(files.membership).machine
+        layout = cluster_layout(machine.settings, machine.name, machine.role, project.worker_nodes)
+        replacer = Replacer(control, folder, project, layout, options, in_cluster=True, reporter=reporter)
+        for node in layout.of_role("worker"):
+            replacer.replace(node)
+        _retire(control, layout, "workers", reporter)
+
+
+def _chosen(
+    what: str, layout: Layout, entries: dict[str, NodeEntry], project: Project, state: SystemState
+) -> list[Node]:
+    """Return the nodes in the order of their restarts. Raises UserError if one could lose records."""
+    nodes = [node for node in layout.nodes if what in ("all", node.id) or (what, node.role) == ("workers", "worker")]
+    if not nodes:
+        known = ", ".join(node.id for node in layout.nodes)
+        raise DidaError(NO_SUCH_NODE, what, f"this machine has {known}; workers and all name several")
+    is_ready = {node.id: node.id in entries and entries[node.id].state == "ready" for node in layout.nodes}
+    storage = {node.id for node in layout.storage}
+    if what == "all" and any(it.role == "storage" and it.id not in storage and not it.owner for it in entries.values()):
+        raise UserError(f"{CONFIG}: storage-nodes cannot shrink while the system runs: {STOP_AND_START}")
+    factor = replication_factor(project)
+    if factor and storage - entries.keys():
+        raise UserError(f"{CONFIG}: with replication-factor, storage-nodes cannot change while the system runs")
+    for node in nodes:
+        holders = len(storage) if what == "all" else sum(is_ready.get(id, False) for id in storage)
+        if state.memory_only and node.role == "storage" and is_ready[node.id] and min(holders, factor or 2) == 1:
+            why = "it has the only copy of its records, in memory"
+            raise UserError(f"{node.id} cannot restart: {why}; name other nodes, as in dida restart workers")
+    return sorted(nodes, key=lambda node: (is_ready[node.id], ORDER.index(node.role)))
+
+
+@frozen
+class Replacer:
+    """Replaces running nodes with those of a layout."""
+
+    _control: Control
+    _folder: Path
+    _project: Project
+    _layout: Layout
+    _options: Sequence[str]
+    _in_cluster: bool
+    _reporter: Reporter
+
+    def replace(self, node: Node, guard: Guard = nullcontext) -> None:
+        """Stop a node if it runs, start it, and wait until it is ready. Raises DidaError."""
+        control, layout, options = self._control, self._layout, self._options
+        stand_in = StandIn(control, self._folder, self._project, self._reporter.say)
+        with guard(f"{node.id} is started again first; another Ctrl-C leaves it down"):
+            for entry in (entry for entry in control.table().nodes if entry.id == node.id):
+                if entry.state != "ended":
+                    self._reporter.say(f"stopping {node.id}")
+                if error := control.stop(entry, on_long_drain=lambda: stand_in.start(node, layout, options)):
+                    self._reporter.warn(error)
+            control.start(layout, [node], options)
+            if stand_in.id:  # an interruption must not leave it behind
+                try:
+                    self._await_ready(node)
+                finally:
+                    if error := stand_in.stop():
+                        self._reporter.warn(error)
+                return
+        self._await_ready(node)
+
+    def _await_ready(self, node: Node) -> None:
+        control, app = self._control, self._project.app
+        peers = [
+            it for it in control.table().nodes if it.role == "storage" and it.id != node.id and it.state != "ready"
+        ]
+        if node.role == "storage" and peers and not self._in_cluster:  # it may be unable to serve without them
+            control.await_ready([node], ["storage"], 5.0)
+            return
+        try:
+            control.await_ready([node], app=app)
+            for text in control.check_imports([node], app):
+                self._reporter.warn(f"warning: {text}")
+        except Unavailable as problem:
+            raise Unavailable(f"{problem.words[0]}; no further node was restarted") from None
+
+
+def _retire(control: Control, layout: Layout, what: str, reporter: Reporter) -> None:
+    """Stop the workers and schedulers that the settings no longer ask for."""
+    wanted = {node.id for node in layout.nodes}
+    for entry in control.table().nodes:
+        is_surplus = entry.role == "worker" or (entry.role, what) == ("scheduler", "all")
+        if is_surplus and entry.id not in wanted and not entry.owner:
+            reporter.say(f"stopping {entry.id}, which is no longer needed")
+            if error := control.stop(entry, forget=True):
+                reporter.warn(error)

@@ -1,0 +1,56 @@
+"""A PCS that stalls on a busy machine does not fail the start."""
+
+import pytest
+
+from dida.addresses import Address
+from dida.errors import TimedOut, Unreachable
+from dida.supervisor import control
+from dida.supervisor.layout import Layout, Node
+from dida.wire.messages import Ok
+from tests.support.reporter import RecordingReporter
+
+WORKER = Node("worker", "w1", Address("localhost", 1))
+READY = {"number": 1, "nodes": [{"id": "w1", "role": "worker", "url": "localhost:1", "pid": 1, "state": "ready"}]}
+
+
+class StalledPcs:
+    """Fails the first connection with an error, and takes `delay` seconds for each reply, in virtual time."""
+
+    def __init__(self, delay, error=None):
+        self.now = 0.0
+        self.received = []
+        self._delay = delay
+        self._errors = [error] if error else []
+
+    def ask(self, address, request, timeout):
+        if self._errors:
+            try:
+                raise self._errors.pop()
+            except OSError:
+                raise Unreachable("cannot connect") from None
+        self.received.append(type(request).__name__)
+        self.now += min(timeout, self._delay)
+        if timeout < self._delay:
+            raise TimedOut("no reply")
+        return Ok((), READY)
+
+
+def start(pcs, monkeypatch):
+    monkeypatch.setattr(control, "Connections", lambda access: pcs)
+    monkeypatch.setattr(control, "monotonic", lambda: pcs.now)
+    client = control.Control(WORKER.address, "", RecordingReporter())
+    client.start(Layout(WORKER, [WORKER], [], []), [WORKER], [])
+    client.await_ready([WORKER])
+
+
+def test_a_late_handshake_and_late_replies_are_awaited(monkeypatch):
+    pcs = StalledPcs(20, TimeoutError())
+    start(pcs, monkeypatch)
+    assert pcs.received == ["Start", "WatchNodes"]
+
+
+def test_a_pcs_that_is_dead_or_never_replies_fails_the_start(monkeypatch):
+    with pytest.raises(Unreachable):
+        start(StalledPcs(0, ConnectionRefusedError()), monkeypatch)
+    with pytest.raises(TimedOut):
+        start(StalledPcs(1000), monkeypatch)
