@@ -13,8 +13,12 @@ import click
 from dida.cli.output import FORMS, warn
 from dida.errors import DidaError, TimedOut, Unavailable
 from dida.project.config import CONFIG, Project, load
-from dida.project.locate import PROFILE, certificate_for, of_cluster, of_profile, preferred, project_root
-from dida.project.state import FOLDER, read_state, running_pid
+from dida.project.locate import (
+    PROFILE,
+    Location,
+    locate,
+)
+from dida.project.state import FOLDER, running_pid
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -43,33 +47,27 @@ def asks(command: F) -> F:
 
 def urls_of(given: str | None) -> list[str]:
     """Return the URLs to ask, one after the other: the one that was given, or else those of the system nearby."""
-    root, profile = project_root(Path.cwd()), profile_path()
-    if given:
-        _use(certificate_for([given], root, profile))
-        return [given]
-    if (cluster := of_cluster(root)) is not None:
-        _use(cluster.tls)
-        return cluster.urls
-    if root is not None and (state := read_state(root / FOLDER)) is not None:
-        _use(state.tls)
-        if running_pid(root / FOLDER) is not None:
-            own = _identify(state.urls, state.project, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
-        elif not (own := _identify(state.urls, str(root), IDENTIFY_TIMEOUT)):
-            raise Unavailable(f"the system of {root} is not running: start it with dida up, or give --url")
-        return sorted(state.urls, key=lambda url: url not in own)
-    if (saved := of_profile(profile)) is not None:
-        if root is not None and load(root / CONFIG, Project).cluster is None:
-            warn(f"this project has no running system: using {saved.urls[0]} from {PROFILE}")
-        _use(saved.tls)
-        return saved.urls
-    if root is not None:
-        _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT, guessed=True)
-    return [DEFAULT]
+    urls = [given] if given else []
+    found = locate(urls, None, Path.cwd(), profile=PROFILE, url_variable=False, profile_in_any_project=True)
+    if found.tls:
+        os.environ["DIDA_TLS"] = found.tls
+    if (root := found.root) is not None:
+        if found.source == "supervisor":
+            return _own_nodes_first(found, root)
+        if found.source == "profile" and load(root / CONFIG, Project).cluster is None:
+            warn(f"this project has no running system: using {found.urls[0]} from {PROFILE}")
+        if found.source == "nowhere":
+            _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT, guessed=True)
+    return found.urls or [DEFAULT]
 
 
-def _use(certificate: str) -> None:
-    if certificate:
-        os.environ["DIDA_TLS"] = preferred(certificate)
+def _own_nodes_first(found: Location, root: Path) -> list[str]:
+    """Sort the URLs that a supervisor has recorded. Raises Unavailable if its system is gone."""
+    if running_pid(root / FOLDER) is not None:
+        own = _identify(found.urls, found.owner, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
+    elif not (own := _identify(found.urls, str(root), IDENTIFY_TIMEOUT)):
+        raise Unavailable(f"the system of {root} is not running: start it with dida up, or give --url")
+    return sorted(found.urls, key=lambda url: url not in own)
 
 
 def _identify(urls: list[str], project: str, timeout: float, guessed: bool = False) -> list[str]:

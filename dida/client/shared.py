@@ -18,10 +18,9 @@ from dida.client.membership import renewing
 from dida.client.outcomes import may_have_begun
 from dida.client.sync import Client, Driver
 from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable, UnknownOutcome
-from dida.project.config import CONFIG
-from dida.project.locate import FOLDER, locate, of_cluster, read_state
+from dida.project.locate import locate, project_near
 from dida.protocols.clock import monotonic
-from dida.security.client import TLS, Access
+from dida.security.client import Access
 from dida.wire.durable import NO_QUEUE
 from dida.wire.messages import Error, Reply, Status
 from dida.wire.options import options_of
@@ -166,33 +165,18 @@ def _share(destination: Destination, new: tuple[Conversation, Driver]) -> tuple[
 
 
 def _connect(destination: Destination) -> tuple[Conversation, Driver]:
-    given = destination.url or tuple(filter(None, [os.environ.get("DIDA_URL")]))
-    project = _project_directory(destination.directory)
-    state = read_state(project / FOLDER) if project else None
-    found = locate(given, destination.tls, project)
-    urls, tls = found.urls or [DEFAULT_URL], found.tls
-    if given and not destination.tls and state and state.tls and os.environ.get(TLS) == os.path.dirname(state.tls):
-        tls = state.tls  # the workers of `dida up` have the authority, but not this certificate
+    found = locate(destination.url, destination.tls, project_near(destination.directory), own_certificate=True)
+    urls = found.urls or [DEFAULT_URL]
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, destination.timeout)
-    drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(tls, destination.token), talk.nodes.servers))
+    drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(found.tls, destination.token), talk.nodes.servers))
     try:
         drive(talk.find(timeout=destination.timeout / min(len(urls), 2)))
-        is_local = not (given or of_cluster(project)) and (state or not found.urls)
-        if project and is_local and talk.nodes.schedulers:
-            _check_owner(drive(talk.ask_leader(Status())).object.get("project"), state.project if state else project)
+        if found.root and found.source in ("supervisor", "nowhere") and talk.nodes.schedulers:
+            _check_owner(drive(talk.ask_leader(Status())).object.get("project"), found.owner or found.root)
     except BaseException:
         drive.connections.close()
         raise
     return talk, drive
-
-
-def _project_directory(directory: str) -> Path | None:
-    """Prefer the project in which `dida up` has run: in a deployment, the given directory is only a copy."""
-    found: list[Path] = []
-    for start in (Path(each).resolve() for each in (directory, os.curdir) if each):
-        places = (start, *start.parents)
-        found += [each for each in places if os.path.isfile(each / CONFIG) or os.path.isdir(each / FOLDER)][:1]
-    return max(found, key=lambda each: os.path.isdir(each / FOLDER), default=None)
 
 
 def _check_owner(owner: str | None, project: str | Path) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from dida import decoding
 from dida.addresses import entry_address
@@ -53,6 +53,12 @@ class Location(Struct, frozen=True):
 
     urls: list[str]
     tls: str = ""
+    source: Literal["given", "cluster", "supervisor", "profile", "nowhere"] = "given"
+    """What has named the URLs."""
+    root: Path | None = None
+    """The project in which the search began."""
+    owner: str = ""
+    """The project's directory as its supervisor has recorded it, which its nodes report too."""
 
 
 def read_state(folder: Path) -> SystemState | None:
@@ -79,7 +85,7 @@ def of_cluster(root: Path | None) -> Location | None:
 
     if (machine := (folder := MachineFolder(path)).read()) is None:
         return None
-    return Location(machine.entry_points(), str(folder.certificate(machine.client_id)))
+    return Location(machine.entry_points(), str(folder.certificate(machine.client_id)), "cluster")
 
 
 def of_profile(path: Path) -> Location | None:
@@ -88,11 +94,11 @@ def of_profile(path: Path) -> Location | None:
         return None
     urls = [profile.url] if isinstance(profile.url, str) else profile.url
     if not profile.tls:
-        return Location(urls)
+        return Location(urls, "", "profile")
     certificate = path.parent / os.path.expanduser(profile.tls)
     if certificate.parent == path.parent / MEMBERSHIP:
         urls = _with_current_servers(urls, certificate.parent)
-    return Location(urls, str(certificate))
+    return Location(urls, str(certificate), "profile")
 
 
 def _with_current_servers(urls: list[str], membership: Path) -> list[str]:
@@ -122,21 +128,65 @@ def preferred(certificate: str) -> str:
     return certificate if not given or is_its_folder else given
 
 
-def locate(urls: Sequence[str], tls: str | None, start: Path | None = None) -> Location:
-    """Complete what `connect` was given. Its URLs are empty if no system is known. `start`: a project's directory."""
-    given = list(urls or filter(None, [os.environ.get("DIDA_URL")]))
+def project_near(directory: str) -> Path | None:
+    """Return the project around a directory or around the working directory.
+
+    That in which `dida up` has run is preferred, because in a deployment the given directory is only a copy.
+    """
+    roots = [project_root(Path(each).resolve()) for each in (directory, os.curdir) if each]
+    return max(filter(None, roots), key=lambda root: os.path.isdir(root / FOLDER), default=None)
+
+
+def locate(
+    urls: Sequence[str],
+    tls: str | None,
+    start: Path | None = None,
+    *,
+    profile: Path = PROFILE,
+    url_variable: bool = True,
+    profile_in_any_project: bool = False,
+    own_certificate: bool = False,
+) -> Location:
+    """Find the system of a client, a command or an adapter. The URLs of the result are empty if none is known.
+
+    The order is: `urls`, DIDA_URL, the cluster that the project around `start` has joined, its `dida up`, the profile.
+    The defaults are those of `dida.connect`. The other callers differ as follows:
+
+    - Commands turn off `url_variable`, since they read DIDA_URL as the default of `--url`, if they have that option.
+    - Commands set `profile_in_any_project`. A program in a project without `[cluster]` never uses the profile, so that
+      it does not reach another system while its own is down.
+    - Adapters set `own_certificate`. They also run in the workers of `dida up`, which are given the URL and the
+      authority, but not the certificate of the project's user.
+    """
+    given = list(urls)
+    if not given and url_variable and os.environ.get("DIDA_URL"):
+        given = [os.environ["DIDA_URL"]]
     if given and (tls or os.environ.get(TLS)) and start is None:
         return Location(given, tls or "")
     try:
         root = project_root(start or Path.cwd())
     except FileNotFoundError:  # the working directory was removed
         root = None
-    profile = Path(os.path.expanduser(PROFILE))
+    profile = Path(os.path.expanduser(profile))
     if given:
-        return Location(given, tls or preferred(certificate_for(given, root, profile)))
-    found = of_cluster(root)
-    if found is None and root is not None and (state := read_state(root / FOLDER)) is not None:
-        found = Location(state.urls, state.tls)
-    elif found is None and (root is None or load(root / CONFIG, Project).cluster):
-        found = of_profile(profile)  # a project whose own system is down must not reach another one
-    return Location(found.urls, tls or preferred(found.tls)) if found else Location([], tls or "")
+        if not tls and own_certificate and root is not None:
+            tls = _own_certificate(root)
+        return Location(given, tls or preferred(certificate_for(given, root, profile)), root=root)
+    found = of_cluster(root) or _of_supervisor(root)
+    if found is None and (profile_in_any_project or root is None or load(root / CONFIG, Project).cluster):
+        found = of_profile(profile)
+    if found is None:
+        return Location([], tls or "", "nowhere", root)
+    return structs.replace(found, tls=tls or preferred(found.tls), root=root)
+
+
+def _of_supervisor(root: Path | None) -> Location | None:
+    if root is None or (state := read_state(root / FOLDER)) is None:
+        return None
+    return Location(state.urls, state.tls, "supervisor", owner=state.project)
+
+
+def _own_certificate(root: Path) -> str:
+    """Return the certificate of the project's user, if DIDA_TLS names only its directory."""
+    own = _of_supervisor(root)
+    return own.tls if own is not None and os.environ.get(TLS) == os.path.dirname(own.tls) else ""

@@ -33,7 +33,6 @@ from dida.pcs.log_folder import LogFolder
 from dida.pcs.node import PcsNode
 from dida.pcs.processes import LineWriter
 from dida.pcs.table import Processes
-from dida.project.files import StateFolder
 from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import NodeOptions, NodeService, default_reactor, number
 from dida.services.ports import fail
@@ -175,6 +174,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         _attach(reactor, node)
     if options["project"]:
         from dida.pcs.backups import BackupPort
+        from dida.project.files import StateFolder
 
         node.backups = BackupPort(StateFolder.of_project(Path(options["project"])).path)
     if options["vanished"]:

@@ -23,6 +23,7 @@ class Claim(Duty):
     """The duty that keeps a server's note in the store at `place` up to date."""
 
     name = "mark the blob store as this cluster's"
+    grace = 90.0  # a new store exists only once the scheduler has started
 
     def __init__(self, folder: MachineFolder, place: str) -> None:
         self._folder = folder

@@ -4,7 +4,8 @@ import json
 import os
 import signal
 
-from tests.system.test_up import dida, free_port, until
+from tests.system.test_up import dida
+from tools.harness.nodes import free_port, until
 
 
 def test_an_unwritable_roster_degrades_the_status_even_after_the_pcs_is_replaced(tmp_path):
