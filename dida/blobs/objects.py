@@ -6,6 +6,9 @@ R2 and GCS accept one write a second to a key, and many steps may store the same
 name have the same purpose, so a write that was refused is done as soon as somebody else's has succeeded.
 
 S3 reports times in whole seconds. `touch` therefore writes the exact time into the object.
+
+A bucket with Object Lock requires a checksum with each upload, which not every compatible server supports. So checksums
+are sent once the server has asked for one.
 """
 
 from __future__ import annotations
@@ -27,12 +30,12 @@ from typing import IO, TYPE_CHECKING, BinaryIO
 from dida.blobs.files import PARTIAL, RESOLUTION, Draft
 from dida.blobs.forking import outside_parent
 from dida.blobs.ranges import RANGE, SLOWEST, RangeReader
-from dida.blobs.s3_errors import is_transient, reason
+from dida.blobs.s3_errors import is_transient, needs_checksum, reason
 from dida.errors import StorageFull, Unavailable, UserError
 from dida.text import escape_controls
 
 if TYPE_CHECKING:
-    from obstore.store import S3Store
+    from obstore.store import S3Config, S3Store
 
 CONNECT_TIMEOUT = timedelta(seconds=5)
 REQUEST_TIMEOUT = timedelta(seconds=60)
@@ -78,10 +81,13 @@ class Bucket:
             raise UserError(f"the {what} {url} needs obstore: pip install '.[s3]' in DIDA's source directory")
         self.where = url
         self._bucket, self._prefix = found[1], found[2].lstrip("/")
-        self._stores: dict[tuple[timedelta, timedelta | None, bool], S3Store] = {}
+        self._sends_checksums = False
+        self._stores: dict[tuple[timedelta, timedelta | None, bool, bool], S3Store] = {}
         """A client for each timeout and retry timeout, which obstore cannot set for a single request."""
 
-    def _connect(self, timeout: timedelta, retry_timeout: timedelta | None, is_upload: bool) -> S3Store:
+    def _connect(
+        self, timeout: timedelta, retry_timeout: timedelta | None, is_upload: bool, checksums: bool
+    ) -> S3Store:
         from obstore.store import S3Store
 
         if not any(all(map(os.environ.get, names)) for names in CREDENTIALS):
@@ -93,9 +99,11 @@ class Bucket:
         name = next(filter(os.environ.__contains__, ENDPOINTS), "")
         if name and not _SERVER.fullmatch(os.environ[name]):
             raise Unavailable(f"cannot use the {self._what} {self.where}: {name} must be like https://HOST:PORT")
+        config: S3Config = {"checksum_algorithm": "SHA256"} if checksums else {}
         return S3Store(
             self._bucket,
             prefix=self._prefix or None,
+            config=config,
             disable_bulk_delete=True,  # not every server has it, and objects are deleted one at a time anyway
             client_options={
                 "allow_http": os.environ.get(name, "").startswith("http://"),
@@ -125,7 +133,7 @@ class Bucket:
                 ' with "spawn", or connect through the gateway'
             )
         try:
-            settings = _timeout(sent + received), retry_timeout, sent > SLOWEST
+            settings = _timeout(sent + received), retry_timeout, sent > SLOWEST, self._sends_checksums
             if settings not in self._stores:
                 self._stores[settings] = self._connect(*settings)
             yield self._stores[settings]
@@ -146,13 +154,27 @@ class Bucket:
     def upload(self, name: str, source: IO[bytes] | bytes, size: int) -> None:
         """Create or replace an object, a few parts at a time."""
         if size > PART:
-            part = max(PART, size // MAX_PARTS + 1)
-            with self._client(PART_RETRY_TIMEOUT, sent=CONCURRENT_PARTS * part) as client:
-                client.put(name, source, chunk_size=part, max_concurrency=CONCURRENT_PARTS)
+            self._put_parts(name, source, max(PART, size // MAX_PARTS + 1))
         else:
             with _temporary_errors():
                 data = source if isinstance(source, bytes) else source.read()
             self._put(name, lambda: data)
+
+    def _put_parts(self, name: str, source: IO[bytes] | bytes, part: int) -> None:
+        from obstore.exceptions import BaseError
+
+        has_checksum = self._sends_checksums
+        with self._client(PART_RETRY_TIMEOUT, sent=CONCURRENT_PARTS * part) as client:
+            try:
+                client.put(name, source, chunk_size=part, max_concurrency=CONCURRENT_PARTS)
+                return
+            except BaseError as problem:
+                if has_checksum or not needs_checksum(problem):
+                    raise
+            if not isinstance(source, bytes):
+                source.seek(0)
+        self._sends_checksums = True
+        self._put_parts(name, source, part)
 
     def _put(self, name: str, content: Callable[[], bytes]) -> None:
         """Write an object in one request. Repeat that until it succeeds, or until another writer has succeeded."""
@@ -163,11 +185,15 @@ class Bucket:
         versions: set[object] = set()
         while True:
             data = content()
+            has_checksum = self._sends_checksums
             with self._client(None, sent=len(data)) as client:
                 try:
                     client.put(name, data, use_multipart=False)
                     return
                 except BaseError as problem:
+                    if not has_checksum and needs_checksum(problem):
+                        self._sends_checksums = True
+                        continue
                     ends = min(ends, monotonic() + RETRY_TIMEOUT.total_seconds())
                     if not is_transient(problem) or monotonic() > ends:
                         raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from html import unescape
 
 from dida.text import escape_controls
 
@@ -28,27 +29,43 @@ def is_transient(problem: Exception) -> bool:
     return "error sending request" in text or _status(text) in (408, 429) or _status(text) >= 500
 
 
+def _message(text: str) -> str:
+    """Return the server's own explanation as one line, if it gives one."""
+    found = re.search(r"<Message>([^<]*)</Message>", text)
+    return escape_controls(" ".join(unescape(found[1]).split())[:300]) if found else ""
+
+
+def needs_checksum(problem: Exception) -> bool:
+    """Return True if the server may have refused an upload because it had no checksum."""
+    text = str(problem)
+    return _status(text) == 400 and re.search(r"(?i)content-?md5|checksum|object lock", text) is not None
+
+
 def reason(problem: Exception) -> str:
     """Return one line for an error, which has dozens."""
     text = str(problem)
     status = _status(text)
     reply = _reply(text)
+    message = _message(text)
+    said = f"{reply} ({message})" if message else reply
     if reply == "NoSuchBucket":
         return "there is no such bucket: create it"
     if reply == "PermanentRedirect" or "incorrectly configured region" in text:
         return "the bucket is in another region: set AWS_REGION"
     if reply == "RequestTimeTooSkewed":
-        return f"it replies {reply}: set this machine's clock"
+        return f"it replies {said}: set this machine's clock"
     if reply == "SlowDown" or status == 429:
-        return f"it limits the rate of requests, and keeps replying {reply}: try again later"
+        return f"it limits the rate of requests, and keeps replying {said}: try again later"
     if status >= 500 or reply == "InternalError":
-        return f"the server has a problem, and keeps replying {reply}: check it, or try again later"
+        return f"the server has a problem, and keeps replying {said}: check it, or try again later"
     if "TimedOut" in text or reply == "RequestTimeout" or status == 408:
         return "it does not reply in time"
+    if reply == "InvalidObjectState":
+        return f"it replies {said}: restore the archived object, and check the bucket's lifecycle rules"
     if reply in ("AccessDenied", "403 Forbidden"):
-        return f"it replies {reply}: check the bucket and the AWS_* variables, and allow {_RIGHTS}"
+        return f"it replies {said}: check the bucket and the AWS_* variables, and allow {_RIGHTS}"
     if reply:
-        return f"it replies {reply}: check the bucket and the AWS_* variables"
+        return f"it replies {said}: check the bucket and the AWS_* variables"
     unreachable = re.search(r"(https?://[^/\s]+).*error sending request", text)
     if unreachable:
         return f"cannot connect to {unreachable[1]}: check the server and AWS_ENDPOINT_URL"
