@@ -114,7 +114,8 @@ class Repository:
             self.files = Bucket(place, WHAT)
             self.contents = Bucket(f"{place.rstrip('/')}/contents", WHAT)
         elif not place or (looks_like_no_directory(place) and not os.path.isdir(place)):
-            raise UserError(f"invalid {WHAT} {shown(place)}: give a directory or s3://BUCKET/PREFIX, without variables")
+            advice = "give a local or mounted directory or s3://BUCKET/PREFIX, without variables"
+            raise UserError(f"invalid {WHAT} {shown(place)}: {advice}")
         else:
             place = os.path.expanduser(place)
             self.files = Directory(place, "", WHAT, is_private=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from pathlib import Path
 
@@ -15,6 +16,7 @@ _WHOLE_KEY = re.compile(_HEADER + rb"""(?:\\[nr]|[\s"'+,b]){0,100}(?:Proc-Type:|
 _KEY_HEADER = re.compile(rb"^[ \t]*" + _HEADER + rb"|" + _HEADER + rb"(?:\\r)?\\n[A-Za-z0-9+/]", re.MULTILINE)
 _TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(OF_PEOPLE)}) ".encode())
 _TOKEN = re.compile(rb"[\w-]{43}\s*")
+_BACKUP_FILE = re.compile(r"([0-9]{6,}-[0-9a-f]{6})\.(json|records-[0-9]+|history|blobs|open|pruning)")
 _SQLITE = b"SQLite format 3\0"
 _DATABASE_SUFFIXES = (".sqlite", ".sqlite3")
 
@@ -43,6 +45,18 @@ def _belongs_to_database(path: Path) -> bool:
         return False
     with database.open("rb") as file:
         return file.read(len(_SQLITE)) == _SQLITE
+
+
+def is_backup(path: Path) -> bool:
+    """Return True for a destination of backups (`dida.backup.repository`), or their part of a shared directory."""
+    if _BACKUP_FILE.fullmatch(path.name):
+        return os.path.isdir(path.parent / "contents")
+    if path.name == "contents" and any(map(_BACKUP_FILE.fullmatch, os.listdir(path.parent))):
+        return True
+    if not os.path.isdir(path / "contents"):
+        return False
+    names = [name for name in os.listdir(path) if name != "contents" and not name.startswith(("partial-", "."))]
+    return bool(names) and all(map(_BACKUP_FILE.fullmatch, names))
 
 
 def is_data_directory(directory: Path) -> bool:

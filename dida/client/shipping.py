@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from dida.client.gitignore import GitIgnore
 from dida.client.include import Include
 from dida.client.own_package import with_project_as_dot
-from dida.client.sensitive import is_data_directory, sensitive_file
+from dida.client.sensitive import is_backup, is_data_directory, sensitive_file
 from dida.errors import BadRequest
 from dida.project.config import CONFIG, Project, load
 from dida.wire.app import APP, APP_FILE, App
@@ -47,6 +47,8 @@ def _files(folder: Path, above: tuple[Path, ...]) -> Iterator[Path]:
             continue
         real = path.resolve()
         if not real.is_relative_to(above[0]):  # workers do not follow such links either
+            continue
+        if is_backup(real):
             continue
         if path.is_file():
             yield path
@@ -250,6 +252,8 @@ class AppFiles:
     def _reason_to_withhold(self, name: str, ignorable: bool) -> str:
         path = self._project / name
         if not path.is_symlink():
+            if is_backup(path):
+                return "a backup"
             real = os.path.realpath(path)
             return self._named.get(real) or ("a data directory" if path.is_dir() and is_data_directory(path) else "")
         if is_outside(target := os.path.relpath(path.resolve(), self._project)):
