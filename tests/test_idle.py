@@ -2,7 +2,6 @@
 
 import re
 
-import pytest
 from twisted.internet.task import Clock
 
 from dida.pcs.output_polling import OutputPolling
@@ -52,15 +51,12 @@ def test_output_is_read_often_only_while_nodes_print():
 def test_the_backup_schedule_parses_its_settings_only_when_they_change(tmp_path, monkeypatch):
     parsed, plans = [], []
     load = schedule.load
-    keeps = iter([3, 3, 4, 4])
-
-    def save(seconds):
-        (tmp_path / "dida.toml").write_text(f'[backup]\nto = "{tmp_path}/b"\nevery = "1h"\nkeep = {next(keeps)}\n')
-
-    monkeypatch.setattr(schedule, "sleep", save)
     monkeypatch.setattr(schedule, "load", lambda *arguments: parsed.append(1) or load(*arguments))
     monkeypatch.setattr(schedule.Schedule, "tick", lambda self, plan, now: plans.append(plan and plan.keep))
-    with pytest.raises(StopIteration):
-        schedule.Schedule(tmp_path / ".dida", None, "", print).run()
+    duty = schedule.Schedule(tmp_path / ".dida", None, "", None)
+    duty.run_once(0.0)
+    for keep in (3, 3, 4, 4):
+        (tmp_path / "dida.toml").write_text(f'[backup]\nto = "{tmp_path}/b"\nevery = "1h"\nkeep = {keep}\n')
+        duty.run_once(0.0)
     assert plans == [None, 3, 3, 4, 4]
     assert len(parsed) == 3

@@ -2,7 +2,8 @@
 
 The history is copied first, so it shows no run as done whose writes the records lack. Durable runs that end in between
 are still in the ledger. The blobs come last, and the store is held against the sweep from the start. All blobs in the
-store are copied, because an application may keep a reference to one anywhere.
+store are copied, because an application may keep a reference to one anywhere. Those that the store has lost are
+carried forward from earlier backups.
 """
 
 from __future__ import annotations
@@ -11,19 +12,33 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import chain
 
 from msgspec import json
 
 from dida.addresses import Address
 from dida.backup.encryption import PASSPHRASE, encrypt
+from dida.backup.health import lost_blobs, lost_keys, possibly_unmounted
 from dida.backup.progress import Progress, leased
-from dida.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of, scratch_tables
+from dida.backup.repository import (
+    Group,
+    Manifest,
+    MissingFile,
+    Repository,
+    chunks_in,
+    copy_checked,
+    hash_of,
+    scratch_tables,
+)
 from dida.backup.source import Source
+from dida.backup.vanished import VanishedBlobs
 from dida.blobs.files import Files
 from dida.blobs.references import digests_in
 from dida.blobs.store import HOLD, HOLD_SECONDS, store_at
+from dida.blobs.sweep import RENEWAL
 from dida.errors import Damaged, DidaError, Unavailable, UserError
 from dida.protocols.clock import monotonic, sleep, time_of_day
+from dida.replication.keys import LEDGER
 from dida.wire.backups import BackupBlobs, Setup
 from dida.wire.history import DELETED
 from dida.wire.runs import FindBlobs
@@ -36,10 +51,27 @@ WITHOUT_SETUP = "the backup has no settings or keys, since no PCS of dida up was
 _NEW_BYTES = "SELECT total(size) FROM (SELECT * FROM wanted EXCEPT SELECT * FROM stored)"
 
 
-def is_made(repository: Repository, system: str, scheduled: float) -> bool:
-    """Return True if a system's newest scheduled backup is the one for that nominal time."""
-    times = (it.scheduled for it in repository.newest_first() if it.setup.system == system and it.scheduled is not None)
-    return next(times, None) == scheduled
+def is_made(repository: Repository, system: str, scheduled: float, has_passphrase: bool) -> bool:
+    """Return True if a system's newest scheduled backup is the one for that nominal time.
+
+    One that has lost the keys does not count for a server that has the passphrase, which therefore repeats it.
+    """
+    times = (it.scheduled for it in backups_of(repository, system) if it.scheduled is not None)
+    if next(times, None) != scheduled:
+        return False
+    return not (has_passphrase and lost_keys(backups_of(repository, system), repository.where))
+
+
+def backups_of(repository: Repository, system: str) -> Iterator[Manifest]:
+    """Return the readable backups of a system, newest first."""
+    return (backup for backup in repository.newest_first() if backup.setup.system == system)
+
+
+def _may_have_expired(previous: Manifest, groups: Iterable[Group], grace: float) -> bool:
+    """Return False if a blob that was kept at the previous backup must still be there, even if it was deleted."""
+    if [group.lineage for group in previous.groups] != [group.lineage for group in groups]:
+        return True  # The system was recovered, or has begun afresh.
+    return not 0 <= time_of_day() - previous.time < (1 + RENEWAL) * grace
 
 
 class Creation:
@@ -73,11 +105,16 @@ class Creation:
         with ExitStack() as stack:
             lease_checks = [self._open(stack, setup)]
             db = stack.enter_context(scratch_tables("wanted", "stored", "named"))
+            vanished = VanishedBlobs(db, self._repository)
+            grace = None  # A scheduler of release 0.4 reports no grace period, leases or needed blobs.
             if holder:
                 hold = partial(source.ask, holder, BackupBlobs("hold", self._name))
                 release = partial(source.ask, holder, BackupBlobs("release", self._name), 5.0)
                 lease_checks.append(stack.enter_context(leased(hold, release)))
+                grace = hold().get("grace")
             self._list_blobs(holder, db)  # a blob may stop being kept right after the snapshot
+            needed = source.blob_files(holder, self._name, "needed") if holder and grace is not None else ()
+            vanished.expect(digest for digest, _ in needed)
             with self._progress.stage("copying the history"):
                 self._write("history", self._progress.counted(self._history(leader)))
             groups = source.begin_snapshots(self._name)
@@ -85,8 +122,12 @@ class Creation:
             self._list_blobs(holder, db)
             with self._progress.stage("copying the records"):
                 for number, node in enumerate(groups, 1):
-                    self._write(f"records-{number}", self._progress.counted(self._records(node, db)))
-            self._write("blobs", self._copy_blobs(holder, location, db) if holder else ())
+                    self._write(f"records-{number}", self._progress.counted(self._records(node, db, vanished)))
+            files: Iterable[tuple[str, str, int]] = ()
+            if holder:
+                carried = self._carry_forward(holder, vanished, setup.system, groups.values(), grace)
+                files = chain(self._copy_blobs(holder, location, db, vanished), carried)
+            self._write("blobs", self._blob_lines(files, db) if holder else ())
             manifest = Manifest(
                 name=self._name,
                 time=time,
@@ -98,20 +139,25 @@ class Creation:
                 runs=self._runs,
                 blobs=self._blobs,
                 blob_bytes=self._blob_bytes,
+                **vanished.summary(),
             )
             for check in lease_checks:
                 check()
-            if scheduled is not None and is_made(self._repository, setup.system, scheduled):
+            if scheduled is not None and is_made(self._repository, setup.system, scheduled, bool(passphrase)):
                 raise Unavailable("another server has made this backup meanwhile")
             self._hashes = {}  # a commit that reports a failure may still have happened, so the files must stay
             self._repository.commit(manifest)
+        if manifest.vanished_blobs:
+            self.warnings.append(lost_blobs(manifest, self._repository.where))
         return manifest
 
     def _open(self, stack: ExitStack, setup: Setup) -> Callable[[], None]:
         """Choose a name, and keep pruners away. Return the check of the lease."""
         repository = self._repository
+        if warning := possibly_unmounted(repository.where):
+            self.warnings.append(warning)
         repository.prepare()
-        last = next((it for it in repository.newest_first() if it.setup.system == setup.system), None)
+        last = next(backups_of(repository, setup.system), None)
         if last is not None and last.setup.generation.rank > setup.generation.rank:
             what = f"{repository.where} has backups of a later recovery of this system"
             raise UserError(f"{what}: stop this system, or choose another destination")
@@ -141,10 +187,13 @@ class Creation:
             self._runs += sum(ending != DELETED for _, _, ending, *_ in entries)
             yield json.encode(entries)
 
-    def _records(self, node: Address, db: sqlite3.Connection) -> Iterator[bytes]:
+    def _records(self, node: Address, db: sqlite3.Connection, vanished: VanishedBlobs) -> Iterator[bytes]:
         for part in self._source.snapshot(node, self._name):
-            newest = (versions[0][2] or "" for _, versions in part.get("records", ()))
-            db.executemany("REPLACE INTO named VALUES (?, 0)", ((it,) for text in newest for it in digests_in(text)))
+            for key, versions in part.get("records", ()):
+                if digests := digests_in(versions[0][2] or ""):
+                    db.executemany("REPLACE INTO named VALUES (?, 0)", zip(digests))
+                    if not key.startswith(LEDGER):
+                        vanished.on_record(digests)
             yield json.encode(part)
 
     def _list_blobs(self, scheduler: Address | None, db: sqlite3.Connection) -> None:
@@ -159,8 +208,10 @@ class Creation:
                 return files
         return None
 
-    def _copy_blobs(self, scheduler: Address, location: str, db: sqlite3.Connection) -> Iterator[bytes]:
-        """Copy the contents that the destination lacks, and yield a line for each file of the store."""
+    def _copy_blobs(
+        self, scheduler: Address, location: str, db: sqlite3.Connection, vanished: VanishedBlobs
+    ) -> Iterator[tuple[str, str, int]]:
+        """Copy the contents that the destination lacks, and yield the name, hash and size of each file of the store."""
         store = self._visible_store(location)
         contents = self._repository.contents
 
@@ -180,10 +231,28 @@ class Creation:
                             raise Damaged(f"the blob {name} is damaged in the blob store: replace or delete that file")
                         db.execute("REPLACE INTO stored VALUES (?, ?)", (digest, size))
                         self.copied_bytes += size
-                    db.execute("DELETE FROM named WHERE name = ?", (name,))
-                    self._blobs += is_blob
-                    self._blob_bytes += size
-                    yield json.encode((name, digest, size))
+                    vanished.on_saved(name, digest)
+                    yield name, digest, size
+
+    def _carry_forward(
+        self, scheduler: Address, vanished: VanishedBlobs, system: str, groups: Iterable[Group], grace: float | None
+    ) -> Iterator[tuple[str, str, int]]:
+        """Yield the same for the files that the store has lost, once the others are copied."""
+
+        def lease_time(digest: str) -> float:
+            return float(self._source.ask(scheduler, BackupBlobs("lease", self._name, digest))["time"])
+
+        previous = None if grace is None else vanished.load_previous(system)
+        may_have_expired = previous is None or _may_have_expired(previous, groups, grace or 0.0)
+        vanished.find(lease_time, previous.time if previous else 0.0, may_have_expired)
+        yield from vanished.copies()
+
+    def _blob_lines(self, files: Iterable[tuple[str, str, int]], db: sqlite3.Connection) -> Iterator[bytes]:
+        for name, digest, size in files:
+            db.execute("DELETE FROM named WHERE name = ?", (name,))
+            self._blobs += name == digest
+            self._blob_bytes += size
+            yield json.encode((name, digest, size))
         count, example = db.execute("SELECT count(*), min(name) FROM named").fetchone()
         if count:
             what = f"{count:,} of the blobs that records or runs name, such as {example}"

@@ -11,7 +11,7 @@ from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
@@ -161,11 +161,13 @@ class Source:
             if not page["more"]:
                 return
 
-    def blob_files(self, scheduler: Address, id: str) -> Iterator[tuple[str, int]]:
-        """Yield the name and size of each file in the blob store."""
+    def blob_files(
+        self, scheduler: Address, id: str, action: Literal["list", "needed"] = "list"
+    ) -> Iterator[tuple[str, int]]:
+        """Yield the name and size of each file in the blob store; or each blob that runs need, with a size of 0."""
         offset = 0
         while True:
-            page = self.ask(scheduler, BackupBlobs("list", id, offset=offset))["files"]
+            page = self.ask(scheduler, BackupBlobs(action, id, offset=offset))["files"]
             if not page:
                 return
             yield from page

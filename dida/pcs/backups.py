@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from secrets import token_hex
 from typing import Any
 
 import msgspec
@@ -18,9 +19,11 @@ from dida import decoding
 from dida.cluster.folder import TOKENS, MachineFolder
 from dida.cluster.generations import Generations, generation_of
 from dida.errors import BadRequest, UserError
+from dida.project.files import StateFolder
 from dida.protocols import tls
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.gate import Visit
+from dida.security.files import write
 from dida.text import decode_text
 from dida.wire.backups import Generation, Secrets, Setup
 from dida.wire.cluster import MAX_MEMBERS, Roster
@@ -47,6 +50,14 @@ class ScheduleState(Struct, frozen=True):
     """Why the last attempt failed."""
     has_backups: bool = False
     """True if the destination had a backup of this system at the last look."""
+    seen: tuple[str, ...] = ()
+    """The names of the newest backups that the destination has had."""
+    vanished_at: float | None = None
+    """The time at which those were found to be gone, while they still are."""
+    pruning_problem: str = ""
+    """Why this machine could not delete old backups."""
+    defects: tuple[str, ...] = ()
+    """What is wrong with the backups that were made, as sentences for the status."""
 
 
 def schedule_state(folder: Path) -> ScheduleState | None:
@@ -59,8 +70,29 @@ def schedule_state(folder: Path) -> ScheduleState | None:
 def system_name(folder: Path) -> str:
     """Return the name by which the project with that `.dida` is known in backups."""
     authority = _text(folder / "cluster" / "ca.pem")
-    origin = authority or ascii((socket.gethostname(), str(folder.resolve())))
-    return generation_of(folder).system or sha256(origin.encode()).hexdigest()[:12]
+    if recovered := generation_of(folder).system:
+        return recovered
+    if authority:
+        return _short_hash(authority)
+    return _text(StateFolder(folder).system_id).strip() or _derived_name(folder)
+
+
+def store_system_name(folder: Path, data: str | None) -> None:
+    """Give a one-machine system a lasting name before its nodes start. One that has run before keeps its name."""
+    files = StateFolder(folder)
+    if not _text(files.system_id).strip():
+        has_run = files.logs.exists() or (data is not None and os.path.isdir(os.path.join(data, "s1")))
+        name = _derived_name(folder) if has_run else token_hex(6)
+        write(files.system_id, f"{name}\n".encode())
+
+
+def _derived_name(folder: Path) -> str:
+    """Return the name that release 0.4 gives a one-machine system."""
+    return _short_hash(ascii((socket.gethostname(), str(folder.resolve()))))
+
+
+def _short_hash(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:12]
 
 
 def _text(path: Path) -> str:
@@ -133,7 +165,7 @@ class BackupPort:
         members = {
             "backup_to": state and state.to,
             "generation": self._generations.own().number,
-            "problems": [*filter(None, [self.overdue()]), *self._unknown_members()],
+            "problems": [*self._backup_problems(state), *self._unknown_members()],
         }
         return {name: value for name, value in members.items() if value}
 
@@ -142,11 +174,26 @@ class BackupPort:
         state = schedule_state(self._folder)
         if state is None or time_of_day() <= state.since + state.allowed:
             return ""
-        machine = self._membership.read()
-        what = f"the backup to {state.to} is overdue on {machine.name if machine else socket.gethostname()}"
+        what = f"the backup to {state.to} is overdue on {self._machine_name()}"
         if state.problem:
             return f"{what} ({state.problem}): correct that, and it is tried again"
         return f"{what}: check that every server can use that place, and try dida backup create {state.to}"
+
+    def _backup_problems(self, state: ScheduleState | None) -> Iterator[str]:
+        if state is None:
+            return
+        advice = "correct that, and it is tried again within a minute"
+        if overdue := self.overdue():
+            yield overdue
+        elif state.problem:
+            yield f"the backup to {state.to} has failed on {self._machine_name()} ({state.problem}): {advice}"
+        if state.pruning_problem:
+            yield f"old backups cannot be deleted from {state.to} ({state.pruning_problem}): {advice}"
+        yield from state.defects
+
+    def _machine_name(self) -> str:
+        machine = self._membership.read()
+        return machine.name if machine else socket.gethostname()
 
     def _unknown_members(self) -> Iterator[str]:
         machine = self._membership.read()

@@ -51,6 +51,8 @@ class StateFolder:
     """Exists until a join has finished."""
     recovering = _Entry("recovering")
     """Exists while a recovery is moving directories."""
+    system_id = _Entry("system-id")
+    """The name of a one-machine system in its backups."""
     backup_state = _Entry("backup.json")
     """The outcome of the scheduled backups."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from threading import Thread
 from typing import Any
@@ -38,7 +38,10 @@ async def history_page(archiver: Archiver | None, request: BackupHistory) -> Rep
 class BlobExport:
     """Answers `backup-blobs` in threads, since the store may hang."""
 
-    def __init__(self, reactor: Any) -> None:
+    def __init__(self, reactor: Any, grace: float = 0.0, needed: Callable[[], set[str]] = set) -> None:
+        """`grace` is the sweep's grace period in seconds, and `needed` returns the blobs that it spares for runs."""
+        self._grace = grace
+        self._needed = needed
         self._reactor = reactor
         self._threads = 0
         self._listings: dict[str, Iterator[tuple[str, int]]] = {}
@@ -48,6 +51,7 @@ class BlobExport:
         if self._threads >= MAX_THREADS:
             raise Unavailable("the blob store does not answer: check its mount")
         reply: Deferred[Any] = Deferred()
+        needed = self._needed() if request.action == "needed" and request.offset == 0 else ()
 
         def finish(result: Ok | Failure) -> None:
             self._threads -= 1
@@ -57,7 +61,7 @@ class BlobExport:
         def work() -> None:
             result: Ok | Failure
             try:
-                result = Ok((), self._perform(request, location))
+                result = Ok((), self._perform(request, location, needed))
             except OSError as problem:
                 result = Failure(Unavailable(f"cannot read the blob {request.name}: {problem.strerror}"))
             except Exception:  # noqa: BLE001 - it is passed on
@@ -68,20 +72,25 @@ class BlobExport:
         self._threads += 1
         return reply
 
-    def _perform(self, request: BackupBlobs, location: str) -> dict[str, Any]:
-        from dida.blobs.store import HOLD, is_content, store_at
+    def _perform(self, request: BackupBlobs, location: str, needed: Iterable[str] = ()) -> dict[str, Any]:
+        from dida.blobs.store import HOLD, LEASE, is_content, store_at
 
-        if not re.fullmatch(r"[0-9a-f-]+", request.id) or (request.action == "read" and not is_content(request.name)):
+        takes_name = request.action in ("read", "lease")
+        if not re.fullmatch(r"[0-9a-f-]+", request.id) or (takes_name and not is_content(request.name)):
             raise BadRequest("invalid id or name: use dida backup create")
         files = store_at(location).files
         if request.action == "hold":
             files.touch(HOLD + request.id)
-        elif request.action == "release":
+            return {"grace": self._grace}
+        if request.action == "lease":
+            return {"time": files.touched(request.name + LEASE)}
+        if request.action == "release":
             self._listings.pop(request.id, None)
             files.delete(HOLD + request.id)
-        elif request.action == "list":
+        elif request.action in ("list", "needed"):
             if request.offset == 0:
-                self._listings[request.id] = (each for each in files.sizes() if is_content(each[0]))
+                found = files.sizes() if request.action == "list" else ((digest, 0) for digest in needed)
+                self._listings[request.id] = (each for each in found if is_content(each[0]))
                 for abandoned in list(self._listings)[:-MAX_LISTINGS]:
                     self._listings.pop(abandoned, None)
             if request.id not in self._listings:

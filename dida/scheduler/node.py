@@ -49,6 +49,7 @@ from dida.scheduler.routing import Router
 from dida.scheduler.verbs import ClientVerbs
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
+from dida.scheduling.blobs import named_blobs, result_blobs
 from dida.scheduling.context import Context
 from dida.scheduling.effects import NewRole, RunEnded
 from dida.scheduling.election import LEADER_CHANGED, NotLeading
@@ -137,7 +138,9 @@ class SchedulerNode(ClientVerbs):
         saved = keeping.saved if keeping is not None else lambda id: None
         self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
         self._history = History(self.machine, self.driver, ended, self._archiver, saved, self._sweeper)
-        self._blob_export = BlobExport(reactor)
+        self._blob_export = BlobExport(
+            reactor, blob_grace, lambda: named_blobs(self.machine) | result_blobs(self.machine)
+        )
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._ticking = LoopingCall(self._tick)

@@ -1,21 +1,24 @@
-"""Makes the backups that a `[backup]` table asks for, in a thread of `dida up`.
+"""The duty that makes the backups that a `[backup]` table asks for.
 
 The nominal times are the multiples of `every`. The server whose scheduler leads makes the backup, and the destination
-itself says whether that of the current time exists. Every server watches the destination, and records what it sees.
+itself says whether that of the current time exists. Every server watches the destination, and records what it sees
+in a file. The PCS reports the problems in that file, so they outlast a restart.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextlib import closing, suppress
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec import json, structs
 
 from dida.addresses import Address
-from dida.backup.creation import Creation, is_made
+from dida.backup import health
+from dida.backup.creation import Creation, backups_of, is_made
 from dida.backup.progress import Progress
 from dida.backup.pruning import prune
 from dida.backup.repository import Repository
@@ -25,15 +28,20 @@ from dida.cluster.folder import MachineFolder
 from dida.cluster.generations import generation_of
 from dida.errors import DidaError, UserError, plain
 from dida.pcs.backups import SCHEDULE_STATE, ScheduleState, schedule_state, system_name
-from dida.project.config import CONFIG, Backup, Project, load
+from dida.project.config import CONFIG, Backup, Project, load, looks_like_no_directory
 from dida.project.locate import MEMBERSHIP, SystemState
-from dida.protocols.clock import monotonic, sleep, time_of_day
+from dida.protocols.clock import monotonic, time_of_day
 from dida.security.client import Access
 from dida.security.files import write
+from dida.supervisor.duties import Duty, describe
+from dida.supervisor.reporter import Reporter
 from dida.wire.messages import Status
 from dida.wire.settings import parse_duration
 
 MAX_RETRY_PAUSE = 60.0
+MAX_WATCH_PAUSE = 5.0
+"""The most seconds between two looks at a destination whose backup is awaited or has a defect."""
+REMEMBERED_BACKUPS = 10
 MIN_LATENESS = 10.0
 """Seconds by which a backup may always be late, which is enough for a failover."""
 MAX_CLOCK_LEAD = 300.0
@@ -64,6 +72,15 @@ def plan_of(table: Backup, in_cluster: bool, file: str = CONFIG) -> Plan:
     return Plan(table.to, every, table.keep)
 
 
+def review_table(table: Backup, in_cluster: bool, file: str = CONFIG) -> Iterator[str]:
+    """Yield warnings about a `[backup]` table that is probably mistaken. Raises UserError if it is invalid."""
+    plan = plan_of(table, in_cluster, file)
+    if not str(table.every).strip()[-1].isalpha():
+        yield f'{file} [backup]: every is taken for {plan.every:,g} seconds: add a unit, as in "90s" or "6h"'
+    if "://" not in plan.to and looks_like_no_directory(plan.to):
+        yield f"{file} [backup]: to is taken for a local directory of exactly that name: use a mounted path or a bucket"
+
+
 def current_plan(folder: Path) -> Plan | None:
     """Return the plan of the project with that `.dida`. A server without `[cluster]` has the one it joined with."""
     return _project_plan(folder, load(folder.parent / CONFIG, Project))
@@ -86,28 +103,31 @@ def _content(path: Path) -> bytes:
         return b""
 
 
-class Schedule:
-    """`folder` is the project's `.dida`, and `report` prints a line."""
+class Schedule(Duty):
+    """Makes the scheduled backups of the project whose `.dida` is `folder`, and follows changes to `dida.toml`."""
 
-    def __init__(self, folder: Path, system: SystemState, passphrase: str, report: Callable[[str], None]) -> None:
+    name = "make backups"
+    timeout = inf  # A backup may take hours. One that hangs becomes overdue.
+
+    def __init__(self, folder: Path, system: SystemState, passphrase: str, reporter: Reporter) -> None:
         self._folder = folder
         self._system = system
         self._passphrase = passphrase
-        self._report = report
+        self._reporter = reporter
         self._parsed: tuple[bytes, Project] | None = None
         """The content of `dida.toml` when it was last parsed, and the result."""
         self._plan: Plan | None = None
         self._done: tuple[Plan, float] | None = None
         self._retry: tuple[Plan | None, float] = None, 0.0
+        self._retry_pause = 0.0
+        self._inspected: tuple[Plan, list[str]] | None = None
+        """The backups that the saved state describes, whose manifests need not be read again."""
 
-    def run(self) -> None:
-        """Follow `dida.toml` until the process ends."""
-        while True:
-            with suppress(DidaError, OSError):  # the file is being edited, so the last plan holds
-                self._plan = _project_plan(self._folder, self._project())
-            with suppress(DidaError, OSError):  # the state cannot be saved, so the backup will become overdue
-                self.tick(self._plan, time_of_day())
-            sleep(1)
+    def run_once(self, now: float) -> None:
+        """Make a backup if one is due. Raises an error only if the outcome cannot be recorded."""
+        with suppress(DidaError, OSError):  # The file is being edited, so the last plan holds.
+            self._plan = _project_plan(self._folder, self._project())
+        self.tick(self._plan, now)
 
     def _project(self) -> Project:
         """Return the settings in `dida.toml`, which is parsed only if it has changed."""
@@ -127,56 +147,107 @@ class Schedule:
             self._done = None
             return
         due = now // plan.every * plan.every
-        if self._done == (plan, due) or (plan == self._retry[0] and monotonic() < self._retry[1]):
+        if plan == self._retry[0] and monotonic() < self._retry[1]:
             return
-        known = schedule_state(self._folder)
-        if known is None or known.to != plan.to:
-            known = ScheduleState(plan.to, now, 0.0)
+        state = schedule_state(self._folder)
+        if state is None or state.to != plan.to:
+            state = ScheduleState(plan.to, now, 0.0)
+            self._inspected = None
+        elif self._done == (plan, due) and not (state.problem or state.pruning_problem or state.defects):
+            return
         allowed = plan.every + max(plan.every / 2, MIN_LATENESS)
-        state = structs.replace(known, since=min(known.since, now), allowed=allowed)
-        self._save(state)
+        state = self._save(structs.replace(state, since=min(state.since, now), allowed=allowed))
+        state = self._attempt(state, plan, due, now)
+        has_failed = state.problem or state.pruning_problem
+        self._retry_pause = min(max(2 * self._retry_pause, 1.0), MAX_RETRY_PAUSE) if has_failed else 0.0
+        self._retry = plan, monotonic() + min(plan.every / 10, self._retry_pause or MAX_WATCH_PAUSE)
+
+    def _attempt(self, state: ScheduleState, plan: Plan, due: float, now: float) -> ScheduleState:
+        """Do what is outstanding, and return the state that was saved."""
         try:
             repository = Repository(plan.to)
+            if warning := health.possibly_unmounted(repository.where):
+                self._report(warning)
             repository.prepare()
-            if state.has_backups and not repository.names():
-                self._report(f"backup   the earlier backups have vanished from {plan.to}: check that it is mounted")
-                state = structs.replace(state, has_backups=False)
-            newest = self._attempt(repository, plan, due, now)
-            state = structs.replace(state, since=max(state.since, newest), problem="", has_backups=bool(newest))
-        except Exception as caught:  # noqa: BLE001 - later backups must still be tried
-            problem = plain(caught) if isinstance(caught, DidaError) else repr(caught)
+            state = self._inspect(state, repository, plan, now)
+            has_made_one = self._done != (plan, due) and self._back_up(repository, plan, due)
+            state = self._inspect(state, repository, plan, max(now, time_of_day()))  # The backup may have taken hours.
+            if has_made_one or state.pruning_problem:
+                state = self._prune(state, repository, plan)
+            problem = ""
+        except Exception as error:  # noqa: BLE001 - it goes into the status, and the backup is tried again
+            problem = describe(error)
             if problem != state.problem:
-                self._report(f"backup   failed, and will be tried again: {problem}")
-            state = structs.replace(state, problem=problem)
-        if self._done != (plan, due):
-            self._retry = plan, monotonic() + min(plan.every / 10, MAX_RETRY_PAUSE)
-        self._save(state)
+                self._report(f"failed, and will be tried again: {problem}")
+        return self._save(structs.replace(state, problem=problem))
 
-    def _save(self, state: ScheduleState) -> None:
+    def _back_up(self, repository: Repository, plan: Plan, due: float) -> bool:
+        """Return True if this call has made the backup of that nominal time."""
+        if is_made(repository, system_name(self._folder), due, bool(self._passphrase)):
+            self._done = plan, due
+            return False
+        with closing(Connections(Access.given(self._system.tls) if self._system.tls else Access())) as connections:
+            source = Source(connections, self._system.urls)
+            if not self._is_responsible(source, plan):
+                return False
+            creation = Creation(source, repository, Progress())
+            manifest = creation.run(self._passphrase, due)
+        self._done = plan, due
+        for line in (f"{manifest.name} is saved in {plan.to}", *creation.warnings):
+            self._report(line)
+        return True
+
+    def _prune(self, state: ScheduleState, repository: Repository, plan: Plan) -> ScheduleState:
+        problem = ""
+        try:
+            prune(repository, system_name(self._folder), plan.keep)
+        except DidaError as error:
+            problem = plain(error)
+            if problem != state.pruning_problem:
+                self._report(f"the space of old backups cannot be freed: {problem}")
+        return structs.replace(state, pruning_problem=problem)
+
+    def _inspect(self, state: ScheduleState, repository: Repository, plan: Plan, now: float) -> ScheduleState:
+        """Save what the destination shows about this system's backups, whichever machine has made them."""
+        names = repository.names()
+        if self._inspected == (plan, names):
+            return state
+        system = system_name(self._folder)
+        state = self._track_destination(state, repository, names)
+        newest = next((it for it in backups_of(repository, system) if it.time < now + MAX_CLOCK_LEAD), None)
+        defects = (
+            health.lost_backups(plan.to) if state.vanished_at is not None else "",
+            health.lost_keys(backups_of(repository, system), plan.to),
+            health.lost_blobs(newest, plan.to) if newest else "",
+        )
+        since = max(state.since, newest.time if newest else 0.0)
+        state = structs.replace(state, since=since, has_backups=bool(newest), defects=tuple(filter(None, defects)))
+        self._save(state)
+        self._inspected = plan, names
+        return state
+
+    def _track_destination(self, state: ScheduleState, repository: Repository, names: list[str]) -> ScheduleState:
+        """Note that the earlier backups have vanished, until they are back or a manual backup accepts that."""
+        newest = next(repository.newest_first(), None)
+        have_vanished = health.have_vanished(state.seen, state.since, names, newest) or (
+            state.has_backups and not names
+        )
+        if have_vanished and state.vanished_at is None:
+            self._report(health.lost_backups(state.to))
+            return structs.replace(state, vanished_at=time_of_day())
+        if state.vanished_at is not None and set(state.seen).isdisjoint(names):
+            backups = backups_of(repository, system_name(self._folder))
+            if not any(it.scheduled is None and it.time > state.vanished_at for it in backups):
+                return state
+        return structs.replace(state, seen=tuple(names[-REMEMBERED_BACKUPS:]), vanished_at=None)
+
+    def _save(self, state: ScheduleState) -> ScheduleState:
         if state != schedule_state(self._folder):
             write(self._folder / SCHEDULE_STATE, json.encode(state), 0o600)
+        return state
 
-    def _attempt(self, repository: Repository, plan: Plan, due: float, now: float) -> float:
-        """Return the time of the system's newest backup, or 0."""
-        name = system_name(self._folder)
-        if is_made(repository, name, due):
-            self._done = plan, due
-        else:
-            with closing(Connections(Access.given(self._system.tls) if self._system.tls else Access())) as connections:
-                source = Source(connections, self._system.urls)
-                if self._is_responsible(source, plan):
-                    creation = Creation(source, repository, Progress())
-                    manifest = creation.run(self._passphrase, due)
-                    for line in (f"{manifest.name} is saved in {plan.to}", *creation.warnings):
-                        self._report(f"backup   {line}")
-                    try:
-                        prune(repository, name, plan.keep)
-                    except DidaError as problem:
-                        self._report(f"backup   the space of old backups cannot be freed: {plain(problem)}")
-                    self._done = plan, due
-                    return manifest.time
-        times = (it.time for it in repository.newest_first() if it.setup.system == name)
-        return next((time for time in times if time < now + MAX_CLOCK_LEAD), 0.0)
+    def _report(self, line: str) -> None:
+        self._reporter.say(f"backup   {line}")
 
     def _is_responsible(self, source: Source, plan: Plan) -> bool:
         """Return True on the leader's machine. If that lacks this plan, the first machine that has it stands in."""

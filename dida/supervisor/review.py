@@ -25,11 +25,11 @@ def review(project: Project, config: Path, reporter: Reporter) -> None:
     if looks_like_no_directory(project.data or ""):
         _warn_of_directory("data", config, reporter)
     if project.backup is not None:
-        from dida.supervisor.backups import plan_of
+        from dida.supervisor.backups import review_table
 
-        plan_of(
-            project.backup, project.cluster is not None or (config.parent / FOLDER / MEMBERSHIP).is_dir(), str(config)
-        )
+        in_cluster = project.cluster is not None or (config.parent / FOLDER / MEMBERSHIP).is_dir()
+        for warning in review_table(project.backup, in_cluster, str(config)):
+            reporter.warn(f"warning: {warning}")
     if project.app and project.app.env_file:
         with suppress(UserError):  # the import reports it
             _review_env_file(project.app.env_file, config, reporter)

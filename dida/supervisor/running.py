@@ -11,7 +11,6 @@ import webbrowser
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from threading import Thread
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from msgspec import json
@@ -21,6 +20,7 @@ from dida.client.declared import Declared
 from dida.client.membership import peers_of
 from dida.cluster.folder import TOKENS, Machine, MachineFolder
 from dida.cluster.generations import Generations, generation_of
+from dida.pcs.backups import store_system_name
 from dida.pcs.messages import HURRIED
 from dida.project.config import CONFIG, Project, load
 from dida.project.files import StateFolder
@@ -113,6 +113,7 @@ class Supervisor:
         if member is not None:
             self._as_member(member, words, browser)
             return
+        store_system_name(self._folder, project.data)
         certificate = self._certificates(layout)
         pcs = PcsProcess(layout.pcs, self._logs, words, _environment(certificate), certificate, self._reporter)
         with self._until_interrupted(lambda: _stop(pcs, HURRIED, self._reporter)) as interruptible:
@@ -307,7 +308,7 @@ class Supervisor:
             self._reporter.warn(
                 f"backups are paused, since {table.to} belongs to the original system: set another place in [backup]"
             )
-        Thread(target=Schedule(self._folder, state, self._passphrase, self._reporter.say).run, daemon=True).start()
+        self._duties.add(Schedule(self._folder, state, self._passphrase, self._reporter))
 
     def _first_steps(self, state: SystemState) -> list[tuple[str, str]]:
         url = state.http.removeprefix("http://")

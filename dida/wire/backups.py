@@ -76,7 +76,7 @@ class BackupBlobs(Request, frozen=True):
     usage: ClassVar[str] = "backup-blobs ACTION ID"
     about: ClassVar[str] = "from dida backup: hold or release the blob store, list it, or read {name, offset}"
     permission: ClassVar[Permission] = Permission.ADMIN
-    action: Literal["hold", "release", "list", "read"]
+    action: Literal["hold", "release", "list", "read", "needed", "lease"]
     id: Name
     name: str = ""
     offset: Counter = 0

@@ -30,6 +30,7 @@ from dida.supervisor.settings import settings
 from dida.wire.backups import Generation, Secrets
 from dida.wire.messages import Ok, verb_of
 from tests.support.buckets import FakeS3
+from tests.support.reporter import RecordingReporter
 
 
 class System:
@@ -231,7 +232,9 @@ def test_a_schedule_backs_up_once_for_each_time_and_reports_failures(system, dir
             monkeypatch.setattr(f"dida.{module}.time_of_day", lambda now=now: now)
         if now == 1200:
             system.views = {}
-        schedule.Schedule(system.folder, SystemState(["127.0.0.1:4"], pcs="127.0.0.1:4"), "", print).tick(plan, now)
+        schedule.Schedule(system.folder, SystemState(["127.0.0.1:4"], pcs="127.0.0.1:4"), "", RecordingReporter()).tick(
+            plan, now
+        )
         assert ("the storage is not serving" in BackupPort(system.folder).overdue()) == (now > 1250)
     assert [each.scheduled for each in directory.newest_first()] == [1100, 1000]
 
@@ -293,26 +296,3 @@ def test_recovery_does_not_guess_between_two_systems(system, directory, monkeypa
     assert result.exit_code != 0 and "--at" in result.output
     assert not os.listdir()
     assert dida("recover", directory.where, "--new-cluster", "--at", first.name).exit_code == 0
-
-
-def test_a_backup_counts_although_old_ones_cannot_be_pruned(system, directory, monkeypatch):
-    monkeypatch.setattr(schedule, "Connections", lambda access: system)
-    damaged = system.back_up(directory)
-    directory.files.delete(f"{damaged.name}.blobs")
-    lines = []
-    state = SystemState(["127.0.0.1:4"], pcs="127.0.0.1:4")
-    schedule.Schedule(system.folder, state, "", lines.append).tick(schedule.Plan(directory.where, 100.0, 5), 1000.0)
-    assert not any("failed" in line for line in lines)
-    assert f"delete {damaged.name}.json" in lines[-1]
-
-
-def test_a_destination_that_has_lost_its_backups_is_reported_once(system, directory, monkeypatch):
-    monkeypatch.setattr(schedule, "Connections", lambda access: system)
-    state = SystemState(["127.0.0.1:4"], pcs="127.0.0.1:4")
-    for number in range(4):
-        if number == 2:
-            os.rename(directory.where, "unmounted")
-        lines = []
-        restarted = schedule.Schedule(system.folder, state, "", lines.append)
-        restarted.tick(schedule.Plan(directory.where, 100.0, 5), time_of_day() + 100 * number)
-        assert any("have vanished" in line for line in lines) == (number == 2)

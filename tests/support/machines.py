@@ -57,9 +57,9 @@ class Machine:
     def files(self):
         return sorted(path for path in self.root.rglob("*") if not {"data", "logs"} & set(path.parts))
 
-    def join(self, server, role, more=""):
+    def join(self, server, role, more="", env=None):
         line = server(f"invite --role {role}")
-        return self(f"{line} --host {self.name} {more} {'--detach' * (role in ('server', 'worker'))}")
+        return self(f"{line} --host {self.name} {more} {'--detach' * (role in ('server', 'worker'))}", env)
 
     def nodes(self):
         return {node["id"]: node for node in json.loads(self("status -o json"))["nodes"]}
