@@ -54,10 +54,9 @@ FORKS = """
 import os, sys
 from dida.runner.code.temporary import own_folder
 from dida.runner.pipes import Pipes
-from dida.runner.single import _keep_pipes_from_children
 
 def pipes():
-    _keep_pipes_from_children(Pipes(), (3, 4))
+    Pipes().keep_from_children()
 
 def status_of_child(work):
     if not (child := os.fork()):
