@@ -207,7 +207,7 @@ MOVED = {
     "cli.state": "project.state",
     "cli.store_owner": "supervisor.store_owner",
     "cli.supervisor": "supervisor.pcs_process Supervisor=PcsProcess",
-    "cli.unfinished_join": "supervisor.unfinished_join",
+    "cli.unfinished_join": "supervisor.joining",
     "cli.upkeep": "supervisor.upkeep",
     "client.locate": "project.locate",
     "client.project": "project.config",

@@ -86,6 +86,8 @@ PURE = ("chains", "console", "ledger", "replication", "scheduling", "simulate", 
 
 def is_core(module: str) -> bool:
     """Return whether a module only computes."""
+    if module == "dida.cluster.standing":
+        return True
     top, _, below = module.partition(".")
     room = below.partition(".")[0]
     return top == "dida" and room != "aio" and (room in PURE or (ROOT / "dida" / f"{room}.py").exists())
@@ -227,6 +229,7 @@ NODES = {
         "flows",
         "functions",
         "pcs",
+        "project",
         "protocols",
         "runner",
         "services",

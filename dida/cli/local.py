@@ -24,7 +24,6 @@ from dida.supervisor.layout import FreePorts, on_one_machine
 from dida.supervisor.review import check_blob_store, review
 from dida.supervisor.scripted import PUPPETMASTER, check_after_nodes
 from dida.supervisor.settings import given_flags, options_of, replication_factor, settings
-from dida.supervisor.unfinished_join import refuse_unfinished_join
 
 worker_nodes = click.option("--worker-nodes", type=click.IntRange(1, 99), help="number of workers (default 2)")
 label = click.option("--label", multiple=True, help="label of this machine's workers, such as gpu; repeatable")
@@ -66,16 +65,14 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     from dida.cli.existing_project import warn_of_missing_config
     from dida.disk import shrinking
     from dida.pcs.data_root import check_data_root
-    from dida.supervisor.generations import check_startable
+    from dida.supervisor.facts import require_startable
     from dida.supervisor.pcs_process import end_leftovers, refuse_copy
     from dida.supervisor.running import Supervisor
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
     refuse_second_system(folder)
-    check_startable(folder)
+    require_startable(folder, flags, has_script=script is not None)
     machine = MachineFolder(folder / MEMBERSHIP).read()
-    if machine is None:
-        refuse_unfinished_join(folder)
     project = settings(flags, machine)
     review(project, Path(CONFIG), CONSOLE)
     if machine is None:
@@ -88,7 +85,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     if in_cluster := machine is not None or project.cluster is not None:
         from dida.supervisor.member import Member
 
-        member = Member(folder, project, flags)
+        member = Member(folder, project, flags, CONSOLE)
     if script is not None and (in_cluster or flags.get("restart") == "on-failure"):
         raise UserError("the nodes of a script are not restarted and form no cluster: start them without SCRIPT")
     running = Supervisor(

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 
 from dida.cluster.folder import KEY, Machine, MachineFolder
 from dida.cluster.invitations import Invitation, has_signed, invite, sign
+from dida.cluster.standing import REMOVED
 from dida.errors import BadRequest, Forbidden, UserError, shown
 from dida.security import authority
 from dida.security.files import write
@@ -36,7 +37,6 @@ from dida.wire.cluster import (
 from dida.wire.servers import FOUNDING
 
 CLUSTER = "dida"
-REMOVED = "has been removed from the cluster: join again with a new invitation"
 _JOIN, _RENEW = b"dida join", b"dida renew"
 
 

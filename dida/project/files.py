@@ -49,6 +49,8 @@ class StateFolder:
     """The queues and schedules that this machine has last applied to its cluster."""
     joining = _Entry("joining")
     """Exists until a join has finished."""
+    left = _Entry("left")
+    """Exists from `dida leave` until the next join."""
     recovering = _Entry("recovering")
     """Exists while a recovery is moving directories."""
     system_id = _Entry("system-id")

@@ -12,7 +12,6 @@ from typing import Any
 from msgspec import structs
 
 from dida.addresses import Address, is_loopback
-from dida.cli.output import report, warn
 from dida.cluster.folder import MachineFolder
 from dida.errors import BadRequest, UserError, shown
 from dida.project.config import CONFIG, Project
@@ -20,6 +19,7 @@ from dida.project.state import LAST_DATA, stopped_cleanly
 from dida.protocols.clock import utc
 from dida.security.files import write
 from dida.supervisor.layout import Layout, is_free
+from dida.supervisor.reporter import Reporter
 from dida.wire.cluster import ClusterSettings, Ports, is_host_name
 from dida.wire.settings import parse_duration
 
@@ -35,6 +35,7 @@ PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path
 }
 """Node options that describe one machine, so joining does not deliver them."""
 PROBE_TIMEOUT = 2.0
+TWO_SERVERS = "two servers tolerate no loss, since the cluster stops when either one does: add a third"
 JOIN = "run dida invite --role server on a running server, and the line that it prints here"
 
 
@@ -105,7 +106,7 @@ def check_ports(layout: Layout, address: str) -> None:
             raise UserError(f"port {node.address.port}, for {node.id}, is in use or not permitted: {why}")
 
 
-def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path) -> None:
+def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path, reporter: Reporter) -> None:
     """Raise UserError unless this machine may found a new cluster. `folder` is the project's `.dida`."""
     from dida.disk.folder import storage_folders
 
@@ -128,7 +129,7 @@ def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path
         raise UserError(f"the last system here did not stop cleanly, so its nodes' records may differ: {how}")
     for each in others:
         if address_of(each.host) is None:
-            warn(f"the name {each.host} does not resolve: correct it in {CONFIG} before another machine joins")
+            reporter.warn(f"the name {each.host} does not resolve: correct it in {CONFIG} before another machine joins")
 
 
 def _answers(address: Address) -> bool:
@@ -145,13 +146,13 @@ def check_data_of_joiner(data: Path, authority: str) -> None:
         raise UserError(f"{data} has the records of another system: move it away, or give --data another directory")
 
 
-def set_old_records_aside(data: Path, state: Path) -> None:
+def set_old_records_aside(data: Path, state: Path, reporter: Reporter) -> None:
     """Let a former server begin without its old records, which may be from before a recovery. `state` is `.dida`."""
     from dida.disk.folder import put_aside, storage_folders
 
     for folder in storage_folders(data):
         (state / LAST_DATA).unlink(missing_ok=True)  # or dida up would warn of a disk that is not mounted
-        report(f"data     the records from its earlier membership are now in {put_aside(folder, 'old')}")
+        reporter.say(f"data     the records from its earlier membership are now in {put_aside(folder, 'old')}")
 
 
 def mark(data: Path, machine: MachineFolder) -> None:
@@ -161,13 +162,13 @@ def mark(data: Path, machine: MachineFolder) -> None:
         write(data / MARKER, (machine.path / "ca.pem").read_bytes())
 
 
-def found(machine: MachineFolder, name: str, settings: ClusterSettings, project: Project) -> None:
+def found(machine: MachineFolder, name: str, settings: ClusterSettings, project: Project, reporter: Reporter) -> None:
     """Make this machine a cluster of its own, with the records of any system that has run here before."""
     from dida.cluster import registrar
     from dida.disk.shrinking import prepare_founding
 
     assert project.data is not None
     cluster = str(project.storage.get("cluster", "dida"))
-    prepare_founding(Path(project.data), cluster, lambda text: report(f"data     {text}"))
+    prepare_founding(Path(project.data), cluster, lambda text: reporter.say(f"data     {text}"))
     registrar.found(machine, name, settings, project.worker_nodes, utc())
-    report(f"cluster  founded on {name}")
+    reporter.say(f"cluster  founded on {name}")

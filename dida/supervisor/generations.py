@@ -1,50 +1,27 @@
-"""What `dida up` and `dida join` do about recoveries. `dida.cluster.generations` has the rules."""
+"""The duties that spread and follow a recovery. `dida.cluster.generations` has the rules."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextlib import closing, suppress
 from pathlib import Path
 from threading import Lock
 
 from dida import decoding
 from dida.addresses import Address
-from dida.cli.output import say
-from dida.client.membership import TIMEOUT, Peers, peers_of
-from dida.client.sockets import Connection
+from dida.client.membership import TIMEOUT, Peers
 from dida.cluster.folder import ROSTER, TOKENS, MachineFolder
 from dida.cluster.generations import Generations
-from dida.disk.folder import put_aside
-from dida.errors import DidaError, Forbidden, UnknownVerb, UserError
+from dida.errors import DidaError, UnknownVerb, UserError
 from dida.project.files import StateFolder
-from dida.project.locate import MEMBERSHIP
-from dida.project.state import LAST_DATA
-from dida.security.client import Access
 from dida.security.files import alone_in
 from dida.supervisor.duties import Duty
 from dida.wire.backups import ExchangeGeneration, Generation
 from dida.wire.messages import expect_ok
 
-RECOVERING = "recovering"
-"""The file in `.dida` that exists while a recovery is moving directories."""
 RESTART_TIMEOUT = 3600.0
 RESTART_PAUSE = 30.0
 """Seconds after a restart that has failed until the next attempt."""
-
-
-def check_startable(folder: Path) -> None:
-    """Raise DidaError if the project with that `.dida` is half recovered, or is a server that has been superseded."""
-    if (folder / RECOVERING).exists():
-        raise UserError("a recovery was interrupted here: run the same dida recover command again")
-    machine = MachineFolder(folder / MEMBERSHIP).read()
-    generations = Generations(folder / MEMBERSHIP)
-    if machine is not None and machine.role == "server" and generations.is_behind():
-        server = generations.highest().server
-        raise Forbidden(
-            f"{machine.name} has stopped, because a newer generation of the cluster was recovered on {server}. Its data"
-            f" is kept. To rejoin, run dida invite --role server on {server}, and its dida join line here"
-        )
 
 
 def node_folders(data: Path) -> list[Path]:
@@ -140,31 +117,3 @@ class FollowRecovery(Duty):
             self._restart_workers()
             self._generations.adopt(newest)
             self.interval = Duty.interval
-
-
-def must_rejoin(folder: MachineFolder, server: Address) -> bool:
-    """Return True if a recovery has left out this member: a former server, or one that joined after the backup."""
-    from dida.cluster.registrar import renew_request
-
-    with suppress(DidaError):
-        access = Access.by((folder.path / "ca.pem").read_text(), "")  # its own certificate may have expired
-        with closing(Connection(server, access)) as connection:
-            reply = expect_ok(connection.ask(ExchangeGeneration(), TIMEOUT))
-            theirs = decoding.convert(reply.object["highest"], Generation)
-            if folder.machine.role == "server" or not theirs.number:
-                return theirs.rank > Generations(folder.path).own().rank
-            return bool(connection.ask(renew_request(folder, 0), TIMEOUT).object.get("unknown"))
-    return False
-
-
-def on_joined(new: MachineFolder, old: MachineFolder, server: Address, data: Path) -> None:
-    """Give a machine that has just joined its server's generation, and set aside the data of any other."""
-    with closing(peers_of(new)) as peers:
-        generation, _ = Exchange(new, peers).ask(server)
-    if not generation.number:
-        return
-    Generations(new.path).adopt(generation)
-    if new.machine.role == "server" and Generations(old.path).own().rank != generation.rank:
-        (old.path.parent / LAST_DATA).unlink(missing_ok=True)  # or dida up would warn of a disk that is not mounted
-        for path in node_folders(data):
-            say(f"kept     the data of an earlier generation as {put_aside(path, 'old')}")

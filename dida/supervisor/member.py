@@ -8,16 +8,16 @@ from typing import Any
 
 from msgspec import structs
 
-from dida.cli.output import CONSOLE, report, warn
-from dida.client.membership import Removed, renew
+from dida.client.membership import renew
 from dida.cluster.folder import Machine, MachineFolder
-from dida.cluster.registrar import REMOVED
+from dida.cluster.standing import Action
 from dida.errors import UserError
 from dida.project.config import CONFIG, Project
 from dida.project.locate import MEMBERSHIP
 from dida.security.client import Access
-from dida.supervisor import founding
+from dida.supervisor import facts, founding
 from dida.supervisor.layout import Layout, in_cluster
+from dida.supervisor.reporter import Reporter
 from dida.supervisor.settings import OF_ONE_MACHINE, REMEMBERED
 from dida.supervisor.store_owner import check_unclaimed
 from dida.wire.cluster import ClusterSettings
@@ -26,19 +26,20 @@ from dida.wire.cluster import ClusterSettings
 class Member:
     """Creating it changes nothing, and raises UserError if the machine cannot start as it is set up."""
 
-    def __init__(self, folder: Path, project: Project, flags: Mapping[str, Any]) -> None:
+    def __init__(self, folder: Path, project: Project, flags: Mapping[str, Any], reporter: Reporter) -> None:
         """`folder` is the project's `.dida`."""
         self.folder = MachineFolder(folder / MEMBERSHIP)
         self._project = project
         self._flags = flags
+        self._reporter = reporter
         self._data = Path(project.data or "")
         if (machine := self.folder.read()) is None:
             self._settings = founding.settings_of(project)
             self.name = founding.own_name(flags.get("host"), self._settings.servers)
             self._settings = structs.replace(self._settings, servers=self._settings.servers or (self.name,))
-            founding.check_founder(self.name, self._settings, self._data, folder)
+            founding.check_founder(self.name, self._settings, self._data, folder, reporter)
             if project.blobs and project.cluster is not None:
-                check_unclaimed(project.blobs, lists_servers=bool(project.cluster.servers), reporter=CONSOLE)
+                check_unclaimed(project.blobs, lists_servers=bool(project.cluster.servers), reporter=reporter)
         else:
             self.name = machine.name
             self._settings = self._updated(machine)
@@ -53,8 +54,7 @@ class Member:
 
     def _updated(self, machine: Machine) -> ClusterSettings:
         """Return the cluster's settings with the changes in `dida.toml`, if those are possible."""
-        if machine.removed or machine.is_unlisted:
-            raise Removed(f"{machine.name} {REMOVED}")
+        facts.require(self.folder.path.parent, Action.UP)
         if founding.own_name(self._flags.get("host", machine.name), ()) != machine.name:
             raise UserError(f"this machine has joined as {machine.name}: leave out --host, or run dida leave first")
         known, project = machine.settings, self._project
@@ -69,7 +69,9 @@ class Member:
             known = structs.replace(known, servers=wanted.servers)
         strangers = [name for name in wanted.servers if name not in known.server_list.numbered]
         if strangers:
-            warn(f"{CONFIG} [cluster]: servers only describes the founding: use dida join to add {strangers[0]}")
+            self._reporter.warn(
+                f"{CONFIG} [cluster]: servers only describes the founding: use dida join to add {strangers[0]}"
+            )
         defaults = wanted.defaults if machine.role == "server" else known.defaults
         return structs.replace(known, lifetime=wanted.lifetime, defaults=defaults)
 
@@ -100,17 +102,19 @@ class Member:
     def save(self) -> Machine:
         """Found the cluster if this machine is in none yet, and keep its settings and flags."""
         if self.folder.read() is None:
-            founding.found(self.folder, self.name, self._settings, self._project)
+            founding.found(self.folder, self.name, self._settings, self._project, self._reporter)
             for name in OF_ONE_MACHINE:
                 if getattr(self._project, name) not in (1, getattr(Project(), name), len(self._settings.servers)):
-                    warn(f"{name.replace('_', '-')} has no effect, since each server runs one: remove it from {CONFIG}")
+                    self._reporter.warn(
+                        f"{name.replace('_', '-')} has no effect, since each server runs one: remove it from {CONFIG}"
+                    )
         machine = self.folder.machine
         if earlier := {name: value for name, value in machine.flags.items() if name not in self._flags and value}:
             pairs = (
                 (name, it) for name, value in earlier.items() for it in (value if isinstance(value, list) else [value])
             )
             words = (f"--{name.replace('_', '-')} {value}" for name, value in pairs if value)
-            report(f"flags    as before: {' '.join(words)}")
+            self._reporter.say(f"flags    as before: {' '.join(words)}")
         flags = machine.flags | {name: value for name, value in self._flags.items() if name in REMEMBERED}
         is_due = self._settings.lifetime != machine.settings.lifetime or self._has_damaged_certificate(machine)
         renew_at = 0.0 if is_due else machine.renew_at

@@ -70,7 +70,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
         if in_cluster:
             from dida.supervisor.member import Member
 
-            member = Member(folder, project, state.flags)
+            member = Member(folder, project, state.flags, reporter)
             layout, listen = member.layout, member.listen
         else:
             running = {id: Address.parse(entry.url) for id, entry in entries.items()}

@@ -8,9 +8,10 @@ from contextlib import suppress
 from dida.addresses import Address
 from dida.client.membership import Peers, Removed
 from dida.cluster.folder import MachineFolder
-from dida.cluster.registrar import REMOVED
+from dida.cluster.standing import REMOVED, Action
+from dida.supervisor import facts
 from dida.supervisor.duties import Duties
-from dida.supervisor.generations import Exchange, FollowRecovery, NotifyFormerServer, check_startable
+from dida.supervisor.generations import Exchange, FollowRecovery, NotifyFormerServer
 from dida.supervisor.roster import CopyRoster, KeepRoster
 
 
@@ -28,8 +29,8 @@ class Upkeep:
         self._exchange = Exchange(folder, peers)
 
     def check(self) -> None:
-        """Raise Removed if the cluster has revoked this machine's key, and Forbidden if it is superseded."""
-        check_startable(self._folder.path.parent)
+        """Raise Forbidden if the cluster has revoked this machine's key, or if the machine is superseded."""
+        facts.require(self._folder.path.parent, Action.KEEP_RUNNING)
         if self._removed:
             with suppress(OSError):
                 self._folder.change(removed=True)

@@ -16,6 +16,7 @@ from dida.disk import archive
 from dida.errors import Forbidden, Unavailable, UnknownOutcome, Unreachable, UserError
 from dida.project.state import LAST_DATA
 from dida.protocols.clock import utc
+from dida.supervisor import founding
 from dida.supervisor.running import _warn_of_vanished_data
 from dida.wire.cluster import ClusterSettings, Ports
 from tests.support.reporter import RecordingReporter
@@ -87,7 +88,7 @@ def test_a_machine_keeps_the_newest_list_and_a_recovery_outranks_it(server):
         ("dida.client.membership.Connection", Unreachable("connection reset")),
         ("dida.client.membership._ask", Unavailable("not finished", object={"pending": True})),
         ("dida.cluster.folder.MachineFolder.store", UserError("cannot write")),
-        ("dida.cli.cluster.on_joined", Unavailable("lost the connection")),
+        ("dida.supervisor.joining._adopt_generation", Unavailable("lost the connection")),
     ],
 )
 def test_a_join_that_fails_halfway_starts_no_system(server, monkeypatch, step, problem):
@@ -97,7 +98,7 @@ def test_a_join_that_fails_halfway_starts_no_system(server, monkeypatch, step, p
     admission = registrar.Registrar(server)
     said = membership.Introduction(admission.certificate, ("127.0.0.2",), Ports(), 1)
     monkeypatch.setattr(membership, "introduction_of", lambda *args: said)
-    monkeypatch.setattr(cluster.founding, "check_ports", lambda *args: None)
+    monkeypatch.setattr(founding, "check_ports", lambda *args: None)
     if not step.endswith("Connection"):
         monkeypatch.setattr(membership, "_ask", lambda *args: msgspec.to_builtins(admission.admit(args[-1], utc())))
     monkeypatch.setattr(step, fail)
@@ -118,5 +119,5 @@ def test_a_user_without_a_home_directory_is_told_to_set_one(server, monkeypatch)
 def test_a_server_that_joins_again_is_not_told_to_mount_its_disk(server):
     archive.create(Path("data/s2"), "s2", 2, "dida")
     (server.path / LAST_DATA).write_text("data")
-    cluster.founding.set_old_records_aside(Path("data"), server.path)
+    founding.set_old_records_aside(Path("data"), server.path, RecordingReporter())
     assert not _warn_of_vanished_data("data", server.path, RecordingReporter())

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dida.blobs.store import prepare
+from dida.cli.output import CONSOLE
 from dida.cluster import registrar
 from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError, Unreachable, UserError
@@ -42,7 +43,7 @@ def store(request, tmp_path, monkeypatch):
 
 def check_founding(store, servers=""):
     Path("dida.toml").write_text(f'blobs = "{store}"\n[cluster]\n{servers}')
-    Member(Path(".dida"), settings({}), {"host": "localhost"})
+    Member(Path(".dida"), settings({}), {"host": "localhost"}, CONSOLE)
 
 
 def test_a_checkout_founds_no_cluster_on_the_store_of_another(first, store, capsys):

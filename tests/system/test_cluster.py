@@ -188,6 +188,7 @@ def test_a_removed_machine_is_refused_and_can_join_again(cluster, other):
     assert "has left" in other("leave")
     other.await_silence()
     assert not (other.folder / ".dida/cluster").exists()
+    assert "has left its cluster" in other.refused("up --detach")
     cluster.first.becomes(f"degraded: the server {cluster.third.name} has not joined")
     assert other.name not in cluster.first("workers")
 

@@ -194,6 +194,7 @@ def test_a_survivor_supersedes_the_servers_that_return(machine, tmp_path):
     first(f"backup create {tmp_path}/shared")
     first.power_off()
     second.power_off()
+    (worker.folder / "dida.toml").write_text("worker-nodes = [half edited")
     said = third("recover")
     assert "last served at" in said and "is newer (" in said
     first("up --detach", SECRET)
@@ -203,6 +204,7 @@ def test_a_survivor_supersedes_the_servers_that_return(machine, tmp_path):
     for each in (first, second):
         each.await_silence(60)
         assert "To rejoin" in each.refused("up --detach")
+    until("the worker has restarted", (worker.folder / ".dida/cluster/generation.json").exists, 60)
     eventually(worker, "get key", "saved")
     for each in (first, second):
         each.join(third, "server", env=SECRET)

@@ -22,20 +22,22 @@ from dida.backup.repository import Manifest, Repository
 from dida.backup.summary import age, contents, counted
 from dida.cluster.folder import MachineFolder
 from dida.cluster.generations import Generations, generation_of
+from dida.cluster.standing import Action, instead_of_survivor, standing_of
 from dida.disk import archive, history_backup
 from dida.disk.folder import owner_id, put_aside, sync_folder, wait_for_folder
 from dida.errors import Damaged, DidaError, UserError, plain
 from dida.file_modes import PRIVATE_DIRECTORY
 from dida.pcs.backups import SCHEDULE_STATE, system_name
 from dida.project.config import CONFIG
+from dida.project.files import StateFolder
 from dida.project.locate import MEMBERSHIP
 from dida.project.state import claim
 from dida.protocols.clock import time_of_day, utc
 from dida.replication.recovery import Ghost
 from dida.security.files import write
-from dida.supervisor import founding
+from dida.supervisor import facts, founding
 from dida.supervisor.backups import current_plan
-from dida.supervisor.generations import RECOVERING, node_folders
+from dida.supervisor.generations import node_folders
 from dida.supervisor.recovery import choice, identity
 from dida.supervisor.recovery.lost_blobs import LostBlobs
 from dida.supervisor.recovery.settings import Target, is_elsewhere, target_of
@@ -59,6 +61,7 @@ def from_backup(
     skip_missing_blobs: bool = False,
 ) -> None:
     """Recover into the project whose `.dida` is `folder`, as a separate system if `is_new`. Raises DidaError."""
+    facts.require(folder, Action.RECOVER_FROM_BACKUP)
     repository = Repository(dest)
     progress = Progress(partial(reporter.warn, prefix=""))
     with _suggesting_another():
@@ -125,12 +128,8 @@ def _suggesting_another() -> Iterator[None]:
 def from_survivor(folder: Path, host: str | None, reporter: Reporter) -> None:
     """Make this server a cluster of its own, with the records that it has. Raises DidaError."""
     membership = MachineFolder(folder / MEMBERSHIP)
-    machine = membership.read()
-    instead = "give the place of a backup, as in dida recover DEST"
-    if (folder / RECOVERING).exists():
-        instead = f"rename back what the interrupted recovery has set aside as *.old-N, in {folder} and with the data"
-    if machine is None or machine.role != "server" or machine.removed:
-        raise UserError(f"this directory is not a server of a cluster: {instead}")
+    instead = instead_of_survivor(standing_of(facts.require(folder, Action.RECOVER_FROM_SURVIVOR)))
+    machine = membership.machine
     if host is not None and founding.own_name(host, ()) != machine.name:
         raise UserError(f"this server is {machine.name}, and keeps its name: leave out --host")
     project = settings({}, machine)
@@ -232,7 +231,7 @@ def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) ->
             (parent / STAGING).mkdir(PRIVATE_DIRECTORY, parents=True)
             stack.callback(shutil.rmtree, parent / STAGING, ignore_errors=True)
         yield folder / STAGING, data / STAGING
-        write(folder / RECOVERING, b"")
+        write(StateFolder(folder).recovering, b"")
         moves = {parent / new.name: new for parent in (data, folder) for new in sorted((parent / STAGING).iterdir())}
         aside = []
         for path in dict.fromkeys([*old, *moves, folder / MEMBERSHIP]):
@@ -242,7 +241,7 @@ def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) ->
                 shutil.move(moves[path], path.resolve())  # a link may lead to another disk
                 sync_folder(path.resolve().parent)
         (folder / SCHEDULE_STATE).unlink(missing_ok=True)
-        (folder / RECOVERING).unlink()
+        StateFolder(folder).recovering.unlink()
         sync_folder(folder)
     if aside:
         reporter.say(f"kept     what was here, as {', '.join(map(os.path.relpath, aside))}")
