@@ -211,7 +211,7 @@ MOVED = {
     "cli.upkeep": "supervisor.upkeep",
     "client.locate": "project.locate",
     "client.project": "project.config",
-    "security.generations": "cluster.generations",
+    "security.generations": "cluster.generations project.state",
     "security.invitations": "cluster.invitations",
     "security.machine": "cluster.folder",
     "security.registrar": "cluster.registrar",

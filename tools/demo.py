@@ -15,7 +15,8 @@ from pathlib import Path
 from threading import Event
 
 import dida
-from dida.project.locate import FOLDER, SystemState, read_state
+from dida.project.files import FOLDER
+from dida.project.locate import SystemState, read_state
 from dida.project.state import running_pid
 from examples.checkout.payment_server import PaymentServer
 

@@ -16,7 +16,7 @@ from dida.errors import UserError
 from dida.pcs.launch import node_arguments, node_option
 from dida.pcs.messages import Start
 from dida.project.config import CLUSTER_DATA, Project
-from dida.project.locate import FOLDER, MEMBERSHIP
+from dida.project.files import FOLDER, StateFolder
 from dida.protocols import tls
 from dida.services.security import TLS
 from dida.supervisor.node_options import ROLES, node_options
@@ -32,7 +32,7 @@ def check_nodes(project: Project, file: Path) -> None:
     Any other refusal is a warning, because a flag such as `--tls`, or another machine, may supply what is missing.
     """
     options = [node_option(each) for each in node_options(project, str(file), standby=project.cluster is not None)]
-    in_cluster = project.cluster is not None or (file.parent / FOLDER / MEMBERSHIP).is_dir()
+    in_cluster = project.cluster is not None or StateFolder.of_project(file.parent).membership.is_dir()
     for table, role in ROLES.items():
         own = [word for its_role, word in options if its_role == role]
         if own:

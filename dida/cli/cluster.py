@@ -19,8 +19,8 @@ from dida.client import membership
 from dida.cluster.folder import MachineFolder
 from dida.cluster.standing import Action, no_cluster_error
 from dida.errors import Forbidden, UserError
-from dida.project.files import StateFolder
-from dida.project.locate import FOLDER, project_root
+from dida.project.files import FOLDER, StateFolder
+from dida.project.locate import project_root
 from dida.project.state import running_pid
 from dida.protocols.clock import utc
 from dida.security.client import require_tls

@@ -14,7 +14,8 @@ import click
 from dida.cli.connection import system
 from dida.cli.output import CONSOLE, say, warn
 from dida.errors import DidaError, Unavailable, plain
-from dida.project.state import FOLDER, STOP_ERRORS, no_system_error, read_state, running_pid
+from dida.project.files import StateFolder
+from dida.project.state import FOLDER, no_system_error, read_state, running_pid
 from dida.protocols.clock import monotonic, sleep
 from dida.supervisor.stopping import DISCARDED, stop_system
 
@@ -61,8 +62,8 @@ def down(wait: float) -> None:
     click.echo("stopped")
     if state is not None and state.memory_only:
         warn(DISCARDED)
-    if (folder / STOP_ERRORS).exists():
-        for line in (folder / STOP_ERRORS).read_text("utf-8").splitlines():
+    if StateFolder(folder).stop_errors.exists():
+        for line in StateFolder(folder).stop_errors.read_text("utf-8").splitlines():
             warn(line)
         sys.exit(1)
 

@@ -17,7 +17,7 @@ from dida.cluster.folder import MachineFolder
 from dida.console.data_files import MAX_SIZE
 from dida.errors import UserError
 from dida.project.config import CONFIG, Project, app_config, load
-from dida.project.locate import FOLDER, MEMBERSHIP
+from dida.project.files import FOLDER, StateFolder
 from dida.project.state import claim, refuse_second_system, stopped_cleanly
 from dida.security.client import require_tls
 from dida.supervisor.layout import FreePorts, on_one_machine
@@ -70,15 +70,16 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     from dida.supervisor.running import Supervisor
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
+    files = StateFolder(folder)
     refuse_second_system(folder)
     require_startable(folder, flags, has_script=script is not None)
-    machine = MachineFolder(folder / MEMBERSHIP).read()
+    machine = MachineFolder(files.membership).read()
     project = settings(flags, machine)
     review(project, Path(CONFIG), CONSOLE)
     if machine is None:
         warn_of_missing_config(project)
     check_data_root(project.data)
-    check_blob_store(project, MachineFolder(folder / MEMBERSHIP))
+    check_blob_store(project, MachineFolder(files.membership))
     member = None
     if project.tls:
         require_tls()
@@ -97,12 +98,12 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
     if own_data and not is_clean:  # a refusal must leave the evidence for the next attempt
         shrinking.check(own_data, project.storage_nodes, factor, is_clean)
     lock = claim(folder)
-    end_leftovers(folder / "logs")
+    end_leftovers(files.logs)
     if machine is not None:
-        refuse_copy(machine, MachineFolder(folder / MEMBERSHIP))
+        refuse_copy(machine, MachineFolder(files.membership))
     if script is not None and not script.is_file():  # a pipe can be read only once
-        (folder / "script").write_bytes(read_input(str(script), MAX_SIZE))
-        script = folder / "script"
+        files.script.write_bytes(read_input(str(script), MAX_SIZE))
+        script = files.script
     free = FreePorts(project.ports, [project.http or 0])
     layout = member.with_free_ports() if member else on_one_machine(project, free)
     if script is not None:

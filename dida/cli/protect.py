@@ -12,6 +12,7 @@ from dida.cli.output import emit, say
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission
 from dida.project import locate
+from dida.project.files import StateFolder
 from dida.protocols.clock import utc
 from dida.security.client import require_tls
 from dida.text import escape_controls
@@ -28,7 +29,7 @@ def _token_file() -> Path:
     from dida.cluster.folder import MachineFolder
 
     if (root := locate.project_root(Path.cwd())) is None or (
-        machine := MachineFolder(path := root / locate.FOLDER / locate.MEMBERSHIP).read()
+        machine := MachineFolder(path := StateFolder.of_project(root).membership).read()
     ) is None:
         return TOKENS
     if machine.role != "server":

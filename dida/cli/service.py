@@ -13,10 +13,10 @@ from dida.cli.output import warn
 from dida.cluster.folder import MachineFolder
 from dida.errors import UserError, shown
 from dida.project.config import CONFIG, Project
-from dida.project.locate import FOLDER, MEMBERSHIP
+from dida.project.files import FOLDER, StateFolder
 from dida.supervisor.settings import settings
 
-ENVIRONMENT = f"{FOLDER}/environment"
+ENVIRONMENT = str(StateFolder.of_project(Path()).environment)
 NEEDED = ("AWS_", "DIDA_BACKUP_PASSPHRASE", "DIDA_ENGINES", "DIDA_OPERATOR_SANDBOX", "OTEL_")
 """The beginnings of the variables that DIDA's own nodes read."""
 UNIT = """\
@@ -67,7 +67,7 @@ def service() -> None:
         raise UserError(f"there is no {CONFIG} here: run dida init or dida join first")
     if not str(here).isprintable() or str(here) != str(here).rstrip("\\ "):
         raise UserError(f"a unit cannot name the directory {shown(str(here))}: rename it")
-    project = settings({}, MachineFolder(here / FOLDER / MEMBERSHIP).read())
+    project = settings({}, MachineFolder(StateFolder.of_project(here).membership).read())
     _warn_of_dropped_variables(here / ENVIRONMENT)
     if not project.data:
         warn(f"this system is memory-only, so each restart loses its records: set data in {CONFIG}")

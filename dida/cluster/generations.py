@@ -76,9 +76,3 @@ class Generations:
 def _signed_part(it: Generation) -> bytes:
     members = it.rank, it.server, it.former, it.system, it.replaced, it.paused_backups
     return msgspec.json.encode(members, order="sorted")
-
-
-def generation_of(folder: Path) -> Generation:
-    """Return the generation of the project with that `.dida`, whether or not it is in a cluster."""
-    own = Generations(folder / "cluster").own()
-    return own if own.number else Generations(folder).own()

@@ -17,9 +17,11 @@ from twisted.logger import Logger
 
 from dida import decoding
 from dida.cluster.folder import TOKENS, MachineFolder
-from dida.cluster.generations import Generations, generation_of
+from dida.cluster.generations import Generations
 from dida.errors import BadRequest, UserError
+from dida.project.config import CONFIG
 from dida.project.files import StateFolder
+from dida.project.state import generation_of
 from dida.protocols import tls
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.gate import Visit
@@ -29,7 +31,7 @@ from dida.wire.backups import Generation, Secrets, Setup
 from dida.wire.cluster import MAX_MEMBERS, Roster
 from dida.wire.messages import Ok
 
-SCHEDULE_STATE = "backup.json"
+SCHEDULE_STATE = StateFolder(Path()).backup_state.name  # earlier releases export this name
 VISIBLE_FOR = 600.0
 """Seconds after its last contact for which a machine that must rejoin is named."""
 ROSTER_DELAY = 5.0
@@ -63,13 +65,13 @@ class ScheduleState(Struct, frozen=True):
 def schedule_state(folder: Path) -> ScheduleState | None:
     """Return the state in a project's `.dida`; None if this machine makes no backups."""
     with suppress(OSError, msgspec.DecodeError):
-        return decoding.decode((folder / SCHEDULE_STATE).read_bytes(), type=ScheduleState)
+        return decoding.decode(StateFolder(folder).backup_state.read_bytes(), type=ScheduleState)
     return None
 
 
 def system_name(folder: Path) -> str:
     """Return the name by which the project with that `.dida` is known in backups."""
-    authority = _text(folder / "cluster" / "ca.pem")
+    authority = _text(StateFolder(folder).membership / "ca.pem")
     if recovered := generation_of(folder).system:
         return recovered
     if authority:
@@ -109,7 +111,7 @@ class BackupPort:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._membership = MachineFolder(folder / "cluster")
+        self._membership = MachineFolder(StateFolder(folder).membership)
         self._generations = Generations(self._membership.path)
         self._visitors: dict[str, tuple[str, float, float]] = {}
         """For each key, the name of its machine, and the times of its first and last contact."""
@@ -119,7 +121,7 @@ class BackupPort:
         machine = self._membership.read()
         if machine is not None and machine.role != "server":
             raise BadRequest("this machine is not a server: ask a server")
-        keys = self._membership.path if machine else self._folder / "tls"
+        keys = self._membership.path if machine else StateFolder(self._folder).tls
         if secrets:
             if tls.mine() is None:
                 raise BadRequest("this system has no keys, since it does not use TLS")
@@ -128,8 +130,8 @@ class BackupPort:
             return Ok((), msgspec.to_builtins(Secrets(_text(keys / "ca.key"), roster)))
         setup = Setup(
             system_name(self._folder),
-            _text(self._folder.parent / "dida.toml"),
-            msgspec.json.decode(_text(self._folder / "system.json") or "{}").get("flags", {}),
+            _text(self._folder.parent / CONFIG),
+            msgspec.json.decode(_text(StateFolder(self._folder).system) or "{}").get("flags", {}),
             _text(keys / "ca.pem") if tls.mine() else "",
             machine.settings if machine else None,
             generation_of(self._folder),
@@ -140,7 +142,7 @@ class BackupPort:
         """Return the tokens of a project without a cluster."""
         from dida.security.tokens import entries
 
-        path = Path(os.environ.get("DIDA_TOKENS") or self._folder / "tls" / TOKENS)
+        path = Path(os.environ.get("DIDA_TOKENS") or StateFolder(self._folder).tls / TOKENS)
         return Roster(tokens=dict.fromkeys(map(str, entries(path)), True))
 
     def exchange(self, theirs: Generation) -> Ok:

@@ -13,12 +13,10 @@ from dida import decoding
 from dida.addresses import entry_address
 from dida.errors import UserError
 from dida.project.config import CONFIG, NonEmpty, Project, load
+from dida.project.files import FOLDER, MEMBERSHIP, StateFolder
 from dida.security.client import TLS
 
-FOLDER = ".dida"
-STATE = "system.json"
-MEMBERSHIP = "cluster"
-"""The directory, in `.dida` or beside the profile, with the keys of a machine that has joined a cluster."""
+STATE = StateFolder(Path()).system.name  # earlier releases export this name
 PROFILE = Path("~/.config/dida/profile.toml")
 
 
@@ -64,11 +62,13 @@ class Location(Struct, frozen=True):
 def read_state(folder: Path) -> SystemState | None:
     """Return the recorded system, if any. Raises UserError if the file is damaged."""
     try:
-        return decoding.decode((folder / STATE).read_bytes(), type=SystemState)
+        return decoding.decode(StateFolder(folder).system.read_bytes(), type=SystemState)
     except FileNotFoundError:
         return None
     except ValueError:
-        raise UserError(f"{folder / STATE} is damaged: give --url, or end the system with dida down") from None
+        raise UserError(
+            f"{StateFolder(folder).system} is damaged: give --url, or end the system with dida down"
+        ) from None
 
 
 def project_root(start: Path) -> Path | None:
@@ -79,7 +79,7 @@ def project_root(start: Path) -> Path | None:
 
 def of_cluster(root: Path | None) -> Location | None:
     """Return the cluster that a project's directory has joined, with this machine's own nodes first."""
-    if root is None or not os.path.isdir(path := root / FOLDER / MEMBERSHIP):
+    if root is None or not os.path.isdir(path := StateFolder.of_project(root).membership):
         return None
     from dida.cluster.folder import MachineFolder
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 from dida.errors import UserError
-from dida.project.files import StateFolder
-from dida.project.locate import FOLDER, STATE, project_root, read_state
+from dida.project.files import FOLDER, StateFolder
+from dida.project.locate import STATE, project_root, read_state
+
+if TYPE_CHECKING:
+    from dida.wire.backups import Generation
 
 __all__ = [
     "FOLDER",
@@ -16,6 +19,7 @@ __all__ = [
     "STATE",
     "STOP_ERRORS",
     "claim",
+    "generation_of",
     "no_system_error",
     "read_state",
     "refuse_second_system",
@@ -23,22 +27,22 @@ __all__ = [
     "stopped_cleanly",
 ]
 
-LAST_DATA = "last-data"
-"""File with the path of the most recently used data directory."""
-STOP_ERRORS = "stop-errors"
-"""File with a line for each node that failed during the last shutdown."""
+# Earlier releases export these names.
+LAST_DATA = StateFolder(Path()).last_data.name
+STOP_ERRORS = StateFolder(Path()).stop_errors.name
+
 RUNNING = "a system is already running here: stop it with dida down"
 
 
 def running_pid(folder: Path) -> int | None:
     """Return the pid of the `dida up` that holds the directory: None if none does, 0 if it has only just started."""
     try:
-        with (folder / "lock").open() as lock:
+        with StateFolder(folder).lock.open() as lock:
             flock(lock, LOCK_SH | LOCK_NB)
     except FileNotFoundError:
         return None
     except BlockingIOError:
-        return int((folder / "lock").read_text() or 0)
+        return int(StateFolder(folder).lock.read_text() or 0)
     return None
 
 
@@ -65,7 +69,7 @@ def stopped_cleanly(folder: Path) -> bool:
 def claim(folder: Path) -> IO[str]:
     """Lock the directory for one system, until the returned file is closed."""
     folder.mkdir(exist_ok=True)
-    lock = (folder / "lock").open("a")
+    lock = StateFolder(folder).lock.open("a")
     try:
         flock(lock, LOCK_EX | LOCK_NB)
     except BlockingIOError:
@@ -75,3 +79,11 @@ def claim(folder: Path) -> IO[str]:
     for stale in (files.system, files.stop_errors, files.workers):
         stale.unlink(missing_ok=True)
     return lock
+
+
+def generation_of(folder: Path) -> Generation:
+    """Return the generation of the project with that `.dida`, whether or not it is in a cluster."""
+    from dida.cluster.generations import Generations  # most commands do not need it
+
+    own = Generations(StateFolder(folder).membership).own()
+    return own if own.number else Generations(folder).own()

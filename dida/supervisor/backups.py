@@ -25,11 +25,12 @@ from dida.backup.repository import Repository
 from dida.backup.source import Source
 from dida.client.sockets import Connections
 from dida.cluster.folder import MachineFolder
-from dida.cluster.generations import generation_of
 from dida.errors import DidaError, UserError, plain
-from dida.pcs.backups import SCHEDULE_STATE, ScheduleState, schedule_state, system_name
+from dida.pcs.backups import ScheduleState, schedule_state, system_name
 from dida.project.config import CONFIG, Backup, Project, load, looks_like_no_directory
-from dida.project.locate import MEMBERSHIP, SystemState
+from dida.project.files import StateFolder
+from dida.project.locate import SystemState
+from dida.project.state import generation_of
 from dida.protocols.clock import monotonic, time_of_day
 from dida.security.client import Access
 from dida.security.files import write
@@ -87,7 +88,7 @@ def current_plan(folder: Path) -> Plan | None:
 
 
 def _project_plan(folder: Path, project: Project) -> Plan | None:
-    machine = MachineFolder(folder / MEMBERSHIP).read()
+    machine = MachineFolder(StateFolder(folder).membership).read()
     table = project.backup
     if table is None and project.cluster is None and machine and "backup" in machine.settings.defaults:
         table = Backup(**machine.settings.defaults["backup"])
@@ -143,7 +144,7 @@ class Schedule(Duty):
     def tick(self, plan: Plan | None, now: float) -> None:
         """Make the backup of the current nominal time, if that is missing and is this machine's task."""
         if plan is None:
-            (self._folder / SCHEDULE_STATE).unlink(missing_ok=True)
+            StateFolder(self._folder).backup_state.unlink(missing_ok=True)
             self._done = None
             return
         due = now // plan.every * plan.every
@@ -243,7 +244,7 @@ class Schedule(Duty):
 
     def _save(self, state: ScheduleState) -> ScheduleState:
         if state != schedule_state(self._folder):
-            write(self._folder / SCHEDULE_STATE, json.encode(state), 0o600)
+            write(StateFolder(self._folder).backup_state, json.encode(state), 0o600)
         return state
 
     def _report(self, line: str) -> None:

@@ -15,7 +15,8 @@ from dida.addresses import Address, is_loopback
 from dida.cluster.folder import MachineFolder
 from dida.errors import BadRequest, UserError, shown
 from dida.project.config import CONFIG, Project
-from dida.project.state import LAST_DATA, stopped_cleanly
+from dida.project.files import StateFolder
+from dida.project.state import stopped_cleanly
 from dida.protocols.clock import utc
 from dida.security.files import write
 from dida.supervisor.layout import Layout, is_free
@@ -151,7 +152,7 @@ def set_old_records_aside(data: Path, state: Path, reporter: Reporter) -> None:
     from dida.disk.folder import put_aside, storage_folders
 
     for folder in storage_folders(data):
-        (state / LAST_DATA).unlink(missing_ok=True)  # or dida up would warn of a disk that is not mounted
+        StateFolder(state).last_data.unlink(missing_ok=True)  # or dida up would warn of a disk that is not mounted
         reporter.say(f"data     the records from its earlier membership are now in {put_aside(folder, 'old')}")
 
 

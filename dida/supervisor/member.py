@@ -13,7 +13,7 @@ from dida.cluster.folder import Machine, MachineFolder
 from dida.cluster.standing import Action
 from dida.errors import UserError
 from dida.project.config import CONFIG, Project
-from dida.project.locate import MEMBERSHIP
+from dida.project.files import StateFolder
 from dida.security.client import Access
 from dida.supervisor import facts, founding
 from dida.supervisor.layout import Layout, in_cluster
@@ -28,7 +28,7 @@ class Member:
 
     def __init__(self, folder: Path, project: Project, flags: Mapping[str, Any], reporter: Reporter) -> None:
         """`folder` is the project's `.dida`."""
-        self.folder = MachineFolder(folder / MEMBERSHIP)
+        self.folder = MachineFolder(StateFolder(folder).membership)
         self._project = project
         self._flags = flags
         self._reporter = reporter

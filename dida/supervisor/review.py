@@ -9,7 +9,7 @@ from pathlib import Path
 from dida.cluster.folder import MachineFolder
 from dida.errors import UserError
 from dida.project.config import Project, located, looks_like_no_directory
-from dida.project.locate import FOLDER, MEMBERSHIP
+from dida.project.files import StateFolder
 from dida.supervisor.reporter import Reporter
 from dida.wire.app import APP
 
@@ -27,7 +27,7 @@ def review(project: Project, config: Path, reporter: Reporter) -> None:
     if project.backup is not None:
         from dida.supervisor.backups import review_table
 
-        in_cluster = project.cluster is not None or (config.parent / FOLDER / MEMBERSHIP).is_dir()
+        in_cluster = project.cluster is not None or StateFolder.of_project(config.parent).membership.is_dir()
         for warning in review_table(project.backup, in_cluster, str(config)):
             reporter.warn(f"warning: {warning}")
     if project.app and project.app.env_file:

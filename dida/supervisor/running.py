@@ -19,13 +19,13 @@ from dida.backup.encryption import PASSPHRASE
 from dida.client.declared import Declared
 from dida.client.membership import peers_of
 from dida.cluster.folder import TOKENS, Machine, MachineFolder
-from dida.cluster.generations import Generations, generation_of
+from dida.cluster.generations import Generations
 from dida.pcs.backups import store_system_name
 from dida.pcs.messages import HURRIED
 from dida.project.config import CONFIG, Project, load
 from dida.project.files import StateFolder
 from dida.project.locate import SystemState
-from dida.project.state import LAST_DATA
+from dida.project.state import generation_of
 from dida.protocols.clock import sleep, time_of_day
 from dida.security.files import write
 from dida.supervisor.certificates import RenewCertificates
@@ -365,7 +365,7 @@ def _warn_of_vanished_data(data: str | None, folder: Path, reporter: Reporter) -
     """Warn and return True if the previous system's data directory is empty now, as when its disk is not mounted."""
     from dida.disk.folder import storage_folders
 
-    record = folder / LAST_DATA
+    record = StateFolder(folder).last_data
     if data and record.exists() and record.read_bytes() == os.fsencode(data) and not storage_folders(Path(data)):
         what = f"{data} has no records, although the previous system here used it"
         reporter.warn(f"{what}: if its disk is not mounted, run dida down and mount it")
@@ -375,7 +375,7 @@ def _warn_of_vanished_data(data: str | None, folder: Path, reporter: Reporter) -
 
 def _report_data(data: str | None, folder: Path, reporter: Reporter) -> None:
     """Warn if the system keeps nothing, or does not use the data directory that it used before."""
-    record = folder / LAST_DATA
+    record = StateFolder(folder).last_data
     previous = os.fsdecode(record.read_bytes()) if record.exists() else ""
     if data:
         write(record, os.fsencode(data))

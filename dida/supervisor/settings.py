@@ -10,11 +10,10 @@ from typing import Any
 from msgspec import structs
 
 from dida.cluster.folder import Machine
-from dida.cluster.generations import generation_of
 from dida.errors import UserError
 from dida.project.config import CLUSTER_DATA, CONFIG, Project, load, resolved
-from dida.project.files import StateFolder
-from dida.project.locate import FOLDER
+from dida.project.files import FOLDER, StateFolder
+from dida.project.state import generation_of
 from dida.supervisor.node_options import ROLES, node_options
 
 OF_ONE_MACHINE = ("storage_nodes", "scheduler_nodes")

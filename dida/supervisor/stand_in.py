@@ -16,7 +16,7 @@ from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError, plain
 from dida.pcs.messages import NodeEntry
 from dida.project.config import Project
-from dida.project.locate import MEMBERSHIP
+from dida.project.files import StateFolder
 from dida.supervisor.control import Control
 from dida.supervisor.layout import FreePorts, Layout, Node, in_cluster, issue_certificates
 
@@ -65,7 +65,7 @@ class StandIn:
         return ""
 
     def _certified_node(self, entries: Sequence[NodeEntry]) -> Node:
-        membership = MachineFolder(self._folder / MEMBERSHIP)
+        membership = MachineFolder(StateFolder(self._folder).membership)
         machine = membership.read()
         if machine is not None:
             from dida.client.membership import renew
@@ -76,5 +76,5 @@ class StandIn:
         free = FreePorts(self._project.ports, [Address.parse(entry.url).port for entry in entries])
         node = Node("worker", "w2", Address("localhost", free.take("worker")))
         if self._project.tls:
-            issue_certificates(self._folder / "tls", [node])
+            issue_certificates(StateFolder(self._folder).tls, [node])
         return node

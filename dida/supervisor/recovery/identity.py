@@ -7,7 +7,7 @@ from pathlib import Path
 from dida.cluster.folder import TOKENS, MachineFolder
 from dida.cluster.generations import Generations
 from dida.file_modes import PRIVATE_DIRECTORY
-from dida.project.locate import MEMBERSHIP
+from dida.project.files import StateFolder
 from dida.protocols.clock import utc
 from dida.security.files import write
 from dida.supervisor import founding
@@ -22,15 +22,19 @@ def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secr
     if target.cluster is None:
         Generations(folder).adopt(new)
         if setup.authority:
-            (folder / "tls").mkdir(PRIVATE_DIRECTORY)  # dida up creates an authority if this has none
+            StateFolder(folder).tls.mkdir(PRIVATE_DIRECTORY)  # dida up creates an authority if this has none
         if secrets is not None:
-            _write_authority(folder / "tls", setup, secrets)
+            _write_authority(StateFolder(folder).tls, setup, secrets)
             if secrets.roster.tokens:
-                write(folder / "tls" / TOKENS, "".join(f"{line}\n" for line in secrets.roster.tokens).encode(), 0o600)
+                write(
+                    StateFolder(folder).tls / TOKENS,
+                    "".join(f"{line}\n" for line in secrets.roster.tokens).encode(),
+                    0o600,
+                )
         return 1
     from dida.cluster import registrar
 
-    membership = MachineFolder(folder / MEMBERSHIP)
+    membership = MachineFolder(StateFolder(folder).membership)
     settings = target.cluster.with_only_server(target.name, new.rank)
     if secrets is not None:
         membership.path.mkdir(PRIVATE_DIRECTORY)
@@ -40,7 +44,7 @@ def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secr
         registrar.enrol_first(membership, target.name, settings, target.project.worker_nodes, utc(), roster)
     else:
         registrar.found(membership, target.name, settings, target.project.worker_nodes, utc())
-    earlier = MachineFolder(folder.parent / MEMBERSHIP).read()
+    earlier = MachineFolder(StateFolder(folder.parent).membership).read()
     membership.change(flags=earlier.flags if earlier else {})
     Generations(membership.path).begin(new)
     founding.mark(data, membership)

@@ -18,8 +18,7 @@ from dida.disk.folder import put_beside
 from dida.errors import UserError
 from dida.pcs.data_root import check_data_root
 from dida.project.config import CLUSTER_DATA, CONFIG, Project, load
-from dida.project.locate import MEMBERSHIP
-from dida.project.state import LAST_DATA
+from dida.project.files import StateFolder
 from dida.security.client import require_tls
 from dida.supervisor import founding
 from dida.wire.backups import Setup
@@ -70,7 +69,7 @@ def target_of(folder: Path, manifest: Manifest, host: str | None, is_new: bool, 
         len(manifest.groups) > 1 and not _sharding(project)
     ):
         raise UserError(f"{CONFIG}: set storage-nodes and replication-factor as in the system that was backed up")
-    machine = MachineFolder(folder / MEMBERSHIP).read()
+    machine = MachineFolder(StateFolder(folder).membership).read()
     replaced = {name: dict(setup.generation.replaced.get(name, {})) for name in ("data", "blobs")}
     configured = os.path.expanduser(str(machine and machine.flags.get("data") or project.data or ""))
     data = _data_directory(folder, configured, is_new)
@@ -128,7 +127,7 @@ def _sharding(project: Project) -> tuple[int, object] | None:
 
 def _data_directory(folder: Path, configured: str, is_new: bool) -> str:
     """A new cluster takes no directory outside its project that has contents, which may be those of production."""
-    last = os.fsdecode((folder / LAST_DATA).read_bytes()) if (folder / LAST_DATA).exists() else ""
+    last = os.fsdecode(StateFolder(folder).last_data.read_bytes()) if StateFolder(folder).last_data.exists() else ""
     data = configured or last or CLUSTER_DATA
     is_outside = not Path(data).resolve().is_relative_to(folder.parent.resolve())
     return "recovered-data" if is_new and is_outside and not _is_empty(data) else data

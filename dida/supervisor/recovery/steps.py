@@ -21,17 +21,16 @@ from dida.backup.progress import Progress
 from dida.backup.repository import Manifest, Repository
 from dida.backup.summary import age, contents, counted
 from dida.cluster.folder import MachineFolder
-from dida.cluster.generations import Generations, generation_of
+from dida.cluster.generations import Generations
 from dida.cluster.standing import Action, instead_of_survivor, standing_of
 from dida.disk import archive, history_backup
 from dida.disk.folder import owner_id, put_aside, sync_folder, wait_for_folder
 from dida.errors import Damaged, DidaError, UserError, plain
 from dida.file_modes import PRIVATE_DIRECTORY
-from dida.pcs.backups import SCHEDULE_STATE, system_name
+from dida.pcs.backups import system_name
 from dida.project.config import CONFIG
 from dida.project.files import StateFolder
-from dida.project.locate import MEMBERSHIP
-from dida.project.state import claim
+from dida.project.state import claim, generation_of
 from dida.protocols.clock import time_of_day, utc
 from dida.replication.recovery import Ghost
 from dida.security.files import write
@@ -88,7 +87,7 @@ def from_backup(
         generation = _next_generation(target, token_hex(6), [], [])
     else:
         heard = former.check_stopped(setup, secrets, manifest.groups, known)  # verifying may have taken hours
-        heard += [generation_of(folder), Generations(folder / MEMBERSHIP).highest()]
+        heard += [generation_of(folder), Generations(StateFolder(folder).membership).highest()]
         generation = _next_generation(target, setup.system, heard, known if secrets else [])
     with _replacing(folder, target.data, node_folders(target.data), reporter) as (new_keys, new_data):
         number = identity.create(new_keys, new_data, target, setup, secrets, generation)
@@ -127,7 +126,7 @@ def _suggesting_another() -> Iterator[None]:
 
 def from_survivor(folder: Path, host: str | None, reporter: Reporter) -> None:
     """Make this server a cluster of its own, with the records that it has. Raises DidaError."""
-    membership = MachineFolder(folder / MEMBERSHIP)
+    membership = MachineFolder(StateFolder(folder).membership)
     instead = instead_of_survivor(standing_of(facts.require(folder, Action.RECOVER_FROM_SURVIVOR)))
     machine = membership.machine
     if host is not None and founding.own_name(host, ()) != machine.name:
@@ -234,13 +233,13 @@ def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) ->
         write(StateFolder(folder).recovering, b"")
         moves = {parent / new.name: new for parent in (data, folder) for new in sorted((parent / STAGING).iterdir())}
         aside = []
-        for path in dict.fromkeys([*old, *moves, folder / MEMBERSHIP]):
+        for path in dict.fromkeys([*old, *moves, StateFolder(folder).membership]):
             if path.exists():
                 aside.append(put_aside(path, "old"))
             if path in moves:
                 shutil.move(moves[path], path.resolve())  # a link may lead to another disk
                 sync_folder(path.resolve().parent)
-        (folder / SCHEDULE_STATE).unlink(missing_ok=True)
+        StateFolder(folder).backup_state.unlink(missing_ok=True)
         StateFolder(folder).recovering.unlink()
         sync_folder(folder)
     if aside:
