@@ -18,6 +18,7 @@ from kombu.utils.functional import maybe_list
 
 from dida.addresses import Address, is_loopback
 from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
+from dida.client.lowlevel import ask_leader, load_value
 from dida.client.results import WorkerInfo
 from dida.client.sync import Client
 from dida.errors import DidaError
@@ -77,7 +78,7 @@ def answer(client: Client, command: Mapping[str, Any], applications: Sequence[An
         return {node: [text for text, having in found if id in having] for id, node in addressed.items()}
     tasks: dict[str, list[Any]] = {node: [] for node in nodes.values()}
     for entry in islice(_entries(client, name), MAX_RESERVED if name == "reserved" else None):
-        text = client._drive(client._talk.loaded(entry["input"]))
+        text = load_value(client, entry["input"])
         if text.startswith(PREFIX):
             node = nodes.get(entry["worker"]) or min(tasks)
             tasks[node].append(_describe(TaskMessage.decode(text), entry, name, node, bool(arguments.get("safe"))))
@@ -87,7 +88,7 @@ def answer(client: Client, command: Mapping[str, Any], applications: Sequence[An
 def _workers(client: Client, command: str) -> list[WorkerInfo]:
     """Health checks rely on `ping`, so only the workers that have the application answer it."""
     request = ListWorkers(having=EPILOGUE if command == "ping" else "")
-    listed = client._drive(client._talk.ask_leader(request)).object["workers"]
+    listed = ask_leader(client, request)["workers"]
     return [WorkerInfo(each) for each in listed if each["reachable"]]
 
 
@@ -114,7 +115,7 @@ def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, appli
     terminated = []
     for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
         request = Revoke(ids[start : start + MAX_REVOKED_AT_ONCE], terminate, spare_native=True, kill=kill)
-        reply = client._drive(client._talk.ask_leader(request)).object
+        reply = ask_leader(client, request)
         terminated += reply["terminated"]
         if VERSION >= (5, 6) and senders:
             _mark_unsent(senders[0].backend, reply["unknown"])
@@ -151,7 +152,7 @@ def _registered(
 def _entries(client: Client, stage: Stage) -> Iterator[dict[str, Any]]:
     start: int | None = 0
     while start is not None:
-        page = client._drive(client._talk.ask_leader(ListTasks(stage, start))).object
+        page = ask_leader(client, ListTasks(stage, start))
         yield from page["tasks"]
         start = page.get("next")
 

@@ -18,6 +18,7 @@ from dida.celery.epilogue import record_ending
 from dida.celery.interception import intercept_methods
 from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
 from dida.celery.worker import worker_of
+from dida.client.lowlevel import offer_operators
 from dida.client.sync import Client
 from dida.errors import InvalidValue, UserError
 from dida.functions.context import Context
@@ -56,7 +57,7 @@ def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> Non
     """Make a task known to the system of a test, which need not have loaded its application."""
     for app in applications:
         if name in app.tasks:
-            client._talk.names([app.tasks[name], epilogue_for(app).function])
+            offer_operators(client, [app.tasks[name], epilogue_for(app).function])
 
 
 class TaskDefinition(Definition):

@@ -37,8 +37,8 @@ from dida.celery.epilogue import fail_successors, info_of, stored_success
 from dida.celery.interception import build_tracer, intercepting
 from dida.celery.message import TaskMessage
 from dida.celery.outcome import Outcome
+from dida.celery.sending import holds_back
 from dida.celery.time_limits import TimeLimits
-from dida.celery.transport import holds_back
 from dida.celery.worker import worker_of
 from dida.chains.texts import MAX_TRACE, bounded, raised
 from dida.chains.worker.effects import StepFailed

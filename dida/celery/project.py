@@ -1,8 +1,7 @@
-"""What `[app] celery` does in a process that loads the application. `AppCode` imports this module by name."""
+"""What `[app] celery` does in a process that loads the application."""
 
 from __future__ import annotations
 
-import os
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -19,6 +18,7 @@ from dida.celery.message import EPILOGUE
 from dida.celery.settings import is_built_in, is_queue_name, pool_defaults, queue_names
 from dida.celery.worker import Worker, workers
 from dida.functions.definition import Definition
+from dida.runner.code.integration import Integration
 from dida.wire.deployments import PoolDefaults
 
 
@@ -44,20 +44,23 @@ def _find_application(name: str) -> Any:
     raise failures[0]
 
 
-class Project:
-    """`name` is the setting. `worker` is the id and the address of this process's worker, if it has one."""
+class Project(Integration):
+    """Runs the tasks of a Celery application, and sends the signals of its worker."""
 
-    def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False) -> None:
-        id, address = worker
-        if address:
-            os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
+    def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False, testing: bool = False) -> None:
+        super().__init__(name, worker, is_forking, testing)
         modules, apps = set(sys.modules), set(_get_active_apps())
         self.app = _find_application(name)
         if not isinstance(self.app, Celery):
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
         self._earlier_modules = modules if "django" in modules and self.app not in apps else set()
         """What Django has imported without creating the application, as it would in a web server."""
-        self._worker = workers[self.app] = Worker(self.app, id, is_forking)
+        self.lifecycle = workers[self.app] = Worker(self.app, worker[0], is_forking)
+
+    @staticmethod
+    def definition_of(task: Any) -> Definition:
+        """Return the operator of a task, or of a proxy for one."""
+        return definition_of_task(task)
 
     def set_up(self) -> list[ModuleType]:
         """Import the modules that Celery's worker would, and return those that the settings name."""
@@ -67,9 +70,9 @@ class Project:
         self.app.finalize()
         return [sys.modules[name] for name in sorted(self.app.loader.task_modules) if name in sys.modules]
 
-    def definitions(self) -> list[Definition]:
-        """Return the operators for the application's tasks."""
-        return [*map(definition_of_task, list(self.app.tasks.values())), epilogue_for(self.app)]
+    def with_tasks(self, found: list[object]) -> list[object]:
+        """Add the operators for the application's tasks, and its epilogue."""
+        return [*found, *map(definition_of_task, list(self.app.tasks.values())), epilogue_for(self.app)]
 
     def details(self, name: str) -> dict[str, Any]:
         """Return what listings add to an operator. The epilogue, which every application has, names the queues."""
@@ -84,7 +87,3 @@ class Project:
     def warnings(self) -> list[str]:
         """Return the settings that are unsupported, or work differently."""
         return warnings_for(self.app, self._earlier_modules)
-
-    def lifecycle(self) -> Worker:
-        """Return the sender of the worker's signals."""
-        return self._worker

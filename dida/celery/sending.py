@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from hashlib import sha256
@@ -14,7 +14,11 @@ import celery.canvas
 from celery._state import get_current_task
 from kombu.utils.uuid import uuid as random_uuid
 
+from dida.celery.message import TaskMessage
 from dida.functions.warnings import collector
+
+holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("holds_back", default=None)
+"""Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
 
 
 class Series:

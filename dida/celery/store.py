@@ -13,6 +13,7 @@ from kombu.exceptions import OperationalError
 
 from dida.blobs.references import MAX_INLINE, Packed, pack
 from dida.celery.client import connected
+from dida.client.lowlevel import ask_leader, load_value, store_packed
 from dida.client.shared import Destination
 from dida.client.sync import Client
 from dida.errors import InvalidValue, StorageFull
@@ -65,7 +66,7 @@ class ResultStore:
             if request is None:
                 return 0
             try:
-                return int(client._drive(client._talk.ask_leader(request)).object["weight"])
+                return int(ask_leader(client, request)["weight"])
             except StorageFull as problem:
                 if not request.group:
                     raise
@@ -91,7 +92,7 @@ class ResultStore:
 
     def _page(self, request: GetResults) -> tuple[dict[str, tuple[int, Value]], str | None]:
         with connected(self._destination, "read a result", request.wait) as client:
-            reply = client._drive(client._talk.ask_leader(request)).object
+            reply = ask_leader(client, request)
             found = {key: (revision, _decoded(client, text)) for key, (revision, text) in reply["results"].items()}
         if reply.get("hopeless"):
             raise ResultTimeout("Nothing in this test's system will ever store that result.")
@@ -104,12 +105,12 @@ def _encoded(client: Client, value: Value, max_inline: int) -> str:
     if not isinstance(packed, Packed):
         return text
     try:
-        client._drive(client._talk.with_blobs(lambda store: store.save(packed.contents), new_value=True))
+        store_packed(client, packed)
     except InvalidValue:  # there is no blob store, but it may fit a line
         return text
     return str.__str__(packed)
 
 
 def _decoded(client: Client, stored: str) -> Value:
-    text: str = client._drive(client._talk.loaded(stored))
+    text = load_value(client, stored)
     return text[1:] if text.startswith(TEXT) else b64decode(text[1:])

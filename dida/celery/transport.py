@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from importlib import import_module
 from typing import Any
 
 from celery import _state, signals
@@ -23,7 +21,8 @@ from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.client import SCHEME, connected, destination_of
 from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
 from dida.celery.message import EPILOGUE, TaskMessage, operator_name
-from dida.celery.sending import current_series
+from dida.celery.sending import current_series, holds_back
+from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import Destination, create_queue, submit, test_client
 from dida.errors import IdInUse, UserError
 from dida.functions.definition import on_direct_call
@@ -36,9 +35,6 @@ NO_CONSUMERS = "DIDA has no consumers or events: run tasks with dida up, and wat
 
 _replies: ContextVar[dict[str, Any]] = ContextVar("replies")
 """Those to the caller's last command, by node. kombu collects them on another connection than it has published on."""
-
-holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("holds_back", default=None)
-"""Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
 
 
 class Channel(virtual.Channel):
@@ -151,11 +147,13 @@ class Channel(virtual.Channel):
         series = current_series()
         with connected(self.destination, f"send {task.name}") as client:
             if client is test_client():
-                import_module("dida.celery.definition").offer_to_test(client, _applications(), task.name)
+                from dida.celery.definition import offer_to_test  # other senders do not need the runner
+
+                offer_to_test(client, _applications(), task.name)
             if size_on_line(input) > MAX_ON_LINE:
-                input = client._drive(client._talk.stored(input))
+                input = store_input(client, input)
             request = replace(
-                client._talk.request(input, [operator_name(task.name)], series.next_key() if series else None, ""),
+                run_request(client, input, operator_name(task.name), series.next_key() if series else None),
                 durable=True,
                 queue=queue,
                 priority=task.priority,

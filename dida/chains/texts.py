@@ -13,6 +13,7 @@ from types import FrameType, TracebackType
 
 from attrs import frozen
 
+from dida.adapters import ADAPTERS
 from dida.blobs.references import SETTING
 from dida.chains.records import MAX_OUTPUT
 from dida.errors import DidaError
@@ -28,7 +29,7 @@ MAX_TRACE = 8000
 MAX_FRAMES = 20
 MAX_REASON = 4000
 """The most characters of the reason why a run failed."""
-_CALLERS = ("dida.runner", "dida.functions", "dida.django", "dida.celery")
+_CALLERS = ("dida.runner", "dida.functions", *(adapter.package for adapter in ADAPTERS))
 """The packages whose frames lie between the start of an attempt and the user's code."""
 
 

@@ -13,6 +13,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
+from dida.client.lowlevel import load_value
 from dida.client.results import RunStatus
 from dida.client.shared import test_client
 from dida.client.sync import Client
@@ -157,7 +158,7 @@ def _with_large_values(client: Client, run: RunStatus) -> RunStatus:
     """Return a status with its whole input. Raises DidaError if that or its output is no longer in the blob store."""
     if "output_problem" in run:
         raise UserError(run["output_problem"])
-    return RunStatus(run, input=client._drive(client._talk.loaded(run.input)))
+    return RunStatus(run, input=load_value(client, run.input))
 
 
 def _status(client: Client, id: str) -> RunStatus | None:

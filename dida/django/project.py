@@ -1,8 +1,7 @@
-"""What `[app] django` does in a process that loads the application. `AppCode` imports this module by name."""
+"""What `[app] django` does in a process that loads the application."""
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from collections.abc import Callable, Coroutine, Iterator
@@ -20,22 +19,29 @@ from django.core.exceptions import ImproperlyConfigured
 
 from dida.django import caches, databases
 from dida.django.installed import task_modules
+from dida.errors import UserError
 from dida.functions.definition import Definition, Target
 from dida.functions.middleware import Middleware
+from dida.runner.code.integration import Integration
 from dida.runner.policy import DEFAULT_TIMEOUT, Hooks, policy_of
 
 _FOR_THREADS = (caches.borrow, databases.in_thread, databases.own_sync_thread)
 """The middleware for a `def` step."""
 
 
-class Project:
-    """`worker` is the id and the address of this process's worker. In a test the connections are left to the test."""
+class Project(Integration):
+    """Runs the tasks of a Django project, and manages its connections unless a test does."""
 
-    def __init__(self, worker: tuple[str, str], testing: bool) -> None:
-        self._worker, address = worker
+    def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False, testing: bool = False) -> None:
+        super().__init__(name, worker, is_forking, testing)
+        self.source = "the installed apps"
+        self._worker, _ = worker
         self._testing = testing
-        if address:
-            os.environ.setdefault("DIDA_URL", address)  # a task that enqueues another means this system
+
+    @staticmethod
+    def definition_of(task: Any) -> Definition:
+        """Raise UserError, since a Django task is only run by name."""
+        raise UserError(f'{task.name} is a Django task: give its name, "{task.name}", or call its enqueue method')
 
     def deployment_problem(self, directory: str) -> str:
         """Return why a deployment in that directory would lose data; empty if it would not."""
@@ -76,8 +82,8 @@ class Project:
             return ['Django: tasks are not sent to DIDA: set "BACKEND": "dida.django.Backend" in TASKS']
         return []
 
-    def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]:
-        """Return what the imports have declared with the tasks added, and hints for names that several tasks share."""
+    def with_tasks(self, found: list[object]) -> list[object]:
+        """Add the operators for the tasks, and note hints for the names that several tasks share."""
         if not self._testing:
             databases.enable_health_checks()
             caches.keep_between_steps()
@@ -85,15 +91,15 @@ class Project:
             from dida.django.definition import TaskDefinition
             from dida.django.registry import imported_tasks
         except ImportError:  # without a Tasks API there are only operators
-            return found, {}
+            return found
         tasks = [TaskDefinition(task, self._worker) for task in imported_tasks()]
         renamed = [each for each in tasks if each.name != each.task.name]
-        hints = {
+        self.hints = {
             name: f"the task {name} is called {' or '.join(each.name for each in renamed if each.task.name == name)}"
             for name in {each.task.name for each in renamed}
         }
         replaced = {id(each.replaces) for each in tasks}
-        return [each for each in found if id(each) not in replaced] + list[Definition](tasks), hints
+        return [each for each in found if id(each) not in replaced] + list[Definition](tasks)
 
     def before_fork(self) -> None:
         """Close the connections and connection pools that a child would otherwise share with this process."""

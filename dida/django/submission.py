@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.chains.run_ids import computed
+from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import submit
 from dida.client.sync import Client
 from dida.django import api
@@ -48,7 +49,7 @@ class Submission:
         self._input = self._call.encode()
         if size_on_line(self._input) > MAX_ON_LINE:
             with connected(options, began + options.timeout, self._action) as client:
-                self._input = client._drive(client._talk.stored(self._input))
+                self._input = store_input(client, self._input)
         self._request_id = f"{os.urandom(8).hex()}:{next(_numbers)}"
         self.result = new_result(task, self._call, computed(self._request_id, self._input, [self._operator], ""), [])
 
@@ -60,8 +61,8 @@ class Submission:
     def _start(self, client: Client) -> None:
         call = self._call
         delay = max(0.0, call.run_after.timestamp() - timezone.now().timestamp()) if call.run_after else 0.0
-        talk = client.options(durable=True, queue=call.queue_name, priority=call.priority, delay=delay)._talk
-        request = replace(talk.request(self._input, [self._operator], None, ""), id=self._request_id)
+        queued = client.options(durable=True, queue=call.queue_name, priority=call.priority, delay=delay)
+        request = replace(run_request(queued, self._input, self._operator), id=self._request_id)
         try:
             submit(client, request)
         except NoSuchOperator as problem:

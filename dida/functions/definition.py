@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from copy import copy
 from functools import cached_property, wraps
-from importlib import import_module
 from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
+from dida.adapters import ADAPTERS
 from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
@@ -227,11 +227,10 @@ def definition_of(function: object) -> Definition:
     """Return the definition of a decorated function. Raises UserError for anything else."""
     found = getattr(function, "__dida__", None)
     if not isinstance(found, Definition):
-        if hasattr(function, "apply_async") and hasattr(function, "request_stack"):
-            adapted: Definition = import_module("dida.celery.definition").definition_of_task(function)
-            return adapted
-        if hasattr(function, "aenqueue") and (task := getattr(function, "name", None)):
-            raise UserError(f'{task} is a Django task: give its name, "{task}", or call its enqueue method')
+        for adapter in ADAPTERS:
+            if adapter.is_task(function):
+                adapted: Definition = adapter.load().definition_of(function)
+                return adapted
         name = getattr(function, "__name__", repr(function))
         raise UserError(f"{name} is not an operator: decorate the function with @dida.operator")
     return found

@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from dida.adapters import ADAPTERS, Adapter
 from dida.records import label_problem
 
 APP_FILE = ".dida-app.json"
@@ -46,6 +47,10 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     reload: bool = True
     """If False, a saved file does not make the workers import the application again."""
 
+    def adapters(self) -> dict[Adapter, str]:
+        """Return the adapters that are enabled, each with the value of its setting."""
+        return {adapter: value for adapter in ADAPTERS if (value := getattr(self, adapter.setting))}
+
     def problem(self) -> tuple[str, str] | None:
         """Return a setting that is invalid, and what to do about it."""
         for name in self.modules:
@@ -66,7 +71,7 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
                     return "labels", f"{name!r} is not a module name: write it as in an import, such as shop.gpu"
                 if sum(f"{name}.".startswith(f"{other}.") for other in listed) > 1:
                     return "labels", f"{name} is listed twice, or within another module: give it one label"
-        if not (self.modules or self.django or self.celery or listed):
+        if not (self.modules or self.adapters() or listed):
             return "modules", 'name the modules that have your operators, as in modules = ["shop.tasks"]'
         return None
 

@@ -10,13 +10,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial, reduce
 from importlib import import_module
 from types import FunctionType, ModuleType
-from typing import Any, Protocol
+from typing import Any
 
+from dida.adapters import Adapter
 from dida.chains.texts import raised
 from dida.errors import UserError
 from dida.functions.definition import Definition, Target, is_pooled, registered
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.records import is_class_name
+from dida.runner.code.integration import Integration
 from dida.runner.code.labelled import Unimported, label_of_module, scan
 from dida.runner.code.lifecycle import Lifecycle, is_forking
 from dida.runner.code.loading import (
@@ -35,28 +37,6 @@ from dida.runner.log_levels import own_logs
 from dida.runner.policy import Hooks
 from dida.wire.app import APP, App
 from dida.wire.deployments import Manifest, PoolDefaults
-
-
-class Framework(Protocol):
-    """`dida.django.project.Project`, which belongs to a higher layer."""
-
-    def deployment_problem(self, directory: str) -> str: ...
-    def set_up(self) -> list[str]: ...
-    def warnings(self) -> list[str]: ...
-    def finish(self, found: list[object]) -> tuple[list[object], dict[str, str]]: ...
-    def hooks(self, target: Target, declared: Hooks) -> Hooks: ...
-    def before_fork(self) -> None: ...
-
-
-class TaskQueue(Protocol):
-    """`dida.celery.project.Project`, which belongs to a higher layer."""
-
-    def set_up(self) -> list[ModuleType]: ...
-    def definitions(self) -> list[Definition]: ...
-    def details(self, name: str) -> dict[str, Any]: ...
-    def pool_defaults(self) -> PoolDefaults: ...
-    def warnings(self) -> list[str]: ...
-    def lifecycle(self) -> Lifecycle: ...
 
 
 class AppCode:
@@ -89,8 +69,8 @@ class AppCode:
         self._labels = labels
         self._skipped = {label for label in app.labels if label not in (labels or ())}
         self._unimported: dict[str, Unimported] = {}
-        self._django: Framework | None = None
-        self._celery: TaskQueue | None = None
+        self._integrations: dict[str, Integration] = {}
+        """The adapters that have been set up, by their setting."""
         self.pool_defaults: PoolDefaults | None = None
         self.lifecycle = Lifecycle()
         self._targets: dict[str, Target] = {}
@@ -105,12 +85,13 @@ class AppCode:
         own_logs.add_roots(self._places)
         token = registered.set(found)
         try:
-            if self.app.django and not (self._testing and os.environ.get("DJANGO_SETTINGS_MODULE")):
-                os.environ["DJANGO_SETTINGS_MODULE"] = self.app.django
+            adapters = self.app.adapters()
+            for adapter, value in adapters.items():
+                if adapter.variable and not (self._testing and os.environ.get(adapter.variable)):
+                    os.environ[adapter.variable] = value
             if self.app.setup:
                 self._guarded("setup", self._set_up)
-            modules = self._set_up_django() if self.app.django else []
-            modules += self._guarded("celery", self._set_up_celery) if self.app.celery else []
+            modules = [each for adapter, value in adapters.items() for each in self._set_up_adapter(adapter, value)]
             modules += (each for name in self.app.modules for each in self._import("modules", name))
             modules += (
                 each for names in self.app.labels.values() for it in names for each in self._import("labels", it)
@@ -126,26 +107,31 @@ class AppCode:
 
         Raises LoadingError.
         """
-        if self._celery is None or not self._worker[0]:
+        if not self._worker[0]:
             return
-        self.lifecycle = self._celery.lifecycle()
-        self._guarded("celery", self.lifecycle.on_start)
-        for each in self._guarded("celery", self._celery.definitions):
-            if each.name not in self._targets:
-                self._add(each.name, each)
-        if is_forking(self.app):
-            self.pool_defaults = self._guarded("celery", self._celery.pool_defaults)
+        for setting, integration in self._integrations.items():
+            if integration.lifecycle is None:
+                continue
+            self.lifecycle = integration.lifecycle
+            self._guarded(setting, self.lifecycle.on_start)
+            for each in self._guarded(setting, partial(integration.with_tasks, [])):
+                if each.name not in self._targets:
+                    self._add(each.name, each)
+            if is_forking(self.app):
+                self.pool_defaults = self._guarded(setting, integration.pool_defaults)
 
     def start_pool_process(self, index: int) -> None:
         """Tell the framework that this process belongs to the pool. Raises LoadingError."""
-        self._guarded("celery", partial(self.lifecycle.on_pool_process, index))
+        for setting, integration in self._integrations.items():
+            if integration.lifecycle is self.lifecycle:
+                self._guarded(setting, partial(self.lifecycle.on_pool_process, index))
 
     def before_fork(self, is_pooled: bool) -> None:
         """Let the frameworks prepare for the fork of a runner."""
         if is_pooled:
             self.lifecycle.before_pool_fork()
-        if self._django is not None:
-            self._django.before_fork()
+        for integration in self._integrations.values():
+            integration.before_fork()
 
     def _scan(self, label: str) -> None:
         try:
@@ -177,24 +163,20 @@ class AppCode:
             raise TypeError(f"{name} must be a plain function")
         function()
 
-    def _set_up_django(self) -> list[ModuleType]:
-        """Return the `tasks` modules of the installed apps."""
-        django: Framework = self._guarded(
-            "django", lambda: import_module("dida.django.project").Project(self._worker, self._testing)
-        )
-        if self._deployed and (problem := self._guarded("django", lambda: django.deployment_problem(self.path))):
+    def _set_up_adapter(self, adapter: Adapter, value: str) -> Iterator[ModuleType]:
+        """Set a framework up, and yield its task modules."""
+        guarded = partial(self._guarded, adapter.setting)
+        kind: type[Integration] = guarded(adapter.load)
+        integration: Integration = guarded(lambda: kind(value, self._worker, is_forking(self.app), self._testing))
+        if self._deployed and (problem := guarded(lambda: integration.deployment_problem(self.path))):
             raise BrokenFile(self._shown(problem))
-        self._django = django
-        return [each for name in self._guarded("django", django.set_up) for each in self._import("django", name)]
-
-    def _set_up_celery(self) -> list[ModuleType]:
-        """Return the modules that its settings name."""
-        celery: TaskQueue = import_module("dida.celery.project").Project(
-            self.app.celery, self._worker, is_forking(self.app)
-        )
-        self._celery = celery
-        self.pool_defaults = celery.pool_defaults()
-        return celery.set_up()
+        self._integrations[adapter.setting] = integration
+        self.pool_defaults = guarded(integration.pool_defaults) or self.pool_defaults
+        for module in guarded(integration.set_up):
+            if isinstance(module, str):
+                yield from self._import(adapter.setting, module)
+            else:
+                yield module
 
     def _import(self, setting: str, name: str) -> Iterator[ModuleType]:
         """Import a module, and the submodules of a package, unless they are for other workers."""
@@ -239,11 +221,9 @@ class AppCode:
         for module in modules:
             for name, value in list(vars(module).items()):
                 found += self._declared(module, name, value)
-        if (django := self._django) is not None:
-            found, hints = self._guarded("django", lambda: django.finish(found))
-            self.hints |= hints
-        if self._celery is not None:
-            found += self._guarded("celery", self._celery.definitions)
+        for setting, integration in self._integrations.items():
+            found = self._guarded(setting, partial(integration.with_tasks, found))
+            self.hints |= integration.hints
         for each in {id(each): each for each in found}.values():
             if isinstance(each, Middleware):
                 self._middleware.append(each)
@@ -311,7 +291,8 @@ class AppCode:
                     raise NoSuchOperator(f"{name} needs a worker with the label {later.label}")
                 self._import_late(later.label)
             if (target := self._targets.get(name)) is None:
-                modules = ", ".join(self.app.modules) or self.app.celery or "the installed apps"
+                sources = (each.source for each in reversed(self._integrations.values()))
+                modules = ", ".join(self.app.modules) or next(sources, "the application")
                 raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
             try:
                 self._found[name] = _as_bound(target).checked() if isinstance(target, Definition) else target
@@ -322,8 +303,10 @@ class AppCode:
 
     def hooks(self, target: Target) -> Hooks:
         """Return the application's hooks for an operator, together with those of its framework."""
-        declared = Hooks(tuple(self._middleware), tuple(each.function for each in self._abort_hooks))
-        return self._django.hooks(target, declared) if self._django else declared
+        hooks = Hooks(tuple(self._middleware), tuple(each.function for each in self._abort_hooks))
+        for integration in self._integrations.values():
+            hooks = integration.hooks(target, hooks)
+        return hooks
 
     def check_origin(self, name: str, path: str) -> None:
         """Raise AmbiguousOperator if a caller means an operator of that name in a file that was not imported.
@@ -364,8 +347,7 @@ class AppCode:
 
     def warnings(self) -> list[str]:
         """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
-        frameworks = {"django": self._django, "celery": self._celery}
-        found = [text for name, each in frameworks.items() if each for text in self._guarded(name, each.warnings)]
+        found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
         return [*found, *self._guarded("setup", partial(shared_variable_warnings, self._places))]
 
     def _label_of(self, name: str) -> str:
@@ -386,7 +368,9 @@ class AppCode:
         for name in names:
             try:
                 if isinstance(definition := self.find(name), Definition):
-                    found[name] = definition.describe() | (self._celery.details(name) if self._celery else {})
+                    found[name] = definition.describe()
+                    for integration in self._integrations.values():
+                        found[name] = found[name] | integration.details(name)
             except LoadingError as problem:
                 found[name] = {"problem": str(problem)}
         return found

@@ -13,7 +13,7 @@ def is_forking(app: App | None) -> bool:
 
 
 class Lifecycle:
-    """Ignores every event. `dida.celery.worker.Worker` turns them into Celery's signals."""
+    """Ignores every event. An adapter's subclass turns them into its framework's signals."""
 
     @property
     def heartbeat_interval(self) -> float | None:

@@ -19,7 +19,7 @@ CLOCK_TICK = 2.0
 def add_roots(directory: str, app: App) -> None:
     """Make the application importable in this process, and in the Python programs that it starts. Raises BrokenFile."""
     roots = [os.path.normpath(os.path.join(directory, root)) for root in app.path]
-    named = [name.partition(":")[0] for name in (*app.modules, app.django, app.celery, app.setup) if name]
+    named = [name.partition(":")[0] for name in (*app.modules, *app.adapters().values(), app.setup) if name]
     for name in (each.partition(".")[0] for each in named):
         if name not in sys.modules or not (spec := PathFinder.find_spec(name, roots)) or not spec.origin:
             continue

@@ -1,0 +1,47 @@
+"""The operations that adapters need besides the public methods of `Client`. They are not for applications.
+
+They work with the client of the `dida_client` fixture too, and those that ask the system raise DidaError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from dida.blobs.references import Packed
+from dida.client.conversation import Operator
+from dida.client.sync import Client
+from dida.wire.messages import Request
+from dida.wire.runs import Run
+
+
+def ask_leader(client: Client, request: Request) -> Mapping[str, Any]:
+    """Send the leading scheduler a request that is safe to repeat, and return the object in its reply."""
+    return client._drive(client._talk.ask_leader(request)).object
+
+
+def run_request(client: Client, input: str, operator: str, key: str | None = None) -> Run:
+    """Build the request for a run of one step, with the client's options. `key` is its idempotency key."""
+    return client._talk.request(input, [operator], key, "")
+
+
+def store_input(client: Client, input: str) -> str:
+    """Return a run's input as it is sent. A large one goes to the blob store, and is replaced by a reference."""
+    stored: str = client._drive(client._talk.stored(input))
+    return stored
+
+
+def store_packed(client: Client, value: Packed) -> None:
+    """Save the contents to which a packed value refers. Raises InvalidValue if there is no blob store."""
+    client._drive(client._talk.with_blobs(lambda store: store.save(value.contents), new_value=True))
+
+
+def load_value(client: Client, stored: str) -> str:
+    """Return the whole text of a value, which may be a reference to a blob."""
+    text: str = client._drive(client._talk.loaded(stored))
+    return text
+
+
+def offer_operators(client: Client, operators: Sequence[Operator]) -> None:
+    """Make operators known to the system of a test, so that it can run them by name."""
+    client._talk.names(operators)

@@ -1,0 +1,72 @@
+"""The interface that every adapter in `dida.adapters` implements."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from types import ModuleType
+from typing import Any
+
+from dida.functions.definition import Definition, Target
+from dida.runner.code.lifecycle import Lifecycle
+from dida.runner.policy import Hooks
+from dida.wire.deployments import PoolDefaults
+
+
+class Integration(ABC):
+    """Connects a framework to a process that loads the application.
+
+    `name` is the value of the adapter's setting. `worker` is the id and the address of this process's worker, if it has
+    one. `is_forking` says that runners are forked from a parent, and `testing` that this is the process of a test.
+    """
+
+    def __init__(self, name: str, worker: tuple[str, str], is_forking: bool = False, testing: bool = False) -> None:
+        self.source = name
+        """Where the framework finds its tasks, for error messages."""
+        self.hints: dict[str, str] = {}
+        """What to tell somebody who runs a task under a wrong name, by that name."""
+        self.lifecycle: Lifecycle | None = None
+        """The receiver of the worker's events. At most one adapter has it."""
+        _, address = worker
+        if address:
+            os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
+
+    @staticmethod
+    @abstractmethod
+    def definition_of(task: Any) -> Definition:
+        """Return the operator for a task that was passed to a client or a flow. Raises UserError."""
+
+    @abstractmethod
+    def set_up(self) -> Sequence[ModuleType | str]:
+        """Set the framework up and return its task modules. A name is imported together with its submodules."""
+
+    @abstractmethod
+    def with_tasks(self, found: list[object]) -> list[object]:
+        """Return what the imports have declared, with the framework's tasks added as operators.
+
+        An adapter with a `lifecycle` is asked again after `on_start`, which may register further tasks.
+        """
+
+    @abstractmethod
+    def warnings(self) -> list[str]:
+        """Return the framework's settings that are unsupported, or work differently."""
+
+    def deployment_problem(self, directory: str) -> str:
+        """Return why the application must not run as a deployment in that directory; empty if it may."""
+        return ""
+
+    def hooks(self, target: Target, declared: Hooks) -> Hooks:
+        """Return the application's hooks for an operator, together with the framework's."""
+        return declared
+
+    def details(self, name: str) -> dict[str, Any]:
+        """Return what listings add to an operator."""
+        return {}
+
+    def pool_defaults(self) -> PoolDefaults | None:
+        """Return the framework's settings for the process pool, if it has any. Raises UserError."""
+        return None
+
+    def before_fork(self) -> None:  # noqa: B027 - it is optional
+        """Close whatever a forked runner must not share with this process."""
