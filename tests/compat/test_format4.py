@@ -22,21 +22,26 @@ with dida.connect() as d:
 """
 
 
-@pytest.mark.parametrize("source", ["data", "backups"])
-def test_a_deployed_flow_a_chord_and_a_retry_finish(source, tmp_path):
-    shutil.copytree(DATA / "project", tmp_path, dirs_exist_ok=True)
-    with tarfile.open(DATA / "data.tar.gz") as packed:
+def run_on_sample(sample, source, program, tmp_path):
+    """Start a system on a sample's data or backups, and return the output of a program."""
+    shutil.copytree(sample / "project", tmp_path, dirs_exist_ok=True)
+    with tarfile.open(sample / "data.tar.gz") as packed:
         for member in packed:
             if member.name.startswith(source):
                 (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
                 (tmp_path / member.name).write_bytes(packed.extractfile(member).read())
     (tmp_path / "open").touch()
-    (tmp_path / "finish.py").write_text(FINISH)
+    (tmp_path / "finish.py").write_text(program)
     place = Place(tmp_path)
     if source == "backups":
         place.shell("dida recover backups")
     place.shell(f"dida up --detach --ports {free_port()} --http {free_port()}")
     try:
-        assert place.shell("python finish.py") == "[1, 2, 13, 3] 7 again\n1\n"
+        return place.shell("python finish.py")
     finally:
         place.shell("dida down")
+
+
+@pytest.mark.parametrize("source", ["data", "backups"])
+def test_a_deployed_flow_a_chord_and_a_retry_finish(source, tmp_path):
+    assert run_on_sample(DATA, source, FINISH, tmp_path) == "[1, 2, 13, 3] 7 again\n1\n"
