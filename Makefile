@@ -135,9 +135,11 @@ tasks: $(READY) ## run 10,000 of Celery's tasks twice, while pool processes, wor
 mixed: $(READY) ## mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)
 	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed
 
-upgrade: $(READY) ## upgrade earlier releases node by node under load (needs the git history)
+upgrade: $(READY) ## upgrade the nodes and a cluster of earlier releases under load (needs the git history)
+	$(compile)
 	@$(BIN)/python -m tools.bank upgrade
 	@$(BIN)/python -m tools.payments upgrade
+	@$(BIN)/pytest tests/system/test_upgrade.py
 
 disks: $(READY) ## restart from disk, and run with corrupt, slow, full or missing disks
 	@$(pytest) tests/system/test_disks.py tests/system/test_chains.py tests/test_docs.py -k "disk or everything"
@@ -243,7 +245,7 @@ lowest:
 	    -e '.[$(EXTRAS)]' httpx hypothesis jsonschema openapi-python-client playwright pytest pytest-timeout pytest-twisted pytest-xdist
 	@build/lowest/bin/pytest -q -n $(JOBS) -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
 	    tests/blobs tests/security tests/wire tests/services/test_traces.py tests/system/test_deployment.py \
-	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory --ignore tests/compat/test_format4.py
+	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory --ignore-glob 'tests/compat/test_format[45].py'
 
 # The development environment has Django 5.2, since Django 6 needs Python 3.12.
 django6:

@@ -1,0 +1,48 @@
+"""Starts a flow and a Celery chain for each order until standard input closes, and then checks all their results.
+
+Every fifth order is held halfway, so that it stays open across the upgrade. Any error ends the program.
+"""
+
+import select
+import sys
+
+from orders import charge, is_declined, release, reserve, ship
+
+import dida
+
+PAUSE = 0.4
+TIMEOUT = 90
+
+
+def is_held(number):
+    return number % 5 == 0
+
+
+def place_order(client, number):
+    queue = "held" if is_held(number) else "celery"
+    chain = reserve.s(number) | charge.s().set(queue=queue) | ship.s()
+    return client.submit("invoice", number, is_held(number)), chain.on_error(release.si(number)).delay()
+
+
+def main():
+    with dida.connect(deadline=60) as client:
+        client.set_queue("held")
+        client.pause_queue("held")
+        orders = []
+        while not select.select([sys.stdin], [], [], PAUSE)[0]:
+            orders.append(place_order(client, len(orders)))
+
+        client.resume_queue("held")
+        for number, (flow, _) in enumerate(orders):
+            if is_held(number):
+                flow.signal("approved")
+        for number, (flow, chain) in enumerate(orders):
+            assert flow.value(TIMEOUT) == [1, 2], number
+            assert client.state.get(f"count/{number}", int) == 2, number
+            result = chain.get(TIMEOUT, propagate=False)
+            assert repr(result) == repr(ValueError("declined") if is_declined(number) else number), (number, result)
+    sys.stdout.write(f"{len(orders)}\n")
+
+
+if __name__ == "__main__":
+    main()

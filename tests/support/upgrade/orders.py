@@ -1,0 +1,59 @@
+"""The application that runs during an upgrade. Each Celery task appends a line to the file `$ORDERS_JOURNAL`."""
+
+import os
+import time
+
+from celery import Celery
+
+import dida
+
+app = Celery("orders", broker="dida://", backend="dida://")
+app.conf.update(broker_transport="dida.celery:Transport", broker_transport_options={"timeout": 60})
+
+
+def is_declined(number):
+    return number % 3 == 0
+
+
+def note(action, number):
+    with open(os.environ["ORDERS_JOURNAL"], "a") as journal:
+        journal.write(f"{action} {number}\n")
+    return number
+
+
+@app.task
+def reserve(number):
+    return note("reserve", number)
+
+
+@app.task
+def charge(number):
+    note("charge", number)
+    time.sleep(0.3)  # so that servers stop in the middle of a task
+    if is_declined(number):
+        raise ValueError("declined")
+    return number
+
+
+@app.task
+def ship(number):
+    return note("ship", number)
+
+
+@app.task
+def release(number):
+    return note("release", number)
+
+
+@dida.operator(atomic=True)
+def count(ctx: dida.Context, number: int) -> int:
+    return ctx.state.update(f"count/{number}", int, lambda times: times + 1, default=0)
+
+
+@dida.flow
+async def invoice(flow: dida.Flow, number: int, is_held: bool) -> list[int]:
+    first = await flow.call(count, number)
+    await flow.sleep(1)
+    if is_held:
+        await flow.signal("approved")
+    return [first, await flow.call(count, number)]
