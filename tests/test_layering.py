@@ -28,6 +28,8 @@ TIME_OF_DAY = {
     "dida.backup.creation",
     "dida.supervisor.backups",
     "dida.pcs.backups",
+    "dida.supervisor.recovery.steps",  # version numbers and the expiry of the history count from the recovery
+    "dida.cli.data",  # a restored history is kept for a week from now
     "dida.cli.runs",
     "dida.supervisor.duties",
     "dida.supervisor.running",  # certificates are due for renewal at a time of day

@@ -90,7 +90,7 @@ def pause(state: ReplicaState) -> int:
     return sum(job.phase == RUNNING for job in table[Job].values())
 
 
-def skip_lost_versions(state: ReplicaState, now: float, random: Random) -> None:
+def skip_lost_versions(state: ReplicaState, now: float, rng: Random) -> None:
     """Make future versions differ from all that were assigned after this state was saved. Existing ones stay.
 
     Numbers continue from the time in microseconds. No record is updated that often, so this is also beyond the numbers
@@ -100,7 +100,7 @@ def skip_lost_versions(state: ReplicaState, now: float, random: Random) -> None:
     highest = max(state.version_floor, state.highest_deleted, max(numbers, default=0))
     floor = int(now * 1_000_000)
     if floor <= highest or floor not in PLAUSIBLE_MICROSECONDS:
-        floor = highest + random.randrange(2**40, 2**44)
+        floor = highest + rng.randrange(2**40, 2**44)
     state.version_floor = floor
 
 
