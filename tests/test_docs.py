@@ -555,6 +555,9 @@ def test_records_on_disk(place: Place) -> None:
         for heading in re.findall(r"^## .+$", page.read_text(), re.MULTILINE):
             for block in blocks(page, heading):
                 place.run(block)
+            if heading == "## Save a backup":
+                for block in blocks(DOCS / "howto" / "backups.md", "## Restore a single node"):
+                    place.run(block)
     finally:
         place.end()
 
