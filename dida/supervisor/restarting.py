@@ -156,19 +156,19 @@ class Replacer:
         control, layout, options = self._control, self._layout, self._options
         stand_in = StandIn(control, self._folder, self._project, self._reporter.say)
         with guard(f"{node.id} is started again first; another Ctrl-C leaves it down"):
-            for entry in (entry for entry in control.table().nodes if entry.id == node.id):
-                if entry.state != "ended":
-                    self._reporter.say(f"stopping {node.id}")
-                if error := control.stop(entry, on_long_drain=lambda: stand_in.start(node, layout, options)):
-                    self._reporter.warn(error)
-            control.start(layout, [node], options)
-            if stand_in.id:  # an interruption must not leave it behind
-                try:
-                    self._await_ready(node)
-                finally:
-                    if error := stand_in.stop():
+            try:
+                for entry in (entry for entry in control.table().nodes if entry.id == node.id):
+                    if entry.state != "ended":
+                        self._reporter.say(f"stopping {node.id}")
+                    if error := control.stop(entry, on_long_drain=lambda: stand_in.start(node, layout, options)):
                         self._reporter.warn(error)
-                return
+                control.start(layout, [node], options)
+                if stand_in.id:  # It takes the new steps until the worker is ready.
+                    self._await_ready(node)
+                    return
+            finally:
+                if error := stand_in.stop():
+                    self._reporter.warn(error)
         self._await_ready(node)
 
     def _await_ready(self, node: Node) -> None:

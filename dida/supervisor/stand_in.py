@@ -36,7 +36,7 @@ class StandIn:
     _project: Project
     _say: Callable[[str], None]
     id: str = ""
-    """The stand-in's id, once it has been started."""
+    """The stand-in's id, once its start has been requested."""
 
     def start(self, worker: Node, layout: Layout, options: Sequence[str]) -> None:
         """Start the stand-in if the worker needs one, without waiting for it. A failure does not stop the restart."""
@@ -46,15 +46,21 @@ class StandIn:
                 return
             node = self._certified_node(entries)
             shared = [each for each in options if not each.startswith("worker.metrics=")]  # that port is taken
+            self.id = node.id
             self._control.start(layout, [node], [*shared, f"worker.stands-in-for={worker.id}"])
         except DidaError as problem:
             self._say(f"waiting  no worker can stand in for {worker.id}: {plain(problem)}")
             return
-        self.id = node.id
         self._say(f"starting {node.id}, which takes new steps until {worker.id} is back")
 
     def stop(self) -> str:
         """Drain the stand-in and remove it from the table of nodes. Return what went wrong, if anything."""
+        try:
+            return self._stop() if self.id else ""
+        except DidaError as problem:
+            return f"the stand-in {self.id} may still be running ({plain(problem)}): run dida restart workers"
+
+    def _stop(self) -> str:
         for entry in self._control.table().nodes:
             if entry.id == self.id:
                 self._say(f"stopping {entry.id}, which is no longer needed")

@@ -1,0 +1,64 @@
+"""Restarting workers, with a PCS in memory."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from dida.addresses import Address
+from dida.errors import TimedOut
+from dida.pcs.messages import NodeEntry
+from dida.project.config import Project
+from dida.supervisor import restarting
+from dida.supervisor.layout import Layout, Node
+from tests.support.reporter import RecordingReporter
+
+WORKER = Node("worker", "w1", Address("localhost", 1))
+
+
+class BusyWorkers:
+    """Takes the place of `Control`. Every drain is long, and the reply to starting the node `unanswered` is lost."""
+
+    def __init__(self, unanswered=""):
+        self.options = {"w1": []}
+        self._unanswered = unanswered
+
+    def table(self):
+        return SimpleNamespace(nodes=[NodeEntry(id, "worker", "localhost:1", 1, "ready") for id in self.options])
+
+    def start(self, layout, nodes, options):
+        (node,) = nodes
+        self.options[node.id] = options
+        if node.id == self._unanswered:
+            raise TimedOut("no reply")
+
+    def stop(self, entry, forget=False, on_long_drain=lambda: None):
+        on_long_drain()
+        del self.options[entry.id]
+
+    def await_ready(self, nodes, app):
+        pass
+
+    def check_imports(self, nodes, app):
+        return []
+
+    def close(self):
+        pass
+
+
+def replace_worker(control, folder):
+    layout = Layout(WORKER, [WORKER], [], [])
+    reporter = RecordingReporter()
+    restarting.Replacer(control, folder, Project(worker_nodes=1), layout, [], False, reporter).replace(WORKER)
+
+
+def test_the_stand_in_stops_if_starting_the_worker_fails(tmp_path):
+    control = BusyWorkers(unanswered="w1")
+    with pytest.raises(TimedOut):
+        replace_worker(control, tmp_path)
+    assert "w2" not in control.options
+
+
+def test_the_stand_in_stops_if_its_own_start_was_not_confirmed(tmp_path):
+    control = BusyWorkers(unanswered="w2")
+    replace_worker(control, tmp_path)
+    assert list(control.options) == ["w1"]
