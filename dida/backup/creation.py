@@ -67,6 +67,16 @@ def backups_of(repository: Repository, system: str) -> Iterator[Manifest]:
     return (backup for backup in repository.newest_first() if backup.setup.system == system)
 
 
+def first_backup(newest_first: Iterable[Manifest]) -> str:
+    """Return the name of the earliest backup that a system is known to have made; empty if it has none."""
+    name = ""
+    for backup in newest_first:
+        if backup.first_backup:
+            return backup.first_backup
+        name = backup.name
+    return name
+
+
 def _may_have_expired(previous: Manifest, groups: Iterable[Group], grace: float) -> bool:
     """Return False if a blob that was kept at the previous backup must still be there, even if it was deleted."""
     if [group.lineage for group in previous.groups] != [group.lineage for group in groups]:
@@ -139,6 +149,7 @@ class Creation:
                 runs=self._runs,
                 blobs=self._blobs,
                 blob_bytes=self._blob_bytes,
+                first_backup=first_backup(backups_of(self._repository, setup.system)) or self._name,
                 **vanished.summary(),
             )
             for check in lease_checks:

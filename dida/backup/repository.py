@@ -78,6 +78,8 @@ class Manifest(Struct, frozen=True, kw_only=True):
     vanished_blobs: int = 0
     """The number of blobs that the store had lost. Those that the destination had were carried forward."""
     vanished_example: str = ""
+    first_backup: str = ""
+    """The name of the system's first backup here, which may have been pruned. Release 0.4 does not record it."""
 
     @property
     def records(self) -> int:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from dida.backup.repository import Manifest, Repository
+from dida.backup.creation import first_backup
+from dida.backup.repository import Manifest, Repository, sequence_of
 from dida.backup.summary import contents, counted, moment
 from dida.errors import UserError
 from dida.supervisor.reporter import Reporter
@@ -19,9 +20,8 @@ def choose(
     first. A younger one may be an empty server that was started after the disaster.
     """
     chosen = repository.manifest(repository.select(at)[-1])
-    manifests = list(repository.newest_first(reporter.warn))
     systems: dict[str, list[Manifest]] = {}
-    for manifest in manifests:
+    for manifest in repository.newest_first(reporter.warn):
         systems.setdefault(manifest.setup.system, []).append(manifest)
     if len(systems) > 1:
         for system, backups in systems.items():
@@ -29,7 +29,8 @@ def choose(
             newest = backups[0]
             reporter.say(f"system   {label} has {counted(len(backups), 'backup')} since {moment(backups[-1].time)}")
             reporter.say(f"         the newest is {newest.name}, of {moment(newest.time)}: {contents(newest)}")
-        if at is None and not own_system == chosen.setup.system == manifests[-1].setup.system:
+        oldest = min(systems, key=lambda system: sequence_of(first_backup(systems[system])))
+        if at is None and not own_system == chosen.setup.system == oldest:
             raise UserError(f"{repository.where} has backups of several systems: choose a backup with --at NAME")
     return chosen, systems.get(chosen.setup.system, [chosen])
 
