@@ -8,8 +8,9 @@ in a file. The PCS reports the problems in that file, so they outlast a restart.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
@@ -125,10 +126,20 @@ class Schedule(Duty):
         """The backups that the saved state describes, whose manifests need not be read again."""
 
     def run_once(self, now: float) -> None:
-        """Make a backup if one is due. Raises an error only if the outcome cannot be recorded."""
-        with suppress(DidaError, OSError):  # The file is being edited, so the last plan holds.
+        """Make a backup if one is due. Raises an error if `[backup]` is invalid, or the outcome cannot be recorded."""
+        try:
             self._plan = _project_plan(self._folder, self._project())
-        self.tick(self._plan, now)
+        except (DidaError, OSError) as error:
+            if self._concerns_backups(error):
+                raise
+        finally:
+            self.tick(self._plan, now)  # After a bad edit, the last plan holds.
+
+    def _concerns_backups(self, error: Exception) -> bool:
+        """Return True if an error in `dida.toml` is in `[backup]`, or keeps a new such table from taking effect."""
+        if self._plan is None and re.search(rb"(?m)^\s*\[backup\]", _content(self._folder.parent / CONFIG)):
+            return True
+        return re.search(r" \[backup\]: |: invalid backup\b", describe(error)) is not None
 
     def _project(self) -> Project:
         """Return the settings in `dida.toml`, which is parsed only if it has changed."""

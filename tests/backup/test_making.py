@@ -17,11 +17,12 @@ from dida.blobs import objects
 from dida.blobs.references import pack
 from dida.blobs.sweep import sweep
 from dida.client.shipping import AppFiles, folder_files
-from dida.errors import Unavailable
+from dida.errors import Unavailable, UserError
 from dida.pcs import backups as pcs
 from dida.project.locate import SystemState
 from dida.protocols.clock import time_of_day
 from dida.supervisor import backups
+from dida.supervisor.recovery.choice import choose
 from dida.wire.app import App
 from dida.wire.backups import BackupBlobs, Secrets
 from dida.wire.messages import Ok
@@ -221,6 +222,36 @@ def test_an_unmounted_destination_is_reported_until_it_is_back_or_accepted(site)
     assert "mount it" in site.problems_after(1)
     site.back_up(site.repository)
     assert not site.problems_after(0)
+
+
+@pytest.mark.parametrize("mistake", ['to = "me@nas:/b"', 'too = "b"', "to = 1", 'to = "b'])
+def test_a_new_table_that_is_invalid_is_an_error(site, mistake):
+    Path("dida.toml").write_text(f"[backup]\n{mistake}")
+    with pytest.raises(UserError, match=r"dida\.toml"):
+        site.problems_after(0)
+
+
+def test_the_last_plan_holds_after_a_bad_edit_which_is_an_error_only_in_its_table(site):
+    valid = Path("dida.toml").read_text()
+    site.problems_after(0)
+    Path("dida.toml").write_text(f"typo = 1\n{valid}")
+    assert not site.problems_after(1)
+    Path("dida.toml").write_text(f"{valid}typo = 1")
+    with pytest.raises(UserError, match="typo"):
+        site.problems_after(1)
+    assert site.newest().name.startswith("000003")
+
+
+def test_pruning_does_not_change_which_system_is_the_older(site):
+    def back_up_and_choose(system):
+        Path(".dida/system-id").write_text(system)
+        site.problems_after(1)
+        return choose(site.repository, None, system, site.reporter)[0]
+
+    for _ in range(3):
+        assert back_up_and_choose("older") == site.newest()
+        with pytest.raises(UserError, match="--at"):
+            back_up_and_choose("younger")
 
 
 @pytest.mark.parametrize("place", ["nas", "nas/shop", "missing/shop"])
