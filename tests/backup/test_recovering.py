@@ -18,13 +18,15 @@ from dida.backup.repository import Group, Manifest, Repository
 from dida.cli.main import main
 from dida.disk import archive
 from dida.disk.history import Archive
-from dida.errors import Unavailable
+from dida.errors import Unavailable, UserError
 from dida.ledger.leadership import Leader
 from dida.ledger.rows import DONE, WAITING, Job, Queue, RecordedCommand, Schedule, Segment
 from dida.ledger.table import LEADER, STAGED, Table, record_of
 from dida.protocols.clock import time_of_day, utc
 from dida.replication.snapshot import Snapshot, parts_of
 from dida.security import authority
+from dida.supervisor.backups import current_plan
+from dida.supervisor.facts import require_startable
 from dida.supervisor.recovery import steps
 from dida.testing.memory import MemoryStorage
 from dida.versions import MAX_NUMBER
@@ -292,3 +294,27 @@ def test_only_a_drill_pauses_queues_and_schedules(dest, flag, paused):
     table = Table(recovered_rows())
     assert {name for name, queue in table[Queue].items() if queue.paused} == paused
     assert (table[Schedule]["nightly"].next is None) == bool(paused)
+
+
+@pytest.mark.parametrize("flag", ["--new-cluster", ""])
+def test_a_drill_does_not_back_up_to_the_original_destination(dest, flag):
+    back_up(dest, setup=Setup("shop", f'[backup]\nto = "{dest.where}"'))
+    dida(f"recover {dest.where} {flag}")
+    assert (current_plan(Path(".dida").absolute()) is None) == bool(flag)
+
+
+def test_an_interrupted_recovery_keeps_the_old_data_and_prevents_a_start(dest, monkeypatch):
+    def interrupt(source, target):
+        raise KeyboardInterrupt
+
+    back_up(dest)
+    Path("data/s1").mkdir(parents=True)
+    Path("data/s1/records").write_text("newer")
+    with monkeypatch.context() as patch:
+        patch.setattr(steps.shutil, "move", interrupt)
+        dida(f"recover {dest.where}", 130)
+    with pytest.raises(UserError, match="recovery was interrupted"):
+        require_startable(Path(".dida"), {}, has_script=False)
+    dida(f"recover {dest.where}")
+    require_startable(Path(".dida"), {}, has_script=False)
+    assert Path("data/s1.old-1/records").read_text() == "newer"

@@ -1,13 +1,17 @@
 """The loop of duties: what becomes a problem, and what clears it."""
 
 from threading import Event
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.task import Clock
 
+from dida.addresses import Address
 from dida.errors import Unavailable, UserError
 from dida.supervisor.declaring import Declare
 from dida.supervisor.duties import Duties, Duty
+from dida.supervisor.layout import Node
+from dida.supervisor.pcs_process import PcsProcess
 from tests.support.reporter import RecordingReporter
 
 
@@ -74,3 +78,12 @@ def test_refused_queues_are_a_problem_until_the_corrected_ones_are_applied(dutie
         counts.append(len(duties.problems()))
     assert counts == [0, 1, 0, 0]
     assert applied == ["first", "first", "corrected"]
+
+
+def test_the_pcs_is_told_when_a_problem_appears_and_when_it_clears(tmp_path):
+    pcs = PcsProcess(Node("pcs", "pcs", Address("localhost", 1)), tmp_path, [], {}, "", RecordingReporter())
+    with open(tmp_path / "input", "wb") as pipe:
+        pcs._process = SimpleNamespace(stdin=pipe)
+        for problems in (["disk full"], ["disk full"], []):
+            pcs.publish(problems)
+    assert (tmp_path / "input").read_text().splitlines() == ['["disk full"]', "[]"]

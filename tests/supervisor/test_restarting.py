@@ -5,9 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from dida.addresses import Address
-from dida.errors import TimedOut
+from dida.errors import TimedOut, UserError
 from dida.pcs.messages import NodeEntry
 from dida.project.config import Project
+from dida.project.locate import SystemState
 from dida.supervisor import restarting
 from dida.supervisor.layout import Layout, Node
 from tests.support.reporter import RecordingReporter
@@ -41,9 +42,6 @@ class BusyWorkers:
     def check_imports(self, nodes, app):
         return []
 
-    def close(self):
-        pass
-
 
 def replace_worker(control, folder):
     layout = Layout(WORKER, [WORKER], [], [])
@@ -62,3 +60,13 @@ def test_the_stand_in_stops_if_its_own_start_was_not_confirmed(tmp_path):
     control = BusyWorkers(unanswered="w2")
     replace_worker(control, tmp_path)
     assert list(control.options) == ["w1"]
+
+
+@pytest.mark.parametrize("what", ["all", "s1"])
+def test_the_only_copy_of_the_records_restarts_only_if_it_is_on_disk(what):
+    storage = Node("storage", "s1", WORKER.address)
+    layout = Layout(WORKER, [storage], [storage], [])
+    entries = {"s1": NodeEntry("s1", "storage", "localhost:1", 1, "ready")}
+    assert restarting._chosen(what, layout, entries, Project(), SystemState([], memory_only=False)) == [storage]
+    with pytest.raises(UserError, match="only copy"):
+        restarting._chosen(what, layout, entries, Project(), SystemState([], memory_only=True))
