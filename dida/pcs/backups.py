@@ -10,6 +10,7 @@ from hashlib import sha256
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
+from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 from msgspec import Struct
@@ -76,16 +77,36 @@ def system_name(folder: Path) -> str:
         return recovered
     if authority:
         return _short_hash(authority)
-    return _text(StateFolder(folder).system_id).strip() or _derived_name(folder)
+    return _read_id(StateFolder(folder).system_id)[0] or _derived_name(folder)
 
 
 def store_system_name(folder: Path, data: str | None) -> None:
-    """Give a one-machine system a lasting name before its nodes start. One that has run before keeps its name."""
+    """Give a one-machine system a lasting name. One that has run before keeps its name, but its copy does not.
+
+    The name is also kept beside the records, once there are any, since a container may keep nothing else.
+    """
     files = StateFolder(folder)
-    if not _text(files.system_id).strip():
-        has_run = files.logs.exists() or (data is not None and os.path.isdir(os.path.join(data, "s1")))
-        name = _derived_name(folder) if has_run else token_hex(6)
-        write(files.system_id, f"{name}\n".encode())
+    here = folder.resolve()
+    spare = Path(data, files.system_id.name) if data and Path(data, "s1").is_dir() else None
+    name, home = _read_id(files.system_id)
+    if name and home.resolve() != here and _read_id(StateFolder(home).system_id) == (name, home):
+        name = token_hex(6)  # the original is still there
+    if not name and spare is not None and _read_id(spare)[1] == here:
+        name = _read_id(spare)[0]
+    if not name:
+        name = _derived_name(folder) if spare or files.logs.exists() else token_hex(6)
+    content = f"{name} {quote(os.fsencode(here))}\n".encode()
+    if _read_id(files.system_id) != (name, here):
+        write(files.system_id, content)
+    if spare is not None and _read_id(spare) != (name, here):
+        with suppress(OSError):  # a full disk must not prevent the start, and the next one tries again
+            write(spare, content)
+
+
+def _read_id(file: Path) -> tuple[str, Path]:
+    """Return a stored name, which is empty if there is none, and the state directory for which it was stored."""
+    name, _, home = _text(file).strip().partition(" ")
+    return name, Path(os.fsdecode(unquote_to_bytes(home)))
 
 
 def _derived_name(folder: Path) -> str:

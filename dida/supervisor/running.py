@@ -120,6 +120,7 @@ class Supervisor:
             interruptible()
             self._start(pcs, layout)
             pcs.control.await_ready(layout.nodes, app=project.app)
+            store_system_name(self._folder, project.data)  # a new data directory exists by now
             self._warnings = pcs.control.check_imports(layout.nodes, project.app)
             state = self._state(layout, certificate)
             self._declare(state, len(layout.schedulers) > 1)

@@ -277,6 +277,26 @@ def test_a_system_keeps_its_id_on_another_host_and_an_existing_one_its_former_id
     assert [backup.setup.system for backup in site.repository.newest_first()] == [stored]
 
 
+@pytest.mark.parametrize("change", ["copied", "moved", "recreated around its data"])
+def test_only_a_copy_of_a_project_gets_another_id(tmp_path, monkeypatch, change):
+    def start(project):
+        for name in (".dida", "data/s1"):
+            (project / name).mkdir(parents=True, exist_ok=True)
+        pcs.store_system_name(project / ".dida", str(project / "data"))
+        return pcs.system_name(project / ".dida")
+
+    project = tmp_path / "shop"
+    first = start(project)
+    if change == "copied":
+        project = shutil.copytree(project, tmp_path / "staging")
+    elif change == "moved":
+        project = project.rename(tmp_path / "store")
+    else:
+        shutil.rmtree(project / ".dida")
+        monkeypatch.setattr("socket.gethostname", lambda: "recreated")
+    assert (start(project) != first) == (change == "copied")
+
+
 @pytest.mark.parametrize("place", ["backups", "."])
 def test_backups_in_the_project_are_not_deployed(site, place):
     Path("shop.py").touch()
