@@ -45,6 +45,7 @@ def continue_in_background(flags: Mapping[str, Any], script: Path | None, browse
     if os.environ.pop(IN_BACKGROUND, ""):
         return
     words = ["up", "--detach", *["--open"] * browser, *up_arguments(flags, script)]
+    _open_missing_streams()
     child = subprocess.Popen(  # noqa: S603
         [sys.executable, "-m", "dida.cli.main", *words],
         stdout=subprocess.PIPE,
@@ -67,6 +68,13 @@ def switch_to_log(folder: Path) -> None:
         os.dup2(nothing.fileno(), 0)
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
+
+
+def _open_missing_streams() -> None:
+    """Open the null device for closed standard streams, or the lock would take the place of one and be replaced."""
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
+        os.set_inheritable(descriptor, True)
+    os.close(descriptor)
 
 
 def _await_switch(child: subprocess.Popen[bytes]) -> bool:

@@ -1,5 +1,8 @@
 """`dida up --detach` hands its command line to a new interpreter."""
 
+import subprocess
+import sys
+
 import pytest
 
 from dida.cli.detach import up_arguments
@@ -14,3 +17,17 @@ def test_the_background_process_gets_the_same_arguments(line, tmp_path, monkeypa
     given = up.make_context("up", line.split()).params
     flags = given_flags({name: value for name, value in given.items() if name not in ("script", "browser", "detach")})
     assert up.make_context("up", up_arguments(flags, given["script"])).params == given
+
+
+def test_the_background_process_has_the_streams_that_the_command_lacks(tmp_path):
+    interpreter = tmp_path / "python"
+    interpreter.write_text("#!/bin/sh\ntrue 8<&0 9>&2 && exit 42\n")
+    interpreter.chmod(0o700)
+    program = f"""
+import os, sys
+from dida.cli.detach import continue_in_background
+sys.executable = {str(interpreter)!r}
+os.closerange(0, 3)
+continue_in_background({{}}, None, False)
+"""
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60, check=False).returncode == 42
