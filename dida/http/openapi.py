@@ -37,7 +37,7 @@ _BYTES = {"content": {BINARY: {"schema": {"type": "string", "format": "binary"}}
 
 def _hook(kind: type) -> dict[str, Any]:
     if kind is Version:
-        return {"type": "string", "pattern": r"^[1-9][0-9]{0,14}\.[0-9]{1,9}$", "examples": ["4.1"]}
+        return {"type": "string", "pattern": r"^[1-9][0-9]{0,15}\.[0-9]{1,10}$", "examples": ["4.1"]}
     raise NotImplementedError(kind)
 
 
