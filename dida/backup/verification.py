@@ -13,6 +13,8 @@ from dida.backup.summary import contents, counted
 from dida.errors import Damaged, UserError, plain
 from dida.security.client import require_tls
 
+WRONG_PASSPHRASE = f"needs another passphrase: correct {PASSPHRASE}"
+
 
 class Verdict(Struct, frozen=True):
     """The result of verifying one backup."""
@@ -45,11 +47,13 @@ def _verdict(manifest: Manifest, missing: list[LostBlob], passphrase: str) -> Ve
         try:
             decrypt(manifest.secrets, passphrase, manifest.setup.authority)
         except UserError:
-            return Verdict(manifest.name, False, f"needs another passphrase: correct {PASSPHRASE}", missing)
+            return Verdict(manifest.name, False, WRONG_PASSPHRASE, missing)
     if missing:
         summary = f"lacks {counted(len(missing), 'blob')}, so dida recover needs --skip-missing-blobs"
         return Verdict(manifest.name, False, summary, missing)
     summary = f"is verified: {contents(manifest)}"
+    if manifest.vanished_blobs:
+        summary += f"; it may lack {counted(manifest.vanished_blobs, 'blob')} that the blob store had already lost"
     if manifest.secrets and not passphrase:
         summary += f"; set {PASSPHRASE} to check its keys too"
     elif manifest.setup.authority and not manifest.secrets:

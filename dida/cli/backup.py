@@ -98,7 +98,7 @@ def verify(dest: str, at: str | None, form: str) -> None:
     from dida.backup.encryption import PASSPHRASE
     from dida.backup.progress import Progress
     from dida.backup.repository import Repository
-    from dida.backup.verification import verify_backups
+    from dida.backup.verification import WRONG_PASSPHRASE, verify_backups
     from dida.text import escape_controls
 
     verdicts = list(verify_backups(Repository(dest), at, os.environ.get(PASSPHRASE, ""), Progress(show_progress)))
@@ -107,6 +107,8 @@ def verify(dest: str, at: str | None, form: str) -> None:
     emit(form, {"backups": verdicts}, lambda page: lines, intact, rows="backups")
     if len(intact) < len(verdicts):
         what = f"{len(verdicts) - len(intact)} of {len(verdicts)} backups in {dest} cannot be recovered whole"
+        if any(verdict.summary == WRONG_PASSPHRASE for verdict in verdicts):
+            raise Damaged(f"{what}: set {PASSPHRASE} to the passphrase that they were made with, and verify again")
         raise Damaged(f"{what}: bring their files back, or delete the damaged ones and make a new backup")
 
 

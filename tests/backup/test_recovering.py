@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
@@ -19,6 +20,7 @@ from dida.cli.main import main
 from dida.disk import archive
 from dida.disk.history import Archive
 from dida.errors import Unavailable, UserError
+from dida.http import openapi
 from dida.ledger.leadership import Leader
 from dida.ledger.rows import DONE, WAITING, Job, Queue, RecordedCommand, Schedule, Segment
 from dida.ledger.table import LEADER, STAGED, Table, record_of
@@ -29,7 +31,7 @@ from dida.supervisor.backups import current_plan
 from dida.supervisor.facts import require_startable
 from dida.supervisor.recovery import steps
 from dida.testing.memory import MemoryStorage
-from dida.versions import MAX_NUMBER
+from dida.versions import MAX_NUMBER, MAX_REPLICA, Version
 from dida.wire.backups import Secrets, Setup
 from dida.wire.cluster import ClusterSettings, Ports
 from dida.wire.durable import ChangeSchedule
@@ -318,3 +320,20 @@ def test_an_interrupted_recovery_keeps_the_old_data_and_prevents_a_start(dest, m
     dida(f"recover {dest.where}")
     require_startable(Path(".dida"), {}, has_script=False)
     assert Path("data/s1.old-1/records").read_text() == "newer"
+
+
+def test_the_openapi_description_allows_the_long_versions_after_a_recovery():
+    assert re.search(openapi._hook(Version)["pattern"], str(Version(MAX_NUMBER, MAX_REPLICA)))
+
+
+def test_a_mistyped_passphrase_is_no_reason_to_delete_backups(dest, monkeypatch):
+    back_up(dest, secrets=encrypt(Secrets("key"), "right", SHOP.authority))
+    monkeypatch.setenv(PASSPHRASE, "wrong")
+    advice = dida(f"backup verify {dest.where}", 1).splitlines()[-1]
+    assert PASSPHRASE in advice and "delete" not in advice
+
+
+def test_verifying_mentions_blobs_that_were_lost_before_the_backup(dest):
+    manifest = dest.manifest(back_up(dest))
+    dest.commit(msgspec.structs.replace(manifest, vanished_blobs=2, vanished_example=BAD))
+    assert "may lack 2 blobs" in dida(f"backup verify {dest.where}")
