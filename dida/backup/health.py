@@ -64,5 +64,6 @@ def possibly_unmounted(where: str) -> str:
         directory = path if path.exists() else path.parent
         if not directory.exists() or not (directory.is_mount() or os.listdir(directory)):
             state = "empty" if directory.exists() else "missing"
-            return f"{directory} was {state}, so {where} is a new destination: if a disk belongs there, mount it"
+            subject = "it" if directory == path else where
+            return f"{directory} was {state}, so {subject} is a new destination: if a disk belongs there, mount it"
     return ""

@@ -46,8 +46,9 @@ def continue_in_background(flags: Mapping[str, Any], script: Path | None, browse
         return
     words = ["up", "--detach", *["--open"] * browser, *up_arguments(flags, script)]
     _open_missing_streams()
+    safe_path = [] if os.getcwd() in sys.path else ["-P"]  # the project's files must shadow no more modules than here
     child = subprocess.Popen(  # noqa: S603
-        [sys.executable, "-m", "dida.cli.main", *words],
+        [sys.executable, *safe_path, "-m", "dida.cli.main", *words],
         stdout=subprocess.PIPE,
         env={**os.environ, IN_BACKGROUND: "1"},
         start_new_session=True,

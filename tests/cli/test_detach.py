@@ -31,3 +31,12 @@ os.closerange(0, 3)
 continue_in_background({{}}, None, False)
 """
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60, check=False).returncode == 42
+
+
+def test_a_file_of_the_project_does_not_shadow_a_module_of_the_background_process(tmp_path):
+    (tmp_path / "click.py").write_text("raise SystemExit('shadowed')")
+    program = "from dida.cli.detach import continue_in_background as go; go({'help': True}, None, False)"
+    ended = subprocess.run(
+        [sys.executable, "-P", "-c", program], cwd=tmp_path, capture_output=True, timeout=60, check=False
+    )
+    assert b"Usage:" in ended.stdout, ended.stderr
