@@ -334,7 +334,8 @@ def _did(name: str, value: object) -> str:
     words = name.replace("_", " ")
     if value is True:
         return words
-    return f"{_brief(value)} {words}" if isinstance(value, int) else f"{words} {_brief(value)}"
+    is_count = isinstance(value, int) and name != "generation"
+    return f"{_brief(value)} {words}" if is_count else f"{words} {_brief(value)}"
 
 
 def _scheduler_notes(nodes: Sequence[NodeState]) -> list[str]:

@@ -216,3 +216,8 @@ def test_progress() -> None:
         == "|        waiting for s1 w1, 1 run in progress, wait, 0.2 s left"
     )
     assert len(progress_line([f"s{number}" for number in range(99)], 0, None, 0.3, 60)) == 59
+
+
+def test_status_does_not_show_the_generation_as_a_count():
+    node = NodeState("pcs", "pcs", "localhost:10000", "ready", {"ready": True, "generation": 1798440080})
+    assert status_lines([node], None)[-1].endswith("generation 1798440080")
