@@ -202,6 +202,7 @@ def _run(words: list[str]) -> NoReturn:
     if kind == "-c":
         exec(program, {"__name__": "__main__"})
     else:
+        sys.path[0] = os.getcwd()  # as with `python -m`
         sys.modules.pop(program, None)
         runpy.run_module(program, run_name="__main__", alter_sys=True)
     sys.exit()
