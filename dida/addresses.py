@@ -25,6 +25,7 @@ MAX_ID = 200
 _URL = re.compile(r"(?:(?:http|tcp)://)?(\[[0-9a-f:.]+\]|[a-z0-9._-]+):([0-9]{1,9})/?", re.IGNORECASE)
 _LISTEN = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(?::([0-9]{1,5}))?", re.IGNORECASE)
 _NUMBER = re.compile("[0-9]{1,10}")
+_TRANSIENT_ID = re.compile(r"worker\.[0-9a-f]{16}")
 
 
 def node_id(text: str) -> str:
@@ -32,6 +33,16 @@ def node_id(text: str) -> str:
     if not 0 < len(text) <= MAX_ID or not text.isprintable() or " " in text:
         raise UserError(f"invalid id {shown(text)}: give one word of at most {MAX_ID} printable characters")
     return text
+
+
+def transient_id(key_hash: str) -> str:
+    """Return the id that a server gives to the `dida worker` with that key."""
+    return f"worker.{key_hash[:16]}"
+
+
+def is_transient(id: str) -> bool:
+    """Return True for the id of a `dida worker`, which no later process will have."""
+    return _TRANSIENT_ID.fullmatch(id) is not None
 
 
 @attrs_compatible

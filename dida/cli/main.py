@@ -38,7 +38,7 @@ COMMANDS = {
     "backup": ("backup", "recover"),
     "data": ("restore", "data"),
     "start": ("init", "completion"),
-    "protect": ("ca", "token", "shell"),
+    "protect": ("secrets", "ca", "token", "shell"),
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 SECTIONS = {

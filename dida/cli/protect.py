@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import stat
+import sys
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -134,6 +138,22 @@ def show(folder: Path, form: str) -> None:
         ]
 
     emit(form, {"certificates": rows}, lines, [str(row["id"]) for row in rows], "certificates")
+
+
+@click.command()
+def secrets() -> None:
+    """Print the secrets for a new cluster in containers.
+
+    Save them with dida secrets > dida.env, and keep that file out of images and repositories. It needs no network.
+    """
+    require_tls()
+    from dida.security.server_secret import ServerSecret
+
+    with suppress(OSError):  # not every output is a file that has a mode
+        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+            os.fchmod(sys.stdout.fileno(), 0o600)
+    for name, value in ServerSecret.generate().variables.items():
+        click.echo(f"{name}={value}")
 
 
 @click.group()

@@ -72,15 +72,15 @@ class Issued:
     ends: datetime
 
 
-def create(folder: Path, cluster: str, now: datetime) -> Path:
-    """Make an authority in a folder; UserError if there is one."""
+def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePrivateKey | None = None) -> Path:
+    """Make an authority in a folder, with that key or a new one; UserError if there is one."""
     if (folder / f"{CA}.key").exists() or (folder / f"{CA}.pem").exists():
         raise UserError(f"{folder} has an authority already: dida ca show lists what it has issued")
     missing = [each for each in (folder, *folder.parents) if not each.exists()]
     folder.mkdir(parents=True, exist_ok=True)
     for each in missing:
         sync_folder(each.parent)
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])
     lifetime = max(now, LONG_AGO + timedelta(AUTHORITY_DAYS)) - LONG_AGO + timedelta(AUTHORITY_DAYS)
     builder = _builder(name, name, key.public_key(), LONG_AGO, lifetime).add_extension(

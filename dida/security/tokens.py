@@ -1,6 +1,6 @@
 """Tokens: what a person or program shows instead of a certificate.
 
-The file has a line for each: the hash of the token, its permission, its name, and the day until which it holds. So the
+The file has a line for each: the hash of the token, its role, its name, and the day until which it holds. So the
 file is not secret, and a token that is lost can only be replaced. It is copied to the machines, and read again when it
 has changed.
 """
@@ -13,13 +13,14 @@ from datetime import date
 from hashlib import sha256
 from hmac import compare_digest
 from pathlib import Path
-from secrets import token_urlsafe
+from secrets import token_bytes
 
 from attrs import frozen
 
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission, granted
 from dida.security.files import Watched, alone_in, write
+from dida.security.pinning import pinned_token, to_text
 from dida.text import without_bom
 
 BYTES = 32
@@ -28,6 +29,9 @@ MAX_TOKEN = 200
 """Characters of the longest text that is looked up."""
 NEVER = "never"
 """In place of a day."""
+WORKER = "worker"
+"""The role that has the permission `runner`, and can also be exchanged for a worker's certificate."""
+ROLES = (*map(str, OF_PEOPLE), WORKER)
 _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 
 
@@ -40,15 +44,26 @@ class Token:
     name: str
     until: str
     """The last day on which it holds (UTC), or `never`."""
+    is_for_workers: bool = False
+
+    @classmethod
+    def with_role(cls, digest: str, role: str, name: str, until: str = NEVER) -> Token:
+        """Return the line for one of `ROLES`."""
+        return cls(digest, Permission.RUNNER if role == WORKER else Permission(role), name, until, role == WORKER)
+
+    @property
+    def role(self) -> str:
+        return WORKER if self.is_for_workers else str(self.permission)
 
     def __str__(self) -> str:
-        return f"{self.digest} {self.permission} {self.name} {self.until}"
+        return f"{self.digest} {self.role} {self.name} {self.until}"
 
     def holds(self, day: str) -> bool:
         return self.until == NEVER or day <= self.until
 
 
-def _digest(secret: str) -> str:
+def digest_of(secret: str) -> str:
+    """Return the hash under which a token is stored."""
     return sha256(secret.encode("utf-8", "surrogateescape")).hexdigest()
 
 
@@ -59,7 +74,7 @@ def parse(text: str, path: Path) -> tuple[Token, ...]:
         words = line.split()
         if not words or line.startswith("#"):
             continue
-        good = len(words) == 4 and len(words[0]) == 64 and words[0].isascii() and words[1] in OF_PEOPLE
+        good = len(words) == 4 and len(words[0]) == 64 and words[0].isascii() and words[1] in ROLES
         if not good or not (words[3] == NEVER or _DAY.fullmatch(words[3])):
             raise UserError(f"{path}, line {number}: expected HASH PERMISSION NAME DAY, as dida token new writes it")
         try:
@@ -67,7 +82,7 @@ def parse(text: str, path: Path) -> tuple[Token, ...]:
                 date.fromisoformat(words[3])
         except ValueError:
             raise UserError(f"{path}, line {number}: {words[3]} is not a date: write YYYY-MM-DD, or {NEVER}") from None
-        found.append(Token(words[0], Permission(words[1]), words[2], words[3]))
+        found.append(Token.with_role(*words))
     return tuple(found)
 
 
@@ -92,7 +107,7 @@ class Tokens:
         """Return the line of a token that holds on that day."""
         if len(secret) > MAX_TOKEN:
             return None
-        digest, found = _digest(secret), None
+        digest, found = digest_of(secret), None
         if not self._file.path.exists():
             return None  # whoever has removed it wants no token to count
         for token in self._file.value():  # to the end, whatever is found: the time tells nothing
@@ -101,16 +116,20 @@ class Tokens:
         return found
 
 
-def new(path: Path, permission: Permission, name: str, until: str = NEVER) -> str:
-    """Add a token to the file, and return it: it is written down nowhere. UserError if there is one of that name."""
+def new(path: Path, permission: str, name: str, until: str = NEVER, pin: str = "") -> str:
+    """Add a token to the file, and return it: it is written down nowhere. UserError if there is one of that name.
+
+    `permission` is one of `ROLES`, and `pin` is that of the authority, if it is known.
+    """
     if not re.fullmatch(r"[\w.@-]{1,100}", name):
         raise UserError(f"invalid name {name!r}: letters, digits and . @ _ - only")
-    secret = token_urlsafe(BYTES)
+    random = token_bytes(BYTES)
+    secret = pinned_token(pin, random) if pin else to_text(random)
     with alone_in(path.absolute().parent):
         known = entries(path)
         if any(token.name == name for token in known):
             raise UserError(f"there is a token {name} already: choose another name, or revoke that one")
-        _write(path, [*known, Token(_digest(secret), permission, name, until)])
+        _write(path, [*known, Token.with_role(digest_of(secret), permission, name, until)])
     return secret
 
 

@@ -1,0 +1,40 @@
+"""Reads a secret from the environment variable NAME, or from the file that NAME_FILE names."""
+
+from __future__ import annotations
+
+import os
+
+from dida.errors import UserError
+
+MAX_BYTES = 4096
+SECRETS_FILE = "dida.env"
+"""The usual name for the output of `dida secrets`."""
+
+
+def secret_from(name: str) -> str:
+    """Return a secret, or an empty string if it is not set. Raises UserError, which never quotes the secret."""
+    value = os.environ.get(name, "")
+    path = os.environ.get(f"{name}_FILE")
+    if not path:
+        return value
+    if value:
+        raise UserError(f"both {name} and {name}_FILE are set: unset one of them")
+    try:
+        with open(path, "rb") as file:
+            content = file.read(MAX_BYTES + 1)
+    except OSError as problem:
+        what = path if os.sep in path else "the file"  # anything else may be the secret itself
+        reason = (problem.strerror or "").lower()
+        raise UserError(f"cannot read {what} ({reason}): correct {name}_FILE") from None
+    value = content.decode("utf-8-sig", "surrogateescape").rstrip("\r\n")
+    if not value or "\n" in value or len(content) > MAX_BYTES:
+        raise UserError(f"{path}, which {name}_FILE names, must contain only the secret, on one line")
+    return value
+
+
+def take_secret(name: str) -> str:
+    """Return a secret and remove it from the environment, so that child processes do not inherit it."""
+    value = secret_from(name)
+    os.environ.pop(name, None)
+    os.environ.pop(f"{name}_FILE", None)
+    return value
