@@ -13,6 +13,7 @@ from types import MappingProxyType
 from attrs import define
 
 from dida.wire.app import APP
+from dida.wire.declarations import Declaration
 from dida.wire.deployments import Manifest
 from dida.wire.flows import SEMANTICS
 from dida.wire.live import LEDGER_FORMAT, TASKS_FORMAT
@@ -87,6 +88,10 @@ class Catalog:
         """The workers that can execute a deployed application."""
         self.loading: set[str] = set()
         """The workers that are importing their own application, and so may have more operators than they list."""
+        self.declarations: dict[str, Declaration] = {}
+        """The queues and schedules of each `dida worker`."""
+        self.declaration_changes = 0
+        """It grows whenever those change."""
         self.bundles: dict[str, BundleCatalog] = {}
         self.current = ""
         """The deployment for new plain runs; empty: the workers' own folders."""
@@ -141,6 +146,16 @@ class Catalog:
             if (listed := _List(frozenset(operators), classes, unable, frozenset(flows))) != self._lists.get(worker):
                 self._lists[worker] = listed
                 self._summarize()
+
+    def on_declaration(self, worker: str, declaration: Declaration | None) -> None:
+        """Take note of what a `dida worker` declares. None stands for any other worker, and for one that is gone."""
+        if declaration == self.declarations.get(worker):
+            return
+        self.declaration_changes += 1
+        if declaration is None:
+            del self.declarations[worker]
+        else:
+            self.declarations[worker] = declaration
 
     def on_labels(self, worker: str, labels: Collection[str], needed: Mapping[str, str]) -> None:
         """Take note of a worker's labels after its list, and of those that the operators in its code need."""
@@ -320,7 +335,9 @@ class BundleCatalog:
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute this code."""
         able = self._workers.with_runners if self.manifest and self.manifest.app else self._workers.engines
-        return {id: place for id, place in workers.items() if id in able}
+        # A `dida worker` only finishes the runs of former deployments. It is about to be refused if one is current.
+        excluded = self._workers.declarations if self.code == self._workers.current else ()
+        return {id: place for id, place in workers.items() if id in able and id not in excluded}
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that can execute the operator."""

@@ -225,6 +225,8 @@ class Register(Request, frozen=True):
     about: ClassVar[str] = "from a worker: register for operators"
     id: Name
     url: str
+    ephemeral: bool = False
+    """True for a `dida worker`, which a platform starts from an image, and which does not return once it is gone."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

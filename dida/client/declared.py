@@ -6,10 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from dida.errors import BadRequest, UserError
 from dida.functions.encoding import encode
 from dida.ledger import calendar
 from dida.project.config import CONFIG, Project, known_settings
+from dida.wire.declarations import MAX_DECLARATION, Declaration
 from dida.wire.durable import ChangeQueue, ChangeSchedule
 from dida.wire.options import ScheduleOptions, sent, to_members
 from dida.wire.settings import build
@@ -41,6 +44,20 @@ class Declared:
             with _located("schedules", name):
                 if warning := calendar.warning(_checked_schedule(name, **settings)):
                     self.warnings.append(warning)
+
+    @property
+    def declaration(self) -> Declaration:
+        """What `dida worker` reports to the schedulers. Raises UserError if it is too large."""
+        declaration = Declaration(
+            tuple(build(ChangeQueue, action="set", name=name, **settings) for name, settings in self.queues.items()),
+            tuple(_checked_schedule(name, **settings) for name, settings in self.schedules.items()),
+        )
+        if len(msgspec.json.encode(declaration)) > MAX_DECLARATION:
+            raise UserError(
+                f"{CONFIG}: the queues and schedules take more than the {MAX_DECLARATION // 1024} KiB that a worker"
+                " can report: create a schedule with a large input with dida schedule set"
+            )
+        return declaration
 
     def check(self, client: Client) -> None:
         """Do `_check_queues` before a deployment, unless the new code may name further queues."""

@@ -183,7 +183,7 @@ class SchedulerNode(ClientVerbs):
         return Ok()
 
     def cmd_register(self, request: Register) -> Answer:
-        self.workers.register(node_id(request.id), Address.parse(request.url))
+        self.workers.register(node_id(request.id), Address.parse(request.url), request.ephemeral)
         return Ok()
 
     def cmd_storage(self, request: AddStorage) -> Answer:

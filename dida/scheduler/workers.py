@@ -24,7 +24,9 @@ from dida.chains.records import Assignment
 from dida.chains.scheduling import LeastActive, Load
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
+from dida.wire.declarations import Declaration
 from dida.wire.flows import SEMANTICS
+from dida.wire.grammar import structure
 from dida.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.wire.runs import ListOperators
 
@@ -68,6 +70,8 @@ class Worker(LinkListener):
         """When the scheduler learned of it."""
         self.named = named
         """True if an option or a command named it to the scheduler; False if it has registered itself."""
+        self.ephemeral = False
+        """True for a `dida worker`."""
         self.reached = False
         """True once it was connected."""
         self.reported = False
@@ -124,6 +128,7 @@ class Worker(LinkListener):
             "leaving": self.leaving,
             "executing": load.executing,
             **({"labels": labels} if labels else {}),
+            **({"ephemeral": True} if self.ephemeral else {}),
         }
 
 
@@ -248,13 +253,14 @@ class Workers:
         self.look()
         worker.link.start()
 
-    def register(self, id: str, address: Address) -> None:
+    def register(self, id: str, address: Address, ephemeral: bool = False) -> None:
         """Take the registration of a worker. BadRequest if another worker has its id or its address."""
         old = self._all.get(id)
         if old is not None and old.address != address and old.there:
             raise BadRequest(f"{id} is the id of the worker at {old.address}: start this one with another --id")
         if old is None or old.address != address or not old.leaving:  # a leaving worker has registered before it left
             self.add(id, address, named=old is not None and old.named)
+        self._all[id].ephemeral |= ephemeral
 
     def leave(self, id: str, when: float = 0.0) -> None:
         """Give no more operators to a worker that is leaving."""
@@ -384,6 +390,7 @@ class Workers:
                 self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))
                 self._catalog.on_pool(worker.id, found.get("processes", 0), found.get("pooled", ()))
                 self._catalog.on_pool_group(worker.id, found.get("pool_group", ""), found.get("concurrency", 0))
+                self._note_declaration(worker, found.get("declares"))
             else:
                 self._catalog.on_unknown(worker.id)
 
@@ -394,6 +401,15 @@ class Workers:
             deadline=self.timing.ask_timeout,
         )
         return worker.link.ask(request, request.deadline).addBoth(answered)
+
+    def _note_declaration(self, worker: Worker, members: dict[str, Any] | None) -> None:
+        worker.ephemeral = members is not None
+        try:
+            declaration = None if members is None else structure(members, Declaration, "invalid queues or schedules")
+        except BadRequest as problem:
+            _log.warn("{id} reports {problem}", id=worker.id, problem=errors.plain(problem))
+            declaration = Declaration()
+        self._catalog.on_declaration(worker.id, declaration)
 
     def _forget_one(self) -> None:
         """Forget the worker that has been gone for longest and has no steps."""
@@ -421,6 +437,7 @@ class Workers:
         self._forget_release(worker)
         self._catalog.on_pool(worker.id, 0, ())
         self._catalog.on_pool_group(worker.id)
+        self._catalog.on_declaration(worker.id, None)
         self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)

@@ -37,6 +37,7 @@ from dida.services.servers import following_servers
 from dida.services.stock import stock_folder
 from dida.services.traces import node_provider
 from dida.wire.app import APP, App
+from dida.wire.declarations import Declaration
 from dida.wire.deployments import MAX_INSTALL_TIMEOUT
 from dida.worker.hosts.group import RunnerLimits
 from dida.worker.hosts.isolated import Bounds
@@ -165,6 +166,10 @@ class Options(NodeOptions):
         self.modules: list[str] = []
         self.roots: list[str] = []
         self.app: AppOrigin | None = None
+        self.foreground = False
+        """True for `dida worker`."""
+        self.declaration = Declaration()
+        """The queues and schedules that `dida worker` reports."""
 
     def opt_modules(self, text: str) -> None:
         """modules or packages to import instead of an operators folder; repeatable, or with commas"""
@@ -269,5 +274,6 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         on_end=reactor.stop,
         app=options.app,
         pool_group=options.pool_group(),
+        declaration=options.declaration if options.foreground else None,
     )
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)

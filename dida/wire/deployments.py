@@ -63,6 +63,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     pooled: tuple[str, ...] = ()
     """The operators with `isolation="pool"`."""
     pool: PoolDefaults | None = None
+    queues: tuple[str, ...] = ()
+    """The queues that the settings of its frameworks name."""
 
 
 def bounded_warnings(warnings: list[str]) -> list[str]:

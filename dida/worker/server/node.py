@@ -42,6 +42,7 @@ from dida.runner.code.loading import FolderMissing
 from dida.runner.printing import Streams
 from dida.wire import grammar
 from dida.wire.cluster import ClusterSettings
+from dida.wire.declarations import Declaration
 from dida.wire.deployments import Build, Inspect
 from dida.wire.flows import SEMANTICS, Turn
 from dida.wire.live import LEDGER_FORMAT
@@ -93,10 +94,14 @@ class WorkerNode(NodeCommands):
         timing: Timing = Timing(),
         app: AppOrigin | None = None,
         pool_group: str = "",
+        declaration: Declaration | None = None,
     ) -> None:
         """`drain`: time for finishing the steps at the end, in seconds; `streams`: the standard streams, if the
         process is the worker's own; `on_end` is called when the worker has been drained. An `app`
-        takes the place of the folder of `operators`. Workers with the same `pool_group` share its concurrency."""
+        takes the place of the folder of `operators`. Workers with the same `pool_group` share its concurrency.
+        Only a `dida worker` has a `declaration`."""
+        self.ephemeral = declaration is not None
+        self._declaration = declaration
         self._pool_group = pool_group
         self.me = me
         self.operators = operators
@@ -123,7 +128,7 @@ class WorkerNode(NodeCommands):
         self._later: IDelayedCall | None = None
         self._schedulers = Schedulers()
         schedulers = list(schedulers)
-        self.registration = Registration(reactor, me, schedulers, timing.register_every)
+        self.registration = Registration(reactor, me, schedulers, timing.register_every, self.ephemeral)
         self._pool = ConnectionPool(reactor, max_line)
         settings, worker = operators.runner_settings, (me.id, str(me.address))
         self.bundles = Bundles(
@@ -360,6 +365,9 @@ class WorkerNode(NodeCommands):
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
         more |= {"semantics": min(request.semantics, SEMANTICS), "blobs": bool(request.semantics)}
         more["format"] = LEDGER_FORMAT if request.semantics else 0
+        if self._declaration is not None and request.semantics:
+            named = self.versions.app.manifest.queues if self.versions.app else ()
+            more["declares"] = grammar.unstructure(self._declaration.with_queues(named))
         return ok(
             operators=names.operators,
             threads=self.operators.threads.size,
@@ -421,6 +429,7 @@ class WorkerNode(NodeCommands):
             **({"runners": runners} if runners else {}),
             **({"labels": self.operators.labels} if self.operators.labels else {}),
             **(self.versions.app.status() if self.versions.app else {}),
+            **({"ephemeral": True} if self.ephemeral else {}),
             reports=self.reports.waiting,
             gossip_delay=round(self.gossip_delay * 1000),
             debug=self.debug,

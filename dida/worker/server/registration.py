@@ -6,7 +6,7 @@ The worker also retries at a scheduler that refuses: another worker with the sam
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from twisted.internet.task import LoopingCall
@@ -15,6 +15,7 @@ from twisted.logger import Logger
 from dida.addresses import Address, NodeAddress
 from dida.chains.messages import HOP_TIMEOUT, Register
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
+from dida.wire.declarations import CODE_IS_DEPLOYED
 from dida.wire.messages import Error, Reply
 
 NOT_REACHED = "not reached"
@@ -26,12 +27,13 @@ _log = Logger()
 class _Scheduler(LinkListener):
     """One scheduler, with the link to it and the worker's state there."""
 
-    def __init__(self, reactor: Any, address: Address, request: Register) -> None:
+    def __init__(self, reactor: Any, address: Address, request: Register, on_fatal: Callable[[str], None]) -> None:
         self.address = address
         self.state = NOT_REACHED
         self.leaving = False
         self.link = ReconnectingClient(reactor, address.host, address.port, self)
         self._request = request
+        self._on_fatal = on_fatal
 
     def register(self) -> None:
         """Send the registration."""
@@ -46,6 +48,8 @@ class _Scheduler(LinkListener):
 
     def _answered(self, reply: Reply) -> None:
         self._become(f"refused: {' '.join(reply.words)}" if isinstance(reply, Error) else REGISTERED)
+        if isinstance(reply, Error) and reply.words == (CODE_IS_DEPLOYED,):
+            self._on_fatal(CODE_IS_DEPLOYED)
 
     def _become(self, state: str) -> None:
         if state != self.state:
@@ -57,13 +61,20 @@ class _Scheduler(LinkListener):
 class Registration:
     """The registration of the worker `me` at all of `schedulers`, repeated every `every` seconds."""
 
-    def __init__(self, reactor: Any, me: NodeAddress, schedulers: Iterable[Address], every: float) -> None:
+    def __init__(
+        self, reactor: Any, me: NodeAddress, schedulers: Iterable[Address], every: float, ephemeral: bool = False
+    ) -> None:
+        self.on_fatal: Callable[[str], None] = lambda text: None
+        """Called with each refusal after which a `dida worker` must exit."""
         self._reactor = reactor
-        self._request = Register(me.id, str(me.address))
-        self._schedulers = [_Scheduler(reactor, each, self._request) for each in dict.fromkeys(schedulers)]
+        self._request = Register(me.id, str(me.address), ephemeral)
+        self._schedulers = [self._scheduler_at(each) for each in dict.fromkeys(schedulers)]
         self._every = every
         self._repeating = LoopingCall(self._register_again)
         self._repeating.clock = reactor
+
+    def _scheduler_at(self, address: Address) -> _Scheduler:
+        return _Scheduler(self._reactor, address, self._request, lambda text: self.on_fatal(text))
 
     @property
     def states(self) -> dict[str, str]:
@@ -84,7 +95,7 @@ class Registration:
             scheduler.link.stop()
         for address in listed:
             if str(address) not in self.states:
-                scheduler = _Scheduler(self._reactor, address, self._request)
+                scheduler = self._scheduler_at(address)
                 self._schedulers.append(scheduler)
                 if self._repeating.running:
                     scheduler.link.start()

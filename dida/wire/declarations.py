@@ -1,0 +1,28 @@
+"""The queues and schedules that a `dida worker` reports, as the member `declares` of its reply to `operators`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from dida.wire.durable import ChangeQueue, ChangeSchedule
+
+MAX_DECLARATION = 256 * 1024
+"""The maximum size of a declaration as JSON, in bytes. It shares a line with the names of the operators."""
+CODE_IS_DEPLOYED = (
+    "code from dida deploy is current, and would override this worker's own:"
+    " run dida deploy --clear as an admin, and start the worker again"
+)
+
+
+class Declaration(Struct, frozen=True):
+    """The requests that would set a worker's queues and schedules."""
+
+    queues: tuple[ChangeQueue, ...] = ()
+    schedules: tuple[ChangeSchedule, ...] = ()
+
+    def with_queues(self, names: Iterable[str]) -> Declaration:
+        """Add the queues that a framework's settings name. They have no limits, unless they are declared already."""
+        missing = sorted(set(names) - {queue.name for queue in self.queues})
+        return Declaration((*self.queues, *(ChangeQueue("set", name) for name in missing)), self.schedules)
