@@ -76,17 +76,18 @@ def introduction_of(server: Address, token: str) -> Introduction:
     return said
 
 
-def join(folder: MachineFolder, server: Address, token: str, name: str, workers: int, authority: str) -> Machine:
+def join(
+    folder: MachineFolder, server: Address, token: str, name: str, workers: int, authority: str, nonce: str = ""
+) -> Machine:
     """Join a cluster with a new key. `authority` is from `introduction_of`. Raises DidaError."""
     from dida.cluster.registrar import join_request, make_key
     from dida.security.authority import key_hash
     from dida.security.files import write
 
     key = make_key(folder.path)
+    request = msgspec.structs.replace(join_request(key, token.strip(), name, workers), nonce=nonce)
     try:
-        enrolment = decoding.convert(
-            _ask(server, authority, with_time_for_change(join_request(key, token.strip(), name, workers))), Enrolment
-        )
+        enrolment = decoding.convert(_ask(server, authority, with_time_for_change(request)), Enrolment)
     except Untrusted as problem:
         raise Untrusted(f"{plain(problem)}; the token was not sent") from None
     except Unreachable as problem:  # it has answered a moment ago

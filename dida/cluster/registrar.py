@@ -23,6 +23,8 @@ from dida.security import authority
 from dida.security.files import write
 from dida.security.identity import Identity
 from dida.wire.cluster import (
+    CONTACT_INTERVAL,
+    MAX_KEYS,
     MAX_MEMBERS,
     WITH_NODES,
     ClusterSettings,
@@ -124,8 +126,8 @@ class Registrar:
         own = roster.members.get(hashed := authority.key_hash(key))
         if hashed in roster.revoked() or (own and (own.name, own.role) != (name, invitation.role)):
             raise BadRequest("this key has joined before: join from an empty directory")
-        if len(roster.members) >= MAX_MEMBERS and invitation.role != "server":
-            raise BadRequest(f"this cluster has admitted {MAX_MEMBERS} keys, which is the limit")
+        if invitation.role != "server":
+            _check_room(roster, now)
         rivals = (it for other, it in roster.active().items() if other != hashed and it.role in WITH_NODES)
         return invitation, next((it for it in rivals if it.name == name and invitation.role in WITH_NODES), None)
 
@@ -168,7 +170,15 @@ class Registrar:
         if member.role == "server" and member.name not in settings.server_list.numbered:
             raise UserError(f"this server does not know the number of {member.name}: ask another one")
         certificates = _certificates(self._folder.path, settings, member.name, member.role, request.workers, key, now)
+        self.note_contact(roster, hashed, now)
         return Enrolment(member.role, certificates, settings.lifetime)
+
+    def note_contact(self, roster: Roster, key: str, now: datetime) -> None:
+        """Record that a member is still there, unless the roster has a recent contact."""
+        if key in roster.members and now.timestamp() >= roster.last_contact(key) + CONTACT_INTERVAL:
+            news = Roster(contacts={key: now.timestamp()})
+            with suppress(UserError, OSError):  # a full disk must not prevent a renewal
+                self._folder.update_roster(lambda known: known.merged(news))
 
     def remove(self, name: str) -> list[Member]:
         """Revoke all keys of that name, and return their members."""
@@ -183,6 +193,15 @@ def _public_key(text: str) -> Any:
         if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
             return key
     raise BadRequest("the key must be a public P-256 key in PEM")
+
+
+def _check_room(roster: Roster, now: datetime) -> None:
+    if roster.count_present(now.timestamp()) >= MAX_MEMBERS:
+        advice = "run dida remove for those that are gone, or use dida worker, which needs no membership"
+        raise BadRequest(f"this cluster has {MAX_MEMBERS:,} members, which is the limit: {advice}")
+    if len(roster.members) >= MAX_KEYS:
+        advice = "use dida worker and access tokens, which need no membership"
+        raise BadRequest(f"this cluster has admitted {MAX_KEYS:,} keys, which is the limit: {advice}")
 
 
 def _certificates(

@@ -16,6 +16,7 @@ from dida.addresses import Address
 from dida.cluster.folder import Machine, MachineFolder, encoded
 from dida.cluster.registrar import Registrar
 from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
+from dida.pcs.call_back import why_unreachable
 from dida.pcs.processes import listens
 from dida.pcs.servers import change_servers
 from dida.protocols.clock import utc
@@ -127,11 +128,20 @@ class ClusterPort:
         invitation, replaced = self._server.check(request, utc())
         if replaced and await self._is_running(replaced.name):
             raise BadRequest(f"the {replaced.role} {replaced.name} is running: give another --host, or stop it first")
+        if request.nonce and invitation.role in WITH_NODES:
+            address = Address(request.name, self._machine.settings.ports.for_call_back(invitation.role))
+            await self._call_back(address, request.nonce)
         if invitation.role == "server" and request.name not in self.servers.names:
             await self._change(add=request.name)
         enrolment = self._server.admit(request, utc())
         _log.info("{name} has joined as a {role}", name=request.name, role=enrolment.role)
         return enrolment
+
+    async def _call_back(self, address: Address, nonce: str) -> None:
+        problem = await why_unreachable(self._reactor, address, nonce)
+        if problem:
+            advice = "give --host a name or an IP address that the servers can reach, and check the firewall"
+            raise Unavailable(f"{self._machine.name} cannot reach this machine at {address} ({problem}): {advice}")
 
     async def _change(self, add: str = "", remove: str = "") -> None:
         """Change the list of servers, provided that all other machines can follow.
@@ -173,6 +183,8 @@ class ClusterPort:
         roster = self._folder.roster()
         if visit is not None and visit.key:
             self._present[visit.key] = self._reactor.seconds()
+            if self._registrar is not None:
+                self._registrar.note_contact(roster, visit.key, utc())
             if servers is not None and visit.key not in roster.upgraded:
                 news = Roster(upgraded=frozenset({visit.key}))
                 roster = self._folder.update_roster(lambda known: known.merged(news))
@@ -196,12 +208,15 @@ class ClusterPort:
         if name == self._machine.name:
             raise BadRequest(f"{name} cannot remove itself: run dida leave there, or ask another server")
         await self.unlist(name)
+        before = self._folder.roster()
         removed = self._server.remove(name)
         if not removed and name not in self.servers.former:
             names = sorted({each.name for each in self._folder.roster().active().values()})
             raise BadRequest(f"there is no member {name}: the members are {', '.join(names[:20])}")
         _log.info("{name} was removed", name=name)
-        return ok(roles=sorted({each.role for each in removed}), servers=self.servers)
+        invitations = {each.invitation for each in removed if each.invitation}
+        voided = not all(map(before.is_spent, invitations))
+        return ok(roles=sorted({each.role for each in removed}), servers=self.servers, voided=voided)
 
     async def leave(self, visit: Visit | None) -> Ok:
         """Answer `leave`."""

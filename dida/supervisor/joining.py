@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,7 @@ from dida.project.state import refuse_second_system
 from dida.security.client import Access
 from dida.security.files import replace_file, write
 from dida.supervisor import facts, founding
+from dida.supervisor.call_back import answering
 from dida.supervisor.generations import Exchange, node_folders
 from dida.supervisor.layout import in_cluster
 from dida.supervisor.reporter import Reporter
@@ -137,8 +138,10 @@ def _enrol(
     if role == "server" or name not in said.servers:  # else the server says what is wrong
         cluster = ClusterSettings(said.servers, said.ports, 0, numbered=said.numbered)
         founding.check_ports(in_cluster(cluster, name, role, project.worker_nodes), address)
+    will_listen = role == "server" or (project.worker_nodes > 0 and name not in said.servers)
     with _replacing(folder) as new:
-        machine = membership.join(new, server, token, name, project.worker_nodes, said.authority)
+        with answering(address, said.ports.for_call_back(role)) if will_listen else nullcontext("") as nonce:
+            machine = membership.join(new, server, token, name, project.worker_nodes, said.authority, nonce)
         with membership.finishing_join():
             if is_new_server:
                 founding.set_old_records_aside(Path(project.data or ""), folder.path.parent, reporter)

@@ -93,6 +93,9 @@ def remove(folder: MachineFolder, name: str, peers: Peers, reporter: Reporter) -
     replies = _ask_servers(folder, peers, RemoveMember(name), but=name)
     roles = _one_success(replies).object["roles"]
     reporter.say(f"removed {name} ({', '.join(roles) or 'a server that had not joined'})")
+    if any(reply.object.get("voided") for reply in replies.values()):
+        advice = "machines that have joined with it stay, but others need a new one from dida invite"
+        reporter.warn(f"the invitation that {name} used is now void: {advice}")
     silent = [server for server, reply in replies.items() if _is_silence(reply)]
     if silent:
         reporter.warn(f"{', '.join(silent)} did not answer, and will learn of it from another server")

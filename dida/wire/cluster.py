@@ -18,7 +18,13 @@ ROLES: tuple[Role, ...] = ("server", "worker", "admin", "runner", "viewer")
 WITH_NODES = ("server", "worker")
 """The roles of machines that run nodes. The others are clients."""
 MAX_MEMBERS = 3000
-"""Once a roster has ever admitted so many keys, only servers can join. It must fit on a line."""
+"""While so many members are neither revoked nor long absent, only servers can join."""
+MAX_KEYS = 100_000
+"""The same limit for all keys that were ever admitted, since the roster must fit in a reply."""
+ABSENT_AFTER = 30 * 86_400.0
+"""The seconds without a recorded contact after which a member stops counting."""
+CONTACT_INTERVAL = 7 * 86_400.0
+"""The seconds between two recorded contacts of a member. Every machine copies the roster after each one."""
 _NAME = re.compile(r"[a-z0-9]([a-z0-9._-]{0,78}[a-z0-9])?|[0-9a-f]*:[0-9a-f:]+")
 
 WorkerCount = Annotated[int, Meta(ge=0, le=99)]
@@ -38,6 +44,10 @@ class Ports(Struct, frozen=True):
     http: int = 8080
     pcs: int = 10_000
     workers: int = 4001
+
+    def for_call_back(self, role: Role) -> int:
+        """Return the port at which a joining machine is called. An open PCS port would mean that it runs already."""
+        return self.storage if role == "server" else self.workers
 
 
 class ClusterSettings(Struct, frozen=True):
@@ -104,6 +114,8 @@ class Roster(Struct, frozen=True):
     """The lines of the file of access tokens, with False for those that were revoked."""
     upgraded: frozenset[str] = frozenset()
     """The keys of the machines whose release follows changes to the list of servers."""
+    contacts: dict[str, float] = {}
+    """The Unix time of each key's last recorded contact with a server, if there was one after it joined."""
 
     def merged(self, other: Roster) -> Roster:
         """Return what the two know together."""
@@ -114,7 +126,21 @@ class Roster(Struct, frozen=True):
         members = dict(other.members)
         for key, member in self.members.items():
             members[key] = min(member, members.get(key, member), key=lambda each: (each.joined, each.invitation))
-        return Roster(members, removed, tokens, (self.upgraded | other.upgraded).difference(removed))
+        contacts = {
+            key: max(self.contacts.get(key, 0.0), other.contacts.get(key, 0.0))
+            for key in self.contacts | other.contacts
+            if key not in removed
+        }
+        upgraded = (self.upgraded | other.upgraded).difference(removed)
+        return Roster(members, removed, tokens, upgraded, contacts=contacts)
+
+    def last_contact(self, key: str) -> float:
+        """Return the Unix time at which a member was last known to be there."""
+        return self.contacts.get(key, self.members[key].joined)
+
+    def count_present(self, now: float) -> int:
+        """Return the number of members that are neither revoked nor long absent."""
+        return sum(now < self.last_contact(key) + ABSENT_AFTER for key in self.active())
 
     def active(self) -> dict[str, Member]:
         """Return the members that count. Of the machines with nodes, only the newest of each name does."""
@@ -165,6 +191,8 @@ class JoinCluster(Request, frozen=True, kw_only=True):
     signature: _Short
     follows_list: bool = False
     """True if its release follows changes to the list of servers."""
+    nonce: _Short = ""
+    """What the machine answers when the server calls its name back. Without one, it is not called."""
 
 
 class Renew(Request, frozen=True, kw_only=True):
